@@ -25,7 +25,7 @@ from gridctl.detect.node import NodeWatch
 from gridctl.ports.recording.reader import Job, job_members
 from gridctl.replay.forecast_score import ForecastScorer
 from gridctl.replay.playback import TICK_S, Playback
-from gridctl.replay.score import Scorer, Score, quantile, total
+from gridctl.replay.score import Score, Scorer, quantile, total
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import fleet

@@ -32,7 +32,7 @@ import year_samples
 
 from gridctl.client.api import Client
 from gridctl.history import History
-from gridctl.history.query.ask import parse_options, compose
+from gridctl.history.query.ask import compose, parse_options
 from gridctl.history.query.ask import questions as saved
 from gridctl.home import Home
 from gridctl.model.policy import Policy

@@ -15,11 +15,11 @@ class UsageError(GridctlError):
     """A command-line argument is invalid."""
 
 
-class ControllerUnavailable(GridctlError):
-    """The controller gave no answer."""
+class NoResponse(GridctlError):
+    """The controller or Slurm did not respond."""
 
 
-class ControllerTimeout(ControllerUnavailable):
+class ControllerTimeout(NoResponse):
     """The controller is running but does not answer in time, so no other one can start."""
 
 

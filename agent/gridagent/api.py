@@ -107,9 +107,17 @@ class Service:
                     "/v1/manifest/{tier:disk|memory|erasure|object}/{path:.+}",
                     self._for_roles(READERS, self._items),
                 ),
-                web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for_roles(NODE, self._get_checkpoint_file)),
-                web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for_roles(NODE, self._put_checkpoint_file)),
-                web.post("/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for_roles(NODE, self._hook)),
+                web.get(
+                    "/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}",
+                    self._for_roles(NODE, self._get_checkpoint_file),
+                ),
+                web.put(
+                    "/v1/checkpoint/{tier:memory|erasure}/{path:.+}",
+                    self._for_roles(NODE, self._put_checkpoint_file),
+                ),
+                web.post(
+                    "/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for_roles(NODE, self._hook)
+                ),
                 web.post("/v1/probe", self._for_roles(OPERATOR, self._probe)),
                 web.put("/v1/crl", self._for_roles(OPERATOR, self._crl)),
                 web.get("/metrics", self._for_roles(ANY, self._metrics)),

@@ -149,7 +149,11 @@ def _park(arguments: argparse.Namespace) -> int:
     home = Home(arguments.home)
     config = home.config()
     os.environ.update(session_environment(home, config, job=""))
-    activity = "waiting for a rank" if _agent_is_listening(home) else f"waiting for `gridagent serve --home {home.root}`"
+    activity = (
+        "waiting for a rank"
+        if _agent_is_listening(home)
+        else f"waiting for `gridagent serve --home {home.root}`"
+    )
     print(f"gridagent: spare on node {config.node}, {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park

@@ -73,7 +73,9 @@ class Daemon:
         self.samples = Samples()
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
-        self.sessions = Sessions(home.socket, self.spool, self.launches, self._on_session_request, successor=successor)
+        self.sessions = Sessions(
+            home.socket, self.spool, self.launches, self._on_session_request, successor=successor
+        )
         self.lease = Lease(home.lease_file)
         self.freezes = Freezes(home.freeze_file)
         self._cordons = Cordons(home.node_file)
@@ -94,7 +96,9 @@ class Daemon:
             home.reset_lock,
         )
         self._reset.resolve_interrupted(self.log)
-        self._maintenance = maintenance.NodeMaintenance(home, config, self._reset, self._cordons, self.samples, self.spool)
+        self._maintenance = maintenance.NodeMaintenance(
+            home, config, self._reset, self._cordons, self.samples, self.spool
+        )
         self._caps = PowerCaps(home.caps_file, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)

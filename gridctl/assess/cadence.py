@@ -69,8 +69,16 @@ def advise(conditions: Conditions, now_s: float, uniform: Callable[[], float]) -
     """
     lifetimes = _draw_lifetimes(conditions, uniform)
     daly = daly_s(conditions.mtti_s, conditions.stall_s)
-    best = min({max(daly * factor, conditions.write_s) for factor in _FACTORS}, key=lambda s: _lost_share(conditions, s, lifetimes))
-    intervals = {"young": young_s(conditions.mtti_s, conditions.stall_s), "daly": daly, "monte-carlo": best, "now": now_s}
+    best = min(
+        {max(daly * factor, conditions.write_s) for factor in _FACTORS},
+        key=lambda s: _lost_share(conditions, s, lifetimes),
+    )
+    intervals = {
+        "young": young_s(conditions.mtti_s, conditions.stall_s),
+        "daly": daly,
+        "monte-carlo": best,
+        "now": now_s,
+    }
     found = []
     for by, interval_s in intervals.items():
         if interval_s:
@@ -92,5 +100,8 @@ def _draw_lifetimes(conditions: Conditions, uniform: Callable[[], float]) -> lis
 def _lost_share(conditions: Conditions, interval_s: float, lifetimes: Sequence[tuple[float, float]]) -> float:
     """Return the share of wall time lost. Only intervals checkpointed before the next fault are kept."""
     period_s = max(interval_s, conditions.write_s) + conditions.stall_s
-    kept = sum(rate * (max(0.0, life_s - conditions.restart_s - conditions.write_s) // period_s) for life_s, rate in lifetimes)
+    kept = sum(
+        rate * (max(0.0, life_s - conditions.restart_s - conditions.write_s) // period_s)
+        for life_s, rate in lifetimes
+    )
     return 1 - kept * interval_s / sum(rate * life_s for life_s, rate in lifetimes)

@@ -31,7 +31,9 @@ def fleet_limit(caps: Caps, nodes: int) -> int:
     return min(caps.fleet_hour_max, max(caps.fleet_hour_min, int(caps.fleet_hour_share * nodes)))
 
 
-def exceeded_limits(caps: Caps, handovers: Iterable[HandoverRecord], proposed: HandoverRecord, nodes: int) -> list[str]:
+def exceeded_limits(
+    caps: Caps, handovers: Iterable[HandoverRecord], proposed: HandoverRecord, nodes: int
+) -> list[str]:
     """Describe each limit that `proposed` would exceed; [] if it is allowed.
 
     Time differences are absolute, so that recent actions still count after the clock is set back.
@@ -39,7 +41,9 @@ def exceeded_limits(caps: Caps, handovers: Iterable[HandoverRecord], proposed: H
     if proposed.recovery:
         return []
     before = [
-        action for action in handovers if not action.recovery and abs(proposed.t_unix_s - action.t_unix_s) < DAY_S
+        action
+        for action in handovers
+        if not action.recovery and abs(proposed.t_unix_s - action.t_unix_s) < DAY_S
     ]
     hour = [action for action in before if abs(proposed.t_unix_s - action.t_unix_s) < HOUR_S]
     node_count = sum(action.node == proposed.node for action in before)

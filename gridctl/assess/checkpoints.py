@@ -73,7 +73,9 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
     for series in by_series(_checkpoint(name, group, marks) for name, group in named.items()):
         trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
         histories = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
-        rewinds = max(histories, key=lambda history: history[-1][1] if history else -1)  # the latest rewind wins
+        rewinds = max(
+            histories, key=lambda history: history[-1][1] if history else -1
+        )  # the latest rewind wins
         marked = [
             replace(
                 c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)
@@ -151,7 +153,10 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
     if len({copy.sha256 for copy in copies}) > size:
         return "incomplete", "two processes wrote the same rank's shard"
     if not seen and (revoked := {copy.shard.node for copy in copies if copy.revoked}):
-        return "untrusted", f"signed by revoked node {join_names(revoked)}, and not seen before the revocation"
+        return (
+            "untrusted",
+            f"signed by revoked node {join_names(revoked)}, and not seen before the revocation",
+        )
     if len(replicas := {copy.shard.replicas for copy in copies}) > len(dict(replicas)):
         return "rejected", "parameters or optimizer state differ between ranks that should be replicas"
     for rank, group in ranks.items():
@@ -177,7 +182,9 @@ def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str
         before = [c for c in among if suspect and (c.epoch, c.step) < (suspect.epoch, suspect.step)][-1:]
         for t_unix_s in (*suspicions[:1], *suspicions[-_SUSPICIONS:]):
             earlier = [c for c in among if c.t_unix_s < t_unix_s]
-            certainly_earlier = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
+            certainly_earlier = [
+                c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s
+            ]
             before += (certainly_earlier[-1:] or earlier[:1]) + earlier[-1:]
         yield from ((c.id, "last before a suspect step") for c in before)
     for among in (good, [c for c in series if c.state != "retired"]):
@@ -209,7 +216,9 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
             in_tier = [c for c in trusted if any(copy.tier == tier for copy in c.copies)]
             good = [c for c in in_tier if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
             oldest = in_tier.index(good[0]) if len(good) == count else 0
-            parts = [c for c in in_tier[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")]
+            parts = [
+                c for c in in_tier[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")
+            ]
             found += [
                 Removal(c.id, tier, sorted({copy.holder for copy in c.copies if copy.tier == tier}))
                 for c in (*in_tier[:oldest], *parts[:-count])

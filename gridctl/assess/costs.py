@@ -155,7 +155,9 @@ def compare(situation: Situation, prior: Priors) -> Comparison:
         range_of_p = list(situation.p_fault_range or (p_fault,))
     else:
         p_fault, basis = _base_probability(situation, prior, None), _base_text(situation, prior)
-        range_of_p = [_base_probability(situation, prior, rate) for rate in (prior.fault.low, prior.fault.high)]
+        range_of_p = [
+            _base_probability(situation, prior, rate) for rate in (prior.fault.low, prior.fault.high)
+        ]
     now = _now(situation, prior)
     deferred = _deferred(situation, prior, p_fault, basis)
     outcomes = {_cheaper(now, _deferred(situation, prior, p, basis)) for p in range_of_p}

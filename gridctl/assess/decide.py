@@ -154,7 +154,9 @@ def _action_for(finding: Finding) -> str:
 
 def _by_cost(case: Case, cheapest: str) -> str:
     """Return the action that the costs call for: "none" without a significant finding."""
-    seen = any(_action_for(finding) != "none" and finding.fault not in _SWAP_WONT_HELP for finding in case.findings)
+    seen = any(
+        _action_for(finding) != "none" and finding.fault not in _SWAP_WONT_HELP for finding in case.findings
+    )
     if case.ranks and seen and case.forecast.p_24h > case.forecast.base_24h:
         return cheapest
     return "none"
@@ -258,7 +260,9 @@ def alternatives(case: Case) -> list[Alternative]:
     if case.device_ranks:
         rungs.insert(3, "evacuate_device")
     return [
-        Alternative(action=rung, cost=_cost(case, rung, case.forecast.p), refused=_why_unavailable(case, rung))
+        Alternative(
+            action=rung, cost=_cost(case, rung, case.forecast.p), refused=_why_unavailable(case, rung)
+        )
         for rung in rungs
     ]
 

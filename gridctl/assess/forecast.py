@@ -219,7 +219,9 @@ def _boost(
 def _signal_basis(signal: Signal, fault_class: FaultClass, base: Base) -> str:
     observed = base.signals.get(signal.kind)
     figures = (
-        "figures partly guessed" if "guess" in (signal.basis, fault_class.coverage_basis) else "published figures"
+        "figures partly guessed"
+        if "guess" in (signal.basis, fault_class.coverage_basis)
+        else "published figures"
     )
     text = f"signal {signal.kind} ({figures})"
     return (

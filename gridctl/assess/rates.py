@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from gridctl.assess.costs import After, Priors, Repeat, read_data_file, priors
+from gridctl.assess.costs import After, Priors, Repeat, priors, read_data_file
 from gridctl.errors import ConfigError
 from gridctl.rules.tables import parse_table
 

@@ -176,7 +176,10 @@ FaultsBetween = Callable[[str, float, float], set[str]]
 
 
 def hindcast(
-    entries: Iterable[Entry], known: Tables, gpus: Mapping[str, int], faults_between: FaultsBetween | None = None
+    entries: Iterable[Entry],
+    known: Tables,
+    gpus: Mapping[str, int],
+    faults_between: FaultsBetween | None = None,
 ) -> Iterator[Outcome]:
     """Yield each day's forecast, made from the records up to its start, with its outcome.
 

@@ -88,4 +88,6 @@ def _links(devices: Mapping[str, Sample]) -> list[tuple[float, float]]:
 
 
 def _share(links: Sequence[tuple[float, float]], capacity_gbps: float | None = None) -> float | None:
-    return sum(used for used, _ in links) / (capacity_gbps or sum(rate for _, rate in links)) if links else None
+    return (
+        sum(used for used, _ in links) / (capacity_gbps or sum(rate for _, rate in links)) if links else None
+    )

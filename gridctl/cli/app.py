@@ -192,6 +192,8 @@ def run(words: list[str]) -> NoReturn:
                 print_notice(line)
         sys.exit(code_for(error))
     except OSError as error:
-        print_notice(f"gridctl: {error.strerror or error}" + (f": {error.filename}" if error.filename else ""))
+        print_notice(
+            f"gridctl: {error.strerror or error}" + (f": {error.filename}" if error.filename else "")
+        )
         sys.exit(Exit.ERROR)
     sys.exit(Exit.OK)

@@ -85,4 +85,10 @@ class Console:
 
 def to_gate(confirmation: Consent, digest: str = "") -> Gate:
     """Convert a `Consent` to the `Gate` that the controller expects."""
-    return Gate(digest=digest, who=confirmation.who, reason=confirmation.reason, typed=confirmation.typed, yes=confirmation.yes)
+    return Gate(
+        digest=digest,
+        who=confirmation.who,
+        reason=confirmation.reason,
+        typed=confirmation.typed,
+        yes=confirmation.yes,
+    )

@@ -22,4 +22,6 @@ CALLS_SHOWN = (
 
 def calls_page(calls: Sequence[DryCall]) -> Page:
     """Return a page with one row per call, in order."""
-    return Page(data=[to_full_builtins(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN)
+    return Page(
+        data=[to_full_builtins(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN
+    )

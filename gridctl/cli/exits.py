@@ -2,7 +2,7 @@
 
 import enum
 
-from gridctl.errors import ConfigError, GridctlError, Refused, ControllerUnavailable, UsageError
+from gridctl.errors import ConfigError, GridctlError, NoResponse, Refused, UsageError
 
 
 class Exit(enum.IntEnum):
@@ -42,7 +42,7 @@ def code_for(error: GridctlError) -> Exit:
         if error.code.startswith("unknown-"):
             return Exit.NOT_FOUND
         return Exit.UNKNOWN if error.code in _UNKNOWN else Exit.REFUSED
-    if isinstance(error, ControllerUnavailable):
+    if isinstance(error, NoResponse):
         return Exit.UNKNOWN
     if isinstance(error, ConfigError | UsageError):
         return Exit.USAGE

@@ -11,8 +11,8 @@ from gridctl.cli.context import Console, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Page, duration, to_full_builtins, local_time, present, print_preview
-from gridctl.errors import Refused, ControllerUnavailable
+from gridctl.cli.page import Page, duration, local_time, present, print_preview, to_full_builtins
+from gridctl.errors import NoResponse, Refused
 from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Run, StepRun
 
@@ -107,12 +107,14 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     except KeyboardInterrupt:
         print_notice(f"The run continues. To follow it again: gridctl run attach {run.id}")
         raise typer.Exit(Exit.INTERRUPTED) from None
-    except ControllerUnavailable:
+    except NoResponse:
         print_notice(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
         raise
     present(run_page(run), form)
     if run.state == "done":
         return
     if run.state not in ENDS:
-        print_notice(f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}")
+        print_notice(
+            f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}"
+        )
     raise typer.Exit(Exit.RUN_ABORTED)

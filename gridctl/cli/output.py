@@ -237,7 +237,9 @@ def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = Tr
     writer = csv.writer(out, lineterminator="\n")
     if header:
         writer.writerow([_quote_formula(escape(column.title)) for column in columns])
-    writer.writerows([[_quote_formula(escape(flatten(column.value(item)))) for column in columns] for item in items])
+    writer.writerows(
+        [[_quote_formula(escape(flatten(column.value(item)))) for column in columns] for item in items]
+    )
     return out.getvalue()
 
 

@@ -18,13 +18,13 @@ from gridctl.cli.output import (
     as_csv,
     as_json,
     as_yaml,
-    escape,
-    emit,
-    use_colour,
     colour_state,
+    emit,
+    escape,
     print_notice,
     table,
     terminal_width,
+    use_colour,
 )
 
 T = TypeVar("T")
@@ -110,7 +110,12 @@ def listing(
     matching = filter_items(all_items, columns, where)
     if all_items and not matching:
         empty = f"no match for {where} in {plural(len(all_items), 'row')}"
-    return Page(data=[to_full_builtins(to_data(item)) for item in matching], columns=columns, items=matching, empty=empty)
+    return Page(
+        data=[to_full_builtins(to_data(item)) for item in matching],
+        columns=columns,
+        items=matching,
+        empty=empty,
+    )
 
 
 def filter_items(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[Any]:
@@ -149,7 +154,9 @@ def print_preview(page: Page) -> None:
         print_notice(line)
 
 
-def fetch_and_present(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch: bool = False) -> T:
+def fetch_and_present(
+    fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch: bool = False
+) -> T:
     """Fetch and print a value. With `watch`, poll forever and print again whenever the data changes."""
     value = fetch()
     if not watch:

@@ -11,7 +11,7 @@ import msgspec
 
 from gridagent.journal import Record
 from gridagent.wire import Blocker
-from gridctl.errors import ConfigError, GridctlError, ControllerTimeout, Refused, ControllerUnavailable
+from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse, Refused
 from gridctl.home import Home
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
@@ -20,7 +20,7 @@ from gridctl.model.live import Live
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.notices import NotifyStatus, Silence, SilenceRequest
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.runs import IncidentAction, Incident, Run
+from gridctl.model.runs import Incident, IncidentAction, Run
 from gridctl.model.slurm import SlurmRequest
 from gridctl.model.topology import Latency
 from gridctl.ports.lines import Lines
@@ -145,7 +145,9 @@ class Client:
 
         The answer is "ok" or why the node gets the freeze later; with a "refused" key, why it never will.
         """
-        return self._call("POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
+        return self._call(
+            "POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S
+        )
 
     def thaw(self, scope: str, gate: Gate) -> list[dict[str, str]]:
         return self._call("POST", "/v1/thaw", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
@@ -243,11 +245,11 @@ class Client:
             self._open.discard(connection)
             connection.close()
 
-    def _unanswered(self, error: Exception) -> ControllerUnavailable:
+    def _unanswered(self, error: Exception) -> NoResponse:
         path = self._home.socket
         if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: the backlog is full
             why = "its response was cut off" if isinstance(error, IncompleteRead) else error
-            return ControllerUnavailable(f"no controller answers on {path}: {why}")
+            return NoResponse(f"no controller answers on {path}: {why}")
         pid = _pid(self._home) or "PID"
         return ControllerTimeout(
             f"the controller (process {pid}) timed out on {path}: it is suspended or hung."

@@ -7,7 +7,7 @@ import sys
 import time
 
 from gridctl.client.api import Client, is_listening
-from gridctl.errors import GridctlError, ControllerTimeout, ControllerUnavailable
+from gridctl.errors import ControllerTimeout, GridctlError, NoResponse
 from gridctl.home import Home
 
 #: Time to import, read the journal and poll every node once, on a loaded machine.
@@ -34,7 +34,7 @@ def ensure_running(home: Home) -> Client:
     try:
         child = _spawn(home)
     except OSError as error:
-        raise ControllerUnavailable(f"cannot start a controller in {home.state}: {error.strerror}") from None
+        raise NoResponse(f"cannot start a controller in {home.state}: {error.strerror}") from None
     until_s = time.monotonic() + START_S
     while time.monotonic() < until_s:
         if running := _running(home):
@@ -44,7 +44,7 @@ def ensure_running(home: Home) -> Client:
             if not _locked(home):  # otherwise another controller won the race and is starting
                 break
         time.sleep(POLL_S)
-    failure = ControllerUnavailable(f"the controller did not come up; last lines of {home.log}:")
+    failure = NoResponse(f"the controller did not come up; last lines of {home.log}:")
     failure.add_note(_tail(home, before))
     raise failure
 
@@ -55,14 +55,14 @@ def _running(home: Home) -> Client | None:
         return connect_running(home)
     except ControllerTimeout:
         raise
-    except ControllerUnavailable:
+    except NoResponse:
         return None
 
 
 def connect_running(home: Home) -> Client:
-    """Return a client of the running controller. Raises `ControllerUnavailable` or `ControllerTimeout`."""
+    """Return a client of the running controller. Raises `NoResponse` or `ControllerTimeout`."""
     if not is_listening(home):
-        raise ControllerUnavailable(
+        raise NoResponse(
             f"no controller listens on {home.socket}; `gridctl watch` starts one, as do most other commands"
         )
     client = Client(home)

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.detect.hardware.gpu import Cleared, Device
-from gridctl.detect.hardware.gpu_log import KernelLog, suppressed, mark_late
+from gridctl.detect.hardware.gpu_log import KernelLog, mark_late, suppressed
 from gridctl.detect.hardware.host_log import HostLog
 from gridctl.detect.hardware.job_log import program_findings
 from gridctl.detect.hardware.memory import Memory
 from gridctl.detect.hardware.repeats import RepeatFaults
 from gridctl.detect.hardware.stale import Stale
 from gridctl.detect.hardware.thresholds import Levels
-from gridctl.detect.liveness.heartbeat import unreachable_finding, silence_finding
+from gridctl.detect.liveness.heartbeat import silence_finding, unreachable_finding
 from gridctl.detect.liveness.holds import Holds
 from gridctl.detect.liveness.missing_gpus import MissingGpus
 from gridctl.detect.liveness.node_heartbeat import NodeLiveness
@@ -166,10 +166,14 @@ class NodeWatch:
             yield self._verdict(now_unix_s, "blind", [why], "heartbeat.silent")
         if others := self.pulse.missed_by(now_unix_s):
             why = f"{silence}, and {', '.join(others[:8])} cannot reach it"
-            yield from self._unreachable(unreachable_finding(now_unix_s, name, why, "heartbeat.two-observers"), progressing_job)
+            yield from self._unreachable(
+                unreachable_finding(now_unix_s, name, why, "heartbeat.two-observers"), progressing_job
+            )
         elif hung_job and not self.pulse.reached:
             why = f"{silence}, and {hung_job} has not completed a step since"
-            yield from self._unreachable(unreachable_finding(now_unix_s, name, why, "heartbeat.job-stands"), "")
+            yield from self._unreachable(
+                unreachable_finding(now_unix_s, name, why, "heartbeat.job-stands"), ""
+            )
         known = self.holds.excuses_silence(silent_s) or self.findings.keys() & _SILENCE_KEYS
         if silent_s >= self._policy.thresholds.blind.absent_s and not known:
             what = "it has not come back from a planned reboot" if self.holds else "state unknown"
@@ -345,7 +349,9 @@ class NodeWatch:
         calm = self._calm and line.boot == self._boot and self.verdict != "blind"
         return calm and self.try_skip_normalized(line.v, free_mib, line.t_unix_s, now_unix_s, shape.busy)
 
-    def try_skip_normalized(self, body: Any, free_mib: Value, t_unix_s: float, now_unix_s: float, busy: int) -> bool:
+    def try_skip_normalized(
+        self, body: Any, free_mib: Value, t_unix_s: float, now_unix_s: float, busy: int
+    ) -> bool:
         """Like `try_skip`, for the normalized body of a `calm` node's line. `busy`, `free_mib`: see `Shape`."""
         still = self._still.get(body.device)
         if still is None or not still.equals(body):
@@ -447,7 +453,9 @@ class NodeWatch:
         found, rule = self._grounds()
         if found:
             state, why = "faulty", [line for finding in found for line in finding.why]
-        elif significant := [f for f in self.findings.values() if SEVERITIES.index(f.severity) >= _WARNING_INDEX]:
+        elif significant := [
+            f for f in self.findings.values() if SEVERITIES.index(f.severity) >= _WARNING_INDEX
+        ]:
             state, why, rule = "suspect", [line for f in significant for line in f.why], significant[0].rule
         else:
             state, why, rule = "healthy", ["no significant findings"], ""

@@ -116,7 +116,9 @@ class Watch:
         jobs = () if self._shared_silence_reason(node.facts, now_unix_s) else sorted(self._jobs.get(name, ()))
         job, step_unix_s = self._progress.hung_job(jobs, name, heard_unix_s, now_unix_s, self._busy)
         progressed = node.pulse.silent_s(step_unix_s) > 0  # the job made steps while this node was silent
-        progressing_job = self._progress.progressing_job(jobs, name, node.pulse.observers.missed_s, now_unix_s)
+        progressing_job = self._progress.progressing_job(
+            jobs, name, node.pulse.observers.missed_s, now_unix_s
+        )
         return list(node.tick(now_unix_s, "" if progressed else job, progressing_job))
 
     def _update_silent(self, now_unix_s: float) -> None:

@@ -15,7 +15,7 @@ from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import Row, rows_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 from gridctl.rules.tables import builtin, xid_row
 
 #: The kind of an error by its text; the first match wins.
@@ -180,7 +180,10 @@ def _site(errors: list[Error], lines: int) -> Diagnosis | None:
     own = [error for error in errors if error.kind not in ("consequence", "app")]
     best: list[Error] = []
     for group in _windows(own, limit["site_window_s"]):
-        kinds, racks = _hosts_by(group, lambda error: error.kind), set(_hosts_by(group, lambda error: error.rack)) - {""}
+        kinds, racks = (
+            _hosts_by(group, lambda error: error.kind),
+            set(_hosts_by(group, lambda error: error.rack)) - {""},
+        )
         hosts = {error.host for error in group}
         supply = kinds.get("power", set()) | kinds.get("heat", set())
         many = len(kinds) >= limit["site_kinds_min"] or 2 * len(supply) > len(hosts)

@@ -14,7 +14,12 @@ from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, TimelineEntry
 
 #: Timeline wording of an operator's action, by the audit record's `what`.
-ACTION_TEXTS = {"note": "added a note", "link": "linked", "ack": "acknowledged it", "assign": "assigned it to"}
+ACTION_TEXTS = {
+    "note": "added a note",
+    "link": "linked",
+    "ack": "acknowledged it",
+    "assign": "assigned it to",
+}
 _DAY_S = 86400.0
 
 
@@ -110,7 +115,9 @@ class Incidents:
 
     def _pack(self, now_unix_s: float) -> None:
         self._packed_unix_s = now_unix_s
-        for name in [name for name, incident in self._recent.items() if _closed_long_ago(incident, now_unix_s)]:
+        for name in [
+            name for name, incident in self._recent.items() if _closed_long_ago(incident, now_unix_s)
+        ]:
             self._packed[name] = zlib.compress(msgspec.json.encode(self._recent.pop(name)), 1)
 
     def _merged(self, name: str, before: str, now: str) -> None:
@@ -170,7 +177,13 @@ def _state(incident: Incident, record: Record) -> dict[str, Any]:
     by = data.get("who", "")
     fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": by}
     reset_fields = fresh if incident.state == "closed" else {}
-    return {"state": "open", "closed_unix_s": 0.0, "kind": data["kind"], "title": data["title"], **reset_fields}
+    return {
+        "state": "open",
+        "closed_unix_s": 0.0,
+        "kind": data["kind"],
+        "title": data["title"],
+        **reset_fields,
+    }
 
 
 def _operator_changes(incident: Incident, record: Record) -> dict[str, Any]:
@@ -200,7 +213,9 @@ def describe_record(record: Record) -> str:
             return _with_reasons(f"{data['type']} {data['kind']} on {data['device']}", data)
         case "decision" if data["type"] == "choice":
             action = data["action"]
-            return _with_reasons("no action needed" if action == "none" else f"recommended action {action}", data)
+            return _with_reasons(
+                "no action needed" if action == "none" else f"recommended action {action}", data
+            )
         case "decision":
             what = data.get("decision") or data["type"]
             return _with_reasons(f"{what} ({data['kind']})", data)

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridctl.model.maintenance import QuarantineCase, Maintenance, MaintenanceEntry
+from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase
 from gridctl.model.plans import Gate
 
 

@@ -40,7 +40,9 @@ class JournalState:
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
         self.notifications = NoticeHistory()  #: notifications sent, and silences
         self.freezes: dict[str, dict[str, Any]] = {}  #: scope -> the newest freeze or thaw of it
-        self.unwritten: list[dict[str, Any]] = []  #: records of freezes in force that could not be written yet
+        self.unwritten: list[
+            dict[str, Any]
+        ] = []  #: records of freezes in force that could not be written yet
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that its freeze or thaw has not reached
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint

@@ -32,7 +32,11 @@ class DeviceLog:
             return
         known = self._newest.setdefault(record.node, {})
         if device in known or len(known) < DEVICES_MAX:
-            about = {name: text for name in _IDENTITY_FIELDS if isinstance(text := record.v.get(name), str) and text}
+            about = {
+                name: text
+                for name in _IDENTITY_FIELDS
+                if isinstance(text := record.v.get(name), str) and text
+            }
             before = known[device].about if device in known else {}
             if all(about[n] == before[n] for n in ("pci", "uuid") if n in about and n in before):
                 about = before | about  # the same device
@@ -47,7 +51,10 @@ class DeviceLog:
     def gpu_power_w(self, nodes: Iterable[str]) -> float | None:
         """Return the mean of the latest power readings of these nodes' GPUs, or None if there are none."""
         gpus = (
-            sample for node in nodes for device, sample in self.samples_for(node).items() if device.startswith("gpu:")
+            sample
+            for node in nodes
+            for device, sample in self.samples_for(node).items()
+            if device.startswith("gpu:")
         )
         powers_w = [
             power_w for sample in gpus if (power_w := number(sample.values.get("power_w"))) is not None

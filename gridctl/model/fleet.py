@@ -92,13 +92,20 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def replication(self) -> Replication | None:
         """Return the series and cadence of the job's snapshots."""
-        return next(filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES)), None)
+        return next(
+            filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES)), None
+        )
 
     @property
     def checkpointing(self) -> Checkpointing | None:
         """Return the series and schedule of the job's checkpoints."""
         return next(
-            (saving.order for r in self.ranks if r.state in ACTIVE_STATES and (saving := r.protection.saving)), None
+            (
+                saving.order
+                for r in self.ranks
+                if r.state in ACTIVE_STATES and (saving := r.protection.saving)
+            ),
+            None,
         )
 
     @property

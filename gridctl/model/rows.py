@@ -80,7 +80,9 @@ def _gpus(count: int) -> tuple[str, ...]:
     return tuple(f"gpu:{number}" for number in range(count))
 
 
-def _fresh_readings(gpus: int, samples: Mapping[str, Sample], now_node_s: float) -> list[dict[str, Any] | None]:
+def _fresh_readings(
+    gpus: int, samples: Mapping[str, Sample], now_node_s: float
+) -> list[dict[str, Any] | None]:
     """Return each GPU's current values, or None if it has no fresh sample by the node's clock."""
     found = map(samples.get, _gpus(gpus))
     return [

@@ -155,7 +155,9 @@ class AlertmanagerEntry(msgspec.Struct, frozen=True, rename="camel"):
     status: dict[str, Any] = {}
 
 
-def superseded_alerts(posted: list[dict[str, Any]], existing: list[AlertmanagerEntry], now_unix_s: float) -> list[dict[str, Any]]:
+def superseded_alerts(
+    posted: list[dict[str, Any]], existing: list[AlertmanagerEntry], now_unix_s: float
+) -> list[dict[str, Any]]:
     """Return bodies that end the alerts superseded by `posted`: a new severity or kind makes a new alert."""
     labels = {(alert["labels"]["route"], alert["labels"]["incident"]): alert["labels"] for alert in posted}
     return [

@@ -126,7 +126,9 @@ class NoticeHistory:
         )
 
 
-def due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory) -> list[Notice]:
+def due(
+    now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory
+) -> list[Notice]:
     """Return the notices to send now, oldest thread first.
 
     `subjects` is by id, and must include all open incidents and all those in a thread of `history`.
@@ -134,7 +136,9 @@ def due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, hist
     return list(_due(now_unix_s, subjects, config, history))
 
 
-def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory) -> Iterator[Notice]:
+def _due(
+    now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory
+) -> Iterator[Notice]:
     routes = {route.name: route for route in config.route}
     new = _new_groups(now_unix_s, subjects, config, history)
     for (route_name, _), thread in list(history.threads.items()):
@@ -181,7 +185,12 @@ def _new_groups(
 
 
 def _ongoing_notices(
-    now_unix_s: float, route: Route, thread: Thread, members: list[Subject], joined: list[Subject], history: NoticeHistory
+    now_unix_s: float,
+    route: Route,
+    thread: Thread,
+    members: list[Subject],
+    joined: list[Subject],
+    history: NoticeHistory,
 ) -> Iterator[Notice]:
     unacked = [member for member in [*members, *joined] if not member.acked_by]
     if not unacked:
@@ -200,7 +209,9 @@ def _ongoing_notices(
                 yield _notice(thread, receiver, "grown", names)
     # An incident that joined after the others were acknowledged gets its own escalation delay.
     joined_unix_s = min(-inf if member.id == thread.id else member.opened_unix_s for member in unacked)
-    yield from _escalation_notices(now_unix_s - max(thread.opened_unix_s, joined_unix_s), route, thread, names)
+    yield from _escalation_notices(
+        now_unix_s - max(thread.opened_unix_s, joined_unix_s), route, thread, names
+    )
 
 
 def _escalation_notices(waited_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:

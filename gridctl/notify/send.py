@@ -118,7 +118,9 @@ async def _alertmanager(http: "httpx.AsyncClient", root: str, message: Message, 
         await _request(http, f"{root}/silence/{quote(name, safe='')}", None, secret, method="DELETE")
 
 
-async def _list_entries(http: "httpx.AsyncClient", url: str, filter_text: str, bearer: str) -> list[messages.AlertmanagerEntry]:
+async def _list_entries(
+    http: "httpx.AsyncClient", url: str, filter_text: str, bearer: str
+) -> list[messages.AlertmanagerEntry]:
     """Return Alertmanager's alerts or silences; [] if unreadable, as some allow writes but not reads."""
     async with http.stream("GET", url, params={"filter": filter_text}, headers=_headers(bearer)) as response:
         body = await _read_prefix(response, _LISTING_BYTES_MAX)
@@ -162,7 +164,10 @@ async def _request(
         text = messages.one_line((await _read_prefix(response, _ERROR_BYTES_MAX)).decode(errors="replace"))
         wait = response.headers.get("Retry-After", "")
         retry_after_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
-        raise DeliveryError(f"{_url_origin(url)} returned {response.status_code}: {text}", min(retry_after_s, _RETRY_AFTER_MAX_S))
+        raise DeliveryError(
+            f"{_url_origin(url)} returned {response.status_code}: {text}",
+            min(retry_after_s, _RETRY_AFTER_MAX_S),
+        )
 
 
 class _Smtp(smtplib.SMTP):

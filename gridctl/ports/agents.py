@@ -149,7 +149,9 @@ class Agents:
         decode = msgspec.json.Decoder(StreamRecord).decode
         target = f"{url}/v1/stream"
         try:
-            async with self._open_response("GET", target, STREAM_SILENCE_S, params={"after": after}) as response:
+            async with self._open_response(
+                "GET", target, STREAM_SILENCE_S, params={"after": after}
+            ) as response:
                 lines = Lines()
                 async for chunk in response.aiter_bytes():
                     for line in lines.feed(chunk):

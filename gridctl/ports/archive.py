@@ -44,7 +44,9 @@ class ArchiveFile:
         self._file.write(data)
         self.size += len(data)
         if self.size > self._declared.bytes:
-            raise ArchiveMismatch(f"received more than the {self._declared.bytes} bytes that the node declared")
+            raise ArchiveMismatch(
+                f"received more than the {self._declared.bytes} bytes that the node declared"
+            )
 
     def commit(self) -> None:
         """Verify all digests and rename the file to its final name."""

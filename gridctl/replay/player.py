@@ -78,7 +78,10 @@ class SeekableReplay:
     def seek_next_event(self) -> None:
         """Advance to the next event, or to the end."""
         count, last = len(self.events), self.events[-1] if self.events else None
-        while (len(self.events), self.events[-1] if self.events else None) == (count, last) and self._read_next():
+        while (len(self.events), self.events[-1] if self.events else None) == (
+            count,
+            last,
+        ) and self._read_next():
             pass
         self.t_s = max(self.t_s, self._playback.now_s)
 

@@ -71,7 +71,9 @@ class Scorer:
     def feed(self, line: Line) -> None:
         """Consume one line."""
         if line["type"] == "verdict":
-            self._track_unmonitored(line["node"], line["t"], line["kind"] == "blind" or line["rule"].startswith("blind."))
+            self._track_unmonitored(
+                line["node"], line["t"], line["kind"] == "blind" or line["rule"].startswith("blind.")
+            )
         if line["type"] != "suppressed" and (line["type"] != "verdict" or line["preempt_job"]):
             self._rows.append(line)
 

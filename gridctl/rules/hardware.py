@@ -5,7 +5,7 @@ from functools import cache
 
 import msgspec
 
-from gridctl.rules.tables import PolicyRow, read_data_file, parse_table
+from gridctl.rules.tables import PolicyRow, parse_table, read_data_file
 
 
 class Rule(PolicyRow, frozen=True, kw_only=True):

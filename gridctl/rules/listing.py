@@ -13,8 +13,8 @@ from gridctl.rules.tables import (
     PolicyRow,
     SourceRow,
     builtin,
-    read_data_file,
     parse_table,
+    read_data_file,
     xid_row,
 )
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.diagnosis import Diagnosis, Why
-from gridctl.rules.tables import PolicyRow, read_data_file, parse_table
+from gridctl.rules.tables import PolicyRow, parse_table, read_data_file
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _EVIDENCE_CHARS_MAX = 240

@@ -348,7 +348,9 @@ def builtin() -> DetectPolicy:
         recovery={
             row.value: row for row in parse_table(read_data_file("recovery.tsv"), RecoveryRow, "recovery.tsv")
         },
-        devices={row.metric: row for row in parse_table(read_data_file("device.tsv"), DeviceRow, "device.tsv")},
+        devices={
+            row.metric: row for row in parse_table(read_data_file("device.tsv"), DeviceRow, "device.tsv")
+        },
         thresholds=msgspec.convert(tomllib.loads(read_data_file("thresholds.toml")), Thresholds),
         sources=parse_table(read_data_file("sources.tsv"), SourceRow, "sources.tsv"),
         levels=_levels(parse_table(read_data_file("levels.tsv"), LevelRow, "levels.tsv")),

@@ -116,8 +116,12 @@ def build(
     if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
         text = f"{width} fragments need one node each (at most {_FRAGMENTS_MAX}); {job.name} has {len(names)}"
         raise Refused("bad-request", f"{text}: choose another --code")
-    if schedule.object_each and (unconfigured := [name for name in names if not status_of(nodes[name]).object_store]):
-        raise Refused("bad-request", f"checkpoint_object is not set in agent.toml of {join_names(unconfigured)}")
+    if schedule.object_each and (
+        unconfigured := [name for name in names if not status_of(nodes[name]).object_store]
+    ):
+        raise Refused(
+            "bad-request", f"checkpoint_object is not set in agent.toml of {join_names(unconfigured)}"
+        )
     notes = [
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         *(f"unverified for a restore: {text}" for text in report.unverified),

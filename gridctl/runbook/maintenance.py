@@ -19,7 +19,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node, active_ranks, join_names, spares
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.live import Saved
-from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, Terms, MaintenanceEntry, Work
+from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import SlurmJob
@@ -81,7 +81,9 @@ def skip_reason(fleet: FleetView, visit: MaintenanceEntry) -> str:
     return fleet.slurm.taken(node.name)
 
 
-def delays(fleet: FleetView, visit: MaintenanceEntry, terms: Terms, at_unix_s: float, end_unix_s: float) -> Iterator[str]:
+def delays(
+    fleet: FleetView, visit: MaintenanceEntry, terms: Terms, at_unix_s: float, end_unix_s: float
+) -> Iterator[str]:
     """Yield the temporary reasons why the work on a node cannot start at `at_unix_s`."""
     node = fleet.nodes[visit.node]
     if not node.reachable:
@@ -148,7 +150,9 @@ def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, Maintenan
     return found
 
 
-def plan(name: str, terms: Terms, fleet: FleetView, others: list[Maintenance], replaces: str = "") -> Maintenance:
+def plan(
+    name: str, terms: Terms, fleet: FleetView, others: list[Maintenance], replaces: str = ""
+) -> Maintenance:
     """Return the digested plan. `others` excludes the maintenance that it `replaces`. Raises `Refused`."""
     start_unix_s, end_unix_s = window(terms.window, fleet.now_unix_s)
     if max(start_unix_s, fleet.now_unix_s) + terms.per_node_s > end_unix_s:
@@ -209,7 +213,9 @@ def _named(hostlist: str, fleet: FleetView) -> list[str]:
     except ValueError as error:
         raise Refused("bad-request", str(error)) from None
     if unknown := set(names) - fleet.nodes.keys():
-        raise Refused("unknown-node", f"the fleet has no node {join_names(unknown)}; `gridctl nodes` lists them")
+        raise Refused(
+            "unknown-node", f"the fleet has no node {join_names(unknown)}; `gridctl nodes` lists them"
+        )
     return names
 
 
@@ -224,7 +230,9 @@ def _schedule(
     parked = [s for s in parked if not fleet.slurm.why_barred(s.node, start_unix_s)]
     on, racks, stops = Counter(s.node for s in parked), {s.rack for s in parked}, []
     for cost, visit in wanted.values():
-        if why := skip_reason(fleet, visit) or "; ".join(_late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)):
+        if why := skip_reason(fleet, visit) or "; ".join(
+            _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
+        ):
             yield replace(visit, why=why)
         else:
             stops.append(_due_node(fleet, visit, cost, on[visit.node]))

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from gridctl.model.fleet import Node, join_names
-from gridctl.model.maintenance import QuarantineCase, Hardware
+from gridctl.model.maintenance import Hardware, QuarantineCase
 
 
 def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Hardware:

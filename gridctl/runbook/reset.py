@@ -71,7 +71,13 @@ def build(
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
     refuse_if_fatal(list(preflight.node_blockers(node, "", policy)))
-    refuse_if_fatal([*_stalled_job_blockers(node, nodes), *process_blockers(node), *_request_blockers(request, node, samples)])
+    refuse_if_fatal(
+        [
+            *_stalled_job_blockers(node, nodes),
+            *process_blockers(node),
+            *_request_blockers(request, node, samples),
+        ]
+    )
     action = GPU if request.devices else REBOOT
     collects = not request.waiver and missing(incident, action) is not None
     return with_digest(

@@ -46,7 +46,9 @@ def note(trust_dir: Path, action: TrustAction) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        text = f"{action.what} of {action.target} succeeded, but cannot be logged in {trust_dir / FILE}: {error}"
+        text = (
+            f"{action.what} of {action.target} succeeded, but cannot be logged in {trust_dir / FILE}: {error}"
+        )
         raise TrustError(text) from None
 
 

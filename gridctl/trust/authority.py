@@ -72,7 +72,9 @@ class Authority:
     # Creating
 
     @classmethod
-    def init(cls, trust_dir: Path, fleet: str, *, ask: rootkey.Prompt | None, say: Callable[[str], Any]) -> Self:
+    def init(
+        cls, trust_dir: Path, fleet: str, *, ask: rootkey.Prompt | None, say: Callable[[str], Any]
+    ) -> Self:
         """Create a fleet's root, its issuer and the local user's operator certificate.
 
         The root key goes into the keyring, or else into a file under a passphrase from `ask` (None: no

@@ -30,7 +30,9 @@ _SERVICE = "gridctl root key"
 _SCRYPT = {"n": 1 << 17, "r": 8, "p": 1}
 
 
-def store(folder: Path, ca: x509.Certificate, key: certificates.Key, prompt: Prompt | None, report: Prompt) -> None:
+def store(
+    folder: Path, ca: x509.Certificate, key: certificates.Key, prompt: Prompt | None, report: Prompt
+) -> None:
     """Store the key of `ca` in the keyring, or else in `folder` under a passphrase.
 
     `report` receives one line with the key's location and, if it is not the keyring, the reason. Raises
@@ -93,7 +95,9 @@ def _load_from_keyring(ca: x509.Certificate) -> bytes:
 
 
 def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, prompt: Prompt) -> None:
-    passphrase = prompt(f"New passphrase for the fleet's root key, at least {PASSPHRASE_CHARS_MIN} characters: ")
+    passphrase = prompt(
+        f"New passphrase for the fleet's root key, at least {PASSPHRASE_CHARS_MIN} characters: "
+    )
     if len(passphrase) < PASSPHRASE_CHARS_MIN:
         raise TrustError(f"the passphrase is too short: at least {PASSPHRASE_CHARS_MIN} characters")
     if prompt("Repeat the passphrase: ") != passphrase:

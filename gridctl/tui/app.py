@@ -24,14 +24,14 @@ from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
-from gridctl.tui.data.feed import Feed, Lost, KeyPriority, Told, in_thread
+from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Told, in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
 from gridctl.tui.settings.keys import bindings
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
-from gridctl.tui.terminal.monochrome import Colourless, AsciiFilter
+from gridctl.tui.terminal.monochrome import AsciiFilter, Colourless
 from gridctl.tui.terminal.screen_diff import ScreenDiffApp
 from gridctl.tui.typeahead import handle_key_now
 from gridctl.tui.views.base import Change, View
@@ -44,7 +44,7 @@ from gridctl.tui.views.registry import ABOUT, BY_NUMBER, OTHERS
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
-from gridctl.tui.widgets.status_bar import SUMMARY_FIELDS, fleet_summary, hints, footer_text
+from gridctl.tui.widgets.status_bar import SUMMARY_FIELDS, fleet_summary, footer_text, hints
 from gridctl.tui.widgets.table import Table
 from gridctl.tui.widgets.text import short
 from gridctl.visible import visible
@@ -333,7 +333,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         elif self.current_view.name != name:
             help_view = self.views[name]
             assert isinstance(help_view, HelpView)
-            help_view.take(self.current_view)
+            help_view.capture(self.current_view)
             self.go(name, self.current_view.name)
 
     def action_return(self) -> None:
@@ -409,7 +409,9 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def offers(self, view: View) -> list[tuple[str, str, str]]:
         """Return keys, text and obstacle of each action that fits what the view points at."""
-        return [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.action_flow.offers(view)]
+        return [
+            (f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.action_flow.offers(view)
+        ]
 
     def action_acts(self) -> None:
         """Show the action menu for the marked rows or the row under the cursor."""

@@ -158,7 +158,9 @@ def test_every_verb_has_a_key_of_its_own_and_a_command() -> None:
         assert len(keys) == len(set(keys)), kind
     assert not {v.key for v in VERBS if v.on == "node"} & {v.key for v in VERBS if v.on == "fleet"}
     for verb in VERBS:
-        twin = verb.cli_command("a b; rm -rf", Answers(who="ann", reason="it's", value="$x" if verb.value else ""))
+        twin = verb.cli_command(
+            "a b; rm -rf", Answers(who="ann", reason="it's", value="$x" if verb.value else "")
+        )
         assert twin.startswith("gridctl ")
         assert "'a b; rm -rf'" in twin
         assert verb.level == "looks" or verb.name == "collect" or "'it'\"'\"'s'" in twin

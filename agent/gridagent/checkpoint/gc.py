@@ -46,7 +46,9 @@ class Inventory:
         """Return a `Copy` for each valid manifest."""
         node, found = self._places.node, []
         for content, sha256, signer in self._signed.values():
-            flaws = ((c, chunk_defect(content.shard, c, self._tier, node, self._files)) for c in content.chunks)
+            flaws = (
+                (c, chunk_defect(content.shard, c, self._tier, node, self._files)) for c in content.chunks
+            )
             flaw = next((f"chunk {chunk.name[:16]} {flaw}" for chunk, flaw in flaws if flaw), "")
             revoked = identity.is_revoked(signer, self._places.trust)
             found.append(Copy(content.shard, sha256, self._tier, node, flaw, revoked))
@@ -73,7 +75,9 @@ class Inventory:
         for path, (content, *_) in self._signed.items():
             newest[content.shard.folder] = max(newest.get(content.shard.folder, 0), content.shard.number)
             if path not in manifests:
-                needed |= {chunk_path(content.shard, c, self._tier, self._places.node) for c in content.chunks}
+                needed |= {
+                    chunk_path(content.shard, c, self._tier, self._places.node) for c in content.chunks
+                }
         # A damaged manifest's chunks are unknown, and another tier may have an intact copy of it.
         unknown = {_folder(path): _number(path) for path in sorted(self.invalid_manifests, key=_number)}
         garbage = [

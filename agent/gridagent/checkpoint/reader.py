@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from gridagent.checkpoint import keys, manifest
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.tiers import TierStores, coder, chunk_path
+from gridagent.checkpoint.tiers import TierStores, chunk_path, coder
 from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 
 T = TypeVar("T")
@@ -59,7 +59,9 @@ class Reader:
     def _pieces(self, rank: int, chunk: Chunk, tier: str, tried: list[str]) -> Iterator[bytes]:
         for holder in self._shards[rank].places.get(tier, []):
             path = chunk_path(self.manifests[rank].shard, chunk, tier, holder.node)
-            yield from self._read(tier, holder, path, functools.partial(keys.decrypt, self._keys[rank]), tried)
+            yield from self._read(
+                tier, holder, path, functools.partial(keys.decrypt, self._keys[rank]), tried
+            )
 
     def _manifest(self, rank: int) -> Manifest:
         wanted, tried = self._shards[rank], list[str]()

@@ -155,12 +155,14 @@ class _ClientConnection:
                 found.unread.append(f"{tier}: {error}")
             else:
                 found.copies.extend(stock.copies())
-                found.flaws.extend(stock.flaws.values())
+                found.invalid_manifests.extend(stock.invalid_manifests.values())
         return found
 
     @_verb
     def items(self, tier: str, path: str) -> list[Item]:
-        return manifest.read(self._places.direct_store(tier).get(path), path, self._places.trust).manifest.items
+        return manifest.read(
+            self._places.direct_store(tier).get(path), path, self._places.trust
+        ).manifest.items
 
     @_verb
     def drop(self, job: str, checkpoints: dict[str, list[str]]) -> int:
@@ -168,4 +170,4 @@ class _ClientConnection:
 
     @_verb
     def thin(self, series: str) -> None:
-        Inventory(self._places, "memory", series).thin()
+        Inventory(self._places, "memory", series).prune()

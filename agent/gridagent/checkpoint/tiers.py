@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gridagent.checkpoint.keys import OVERHEAD_BYTES, Bytes
-from gridagent.checkpoint.stores import Bucket, Folder, FileInfo, PeerStore, Store
+from gridagent.checkpoint.stores import Bucket, FileInfo, Folder, PeerStore, Store
 from gridagent.home import AgentConfig, Home
 from gridagent.wire import Chunk, Holder, Schedule, Shard
 

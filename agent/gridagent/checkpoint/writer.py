@@ -51,7 +51,10 @@ class Writer:
         if last and last.order == shard.order and time.monotonic() < self._key_until_s:
             shard = replace(shard, key_id=last.key_id, number=last.number + 1)
         else:
-            self._key, self._key_until_s = secrets.token_bytes(keys.KEY_BYTES), time.monotonic() + KEY_LIFETIME_S
+            self._key, self._key_until_s = (
+                secrets.token_bytes(keys.KEY_BYTES),
+                time.monotonic() + KEY_LIFETIME_S,
+            )
             shard, self._born, self._copy_errors = replace(shard, key_id=secrets.token_hex(8)), {}, {}
         wrapped = keys.wrap(shard.order.escrow, self._key, keys.key_purpose(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
@@ -117,8 +120,10 @@ class Writer:
         with contextlib.suppress(OSError, CheckpointError):
             if chunk.digest in self._born and keys.decrypt(self._key, self._disk.get(path), path):
                 return False
-        if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.OVERHEAD_BYTES:
-            self._scratch.buffer = memoryview(mmap.mmap(-1, chunk.bytes + keys.OVERHEAD_BYTES, mmap.MAP_PRIVATE))
+        if len(getattr(self._scratch, "buffer", b"")) < chunk.bytes + keys.OVERHEAD_BYTES:
+            self._scratch.buffer = memoryview(
+                mmap.mmap(-1, chunk.bytes + keys.OVERHEAD_BYTES, mmap.MAP_PRIVATE)
+            )
         plain = self._memory[chunk.at : chunk.at + chunk.bytes]
         self._disk.put(path, keys.encrypt(self._key, plain, path, self._scratch.buffer))
         return True
@@ -129,7 +134,9 @@ class Writer:
             if before.is_alive():
                 return False
         COPYING.append(shard_manifest.shard.path)
-        self._copies[tier] = threading.Thread(target=self._copy, args=(tier, shard_manifest, signed, self._key))
+        self._copies[tier] = threading.Thread(
+            target=self._copy, args=(tier, shard_manifest, signed, self._key)
+        )
         self._copies[tier].start()
         return True
 
@@ -142,7 +149,9 @@ class Writer:
             reason = str(error)
         finally:
             COPYING.remove(shard_manifest.shard.path)
-        self._copy_errors[tier] = reason and f"step {shard_manifest.shard.step} is incomplete in {tier}: {reason}"
+        self._copy_errors[tier] = (
+            reason and f"step {shard_manifest.shard.step} is incomplete in {tier}: {reason}"
+        )
 
 
 class _TierCopy:
@@ -152,7 +161,9 @@ class _TierCopy:
         self._disk, self._tier, self._manifest, self._key = places.own["disk"], tier, shard_manifest, key
         order = shard_manifest.shard.order
         holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
-        self._stores: dict[str, Store] = {holder.node: places.holder_store(tier, holder) for holder in holders}
+        self._stores: dict[str, Store] = {
+            holder.node: places.holder_store(tier, holder) for holder in holders
+        }
         self._missing: dict[str, set[str]] = {}
         self._failed: dict[str, str] = {}
 
@@ -179,7 +190,9 @@ class _TierCopy:
             return
         source = chunk_path(shard, chunk, "disk", shard.node)
         plain = keys.decrypt(self._key, self._disk.get(source), source)
-        for node, piece in zip(self._stores, split_for_tier(plain, self._tier, shard.order.schedule), strict=True):
+        for node, piece in zip(
+            self._stores, split_for_tier(plain, self._tier, shard.order.schedule), strict=True
+        ):
             if node in lacking:
                 path = chunk_path(shard, chunk, self._tier, node)
                 self._put(node, path, keys.encrypt(self._key, piece, path))

@@ -45,7 +45,9 @@ class Outcome:
         if self.holder.status is not None:
             return self.holder.status, self._last_notice_s
         silent_s = SILENT_AFTER_FAILURE_S if self._peer_status else SILENT_S
-        return (EXIT_REQUEUE, self._last_notice_s + silent_s) if now_s > self._last_notice_s + silent_s else None
+        return (
+            (EXIT_REQUEUE, self._last_notice_s + silent_s) if now_s > self._last_notice_s + silent_s else None
+        )
 
     def status(self, now_s: float) -> int | None:
         """Return the status for the launcher; None while the rank runs or may run again."""

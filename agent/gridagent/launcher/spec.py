@@ -16,7 +16,11 @@ from gridagent.redact import is_secret
 from gridagent.script import with_auto
 from gridagent.wire import LaunchSpec
 
-_SRUN_VARIABLES = {"RANK": "SLURM_PROCID", "WORLD_SIZE": "SLURM_STEP_NUM_TASKS", "LOCAL_RANK": "SLURM_LOCALID"}
+_SRUN_VARIABLES = {
+    "RANK": "SLURM_PROCID",
+    "WORLD_SIZE": "SLURM_STEP_NUM_TASKS",
+    "LOCAL_RANK": "SLURM_LOCALID",
+}
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
 

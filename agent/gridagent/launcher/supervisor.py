@@ -123,7 +123,9 @@ class Supervisor:
     def _accept(self) -> None:
         while True:
             try:
-                threading.Thread(target=self._handle_connection, args=self._listener.accept()[:1], daemon=True).start()
+                threading.Thread(
+                    target=self._handle_connection, args=self._listener.accept()[:1], daemon=True
+                ).start()
             except (OSError, RuntimeError):  # out of descriptors or threads: senders try again
                 time.sleep(_POLL_S)
 
@@ -149,7 +151,9 @@ class Supervisor:
         with contextlib.suppress(ProcessLookupError):
             if self._launcher == "torchrun":
                 os.killpg(self._child.pid, number)
-            elif number in _TERMINATING_SIGNALS or self._launcher != "srun":  # Slurm signals each process of a step
+            elif (
+                number in _TERMINATING_SIGNALS or self._launcher != "srun"
+            ):  # Slurm signals each process of a step
                 os.kill(self._child.pid, number)
 
     def _log(self, text: str) -> None:

@@ -228,6 +228,10 @@ class Checkpoints:
         except CheckpointError as error:
             raise OpFailed(str(error)) from None
 
-    async def _call(self, connection: RpcConnection, verb: str, args: Any, reply_type: type[T], timeout_s: float) -> T:
+    async def _call(
+        self, connection: RpcConnection, verb: str, args: Any, reply_type: type[T], timeout_s: float
+    ) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._calls, lambda: connection.call(verb, args, reply_type, timeout_s))
+        return await loop.run_in_executor(
+            self._calls, lambda: connection.call(verb, args, reply_type, timeout_s)
+        )

@@ -82,7 +82,9 @@ class NodeMaintenance:
         config = self._config
         if request.kind == "node.renew":
             if not config.renew:
-                raise Refused("no-command", missing_command_text("renew", '["/usr/local/sbin/update-firmware"]'))
+                raise Refused(
+                    "no-command", missing_command_text("renew", '["/usr/local/sbin/update-firmware"]')
+                )
             return config.renew
         seconds = math.ceil(arguments(request, _Load).seconds) if request.kind == "node.load" else 0
         burn_in = [sys.executable, "-m", "gridagent.ops.burn_in", "{seconds}", str(config.gpus)]
@@ -94,7 +96,9 @@ class NodeMaintenance:
         while True:
             values = self._samples.since(since_s)
             gpus = sum(name.startswith("gpu:") for name in values)
-            complete = gpus >= self._config.gpus and values == self._samples.since(since_s - READING_TIMEOUT_S)
+            complete = gpus >= self._config.gpus and values == self._samples.since(
+                since_s - READING_TIMEOUT_S
+            )
             if complete or time.monotonic() > since_s + READING_TIMEOUT_S:
                 return values
             await asyncio.sleep(0.1)

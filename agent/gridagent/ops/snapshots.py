@@ -86,7 +86,9 @@ class Snapshots:
                 self.snapshot_store.free(series)
             case _SeriesArgs(series):
                 return [
-                    plain(stored) for tier in self.snapshot_store.roots for stored in await self._listed(tier, series)
+                    plain(stored)
+                    for tier in self.snapshot_store.roots
+                    for stored in await self._listed(tier, series)
                 ]
         return {}
 
@@ -94,7 +96,9 @@ class Snapshots:
         """Return the memory folder (`snapshot_store`) or store a rank's new `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
-                return str(self.snapshot_store.folder("memory", msgspec.convert(ask.args, _SeriesArgs).series))
+                return str(
+                    self.snapshot_store.folder("memory", msgspec.convert(ask.args, _SeriesArgs).series)
+                )
             await self._accept_snapshot(session, msgspec.convert(ask.args, Snapshot))
         except (OSError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from None
@@ -133,7 +137,9 @@ class Snapshots:
 
     async def _listed(self, tier: str, series: str) -> list[Snapshot]:
         try:
-            return await asyncio.wait_for(asyncio.to_thread(self.snapshot_store.listed, tier, series), _LIST_S)
+            return await asyncio.wait_for(
+                asyncio.to_thread(self.snapshot_store.listed, tier, series), _LIST_S
+            )
         except OSError:
             return []
 

@@ -78,12 +78,16 @@ class Samples:
             del self._values[device], self._received_s[device]
         if _GPU.fullmatch(device) and any(name in v for name in _IDENTITY_FIELDS):
             about = self._identities.setdefault(device, dict.fromkeys(_IDENTITY_FIELDS, ""))
-            about.update({name: text for name in _IDENTITY_FIELDS if isinstance(text := v.get(name), str) and text})
+            about.update(
+                {name: text for name in _IDENTITY_FIELDS if isinstance(text := v.get(name), str) and text}
+            )
 
     def since(self, moment_s: float) -> dict[str, dict[str, float]]:
         """Return device -> metric -> value for the values received after a monotonic time."""
         fresh = {
-            device: {name: value for name, value in values.items() if self._received_s[device][name] > moment_s}
+            device: {
+                name: value for name, value in values.items() if self._received_s[device][name] > moment_s
+            }
             for device, values in self._values.items()
         }
         return {device: values for device, values in fresh.items() if values}
@@ -180,7 +184,12 @@ class Family:
 
 def render(status: NodeStatus, samples: Samples, *, openmetrics: bool) -> str:
     """Render the node's whole /metrics page."""
-    families = [*_node_families(status), *_rank_families(status), samples.gpus(), *samples.families(status.node)]
+    families = [
+        *_node_families(status),
+        *_rank_families(status),
+        samples.gpus(),
+        *samples.families(status.node),
+    ]
     lines = [line for family in _distinct(families) for line in family.lines(openmetrics=openmetrics)]
     return "\n".join([*lines, "# EOF"] if openmetrics else lines) + "\n"
 

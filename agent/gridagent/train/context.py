@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gridagent import wire
-from gridagent.environment import seat_from_environment, initial_environment, variable_digests
+from gridagent.environment import initial_environment, seat_from_environment, variable_digests
 from gridagent.train.agent_link import Link
 from gridagent.train.code_digest import AGENT_CODE, script_digest
 from gridagent.train.collectives.group import GroupRegistry
@@ -27,7 +27,9 @@ class Context:
     session: Any = None  #: the one `Session` of the process
     script: str = ""  #: digest of the script; "" before there is a session
     #: Digests of the script's environment variables, see `gridagent.environment`.
-    environment: dict[str, str] | None = field(default_factory=lambda: variable_digests(initial_environment()))
+    environment: dict[str, str] | None = field(
+        default_factory=lambda: variable_digests(initial_environment())
+    )
     seat: wire.Seat = field(default_factory=lambda: seat_from_environment(os.environ))
 
     def say_hello(self) -> wire.Hello:

@@ -65,5 +65,7 @@ def end_soon(runtime: Runtime, reason: str) -> None:
 
 def requeue(runtime: Runtime, why: str) -> None:
     """Print the reason and exit with `EXIT_REQUEUE`."""
-    print_notice(f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the job")
+    print_notice(
+        f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the job"
+    )
     end_process(runtime, "failed", EXIT_REQUEUE)

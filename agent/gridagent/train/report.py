@@ -49,7 +49,9 @@ def describe(
     except Exception as error:  # from a registered object's own state_dict
         text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
-    script = parts.script.report(runtime.step, stalled=parts.attempts.is_aborted) if runtime.is_owner else Report()
+    script = (
+        parts.script.report(runtime.step, stalled=parts.attempts.is_aborted) if runtime.is_owner else Report()
+    )
     return wire.SessionReport(
         role="rank" if runtime.is_owner else "spare",
         job=runtime.job,

@@ -24,7 +24,9 @@ class Runtime:
         own: called with a new generation's number once it has started with this process in it.
     """
 
-    def __init__(self, state: RankState, hello: Callable[[], wire.Hello], enter_generation: Callable[[int], None]) -> None:
+    def __init__(
+        self, state: RankState, hello: Callable[[], wire.Hello], enter_generation: Callable[[int], None]
+    ) -> None:
         self.state, self.hello, self.enter_generation = state, hello, enter_generation
         self.rank, self.world_size = (
             (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)

@@ -432,7 +432,9 @@ class Session:
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.shadows.follower = True, None
             self.runtime.send_hello()
-            print_notice(f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}")
+            print_notice(
+                f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
+            )
             self.starting()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
@@ -440,7 +442,7 @@ class Session:
                 for callback in self._callbacks:
                     self._run_callback(callback)
         elif not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
-            self.runtime.greet()
+            self.runtime.send_hello()
 
     def _run_callback(self, callback: Callable[[], None]) -> None:
         """Run a script's callback. This process owns the rank by now, so an error must not end the job."""

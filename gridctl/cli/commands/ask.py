@@ -11,8 +11,8 @@ import typer
 from gridagent.plural import plural
 from gridctl.cli.commands.postmortem import open_history
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, escape, emit, flatten, print_notice
-from gridctl.cli.page import Output, Page, duration, to_full_builtins, listing, local_time, present
+from gridctl.cli.output import Column, Format, emit, escape, flatten, print_notice
+from gridctl.cli.page import Output, Page, duration, listing, local_time, present, to_full_builtins
 from gridctl.errors import UsageError
 
 #: Longest single wait: a Ctrl-C that arrives just before a wait is only handled after it.
@@ -68,7 +68,7 @@ def ask(
     `questions` directory of the home, with a header like that of the built-in ones.
     """
     from gridctl.config import load_policy
-    from gridctl.history.query.ask import parse_options, compose, questions
+    from gridctl.history.query.ask import compose, parse_options, questions
 
     console = Console.of(context)
     known = questions(console.home.questions)
@@ -91,7 +91,9 @@ def sql(
     query: Annotated[
         str, typer.Argument(metavar="SELECT", help="Run this SELECT; with - or none, read it from stdin.")
     ] = "-",
-    limit: Annotated[int, typer.Option(min=0, help="Print at most this many rows; 0 prints all.")] = DEFAULT_LIMIT,
+    limit: Annotated[
+        int, typer.Option(min=0, help="Print at most this many rows; 0 prints all.")
+    ] = DEFAULT_LIMIT,
     schema: Annotated[
         bool, typer.Option("--schema", help="List the columns and units of all views, or the named one.")
     ] = False,
@@ -158,9 +160,16 @@ def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Page:
     return Page(data=items, columns=[_column(name) for name in names], items=items, empty="no rows")
 
 
-def _result_page(question: "Question", scope: "QueryOptions", names: list[str], rows: list[tuple[Any, ...]]) -> Page:
+def _result_page(
+    question: "Question", scope: "QueryOptions", names: list[str], rows: list[tuple[Any, ...]]
+) -> Page:
     page = _table(names, rows)
-    data = {"question": question.name, **to_full_builtins(question), **to_full_builtins(scope), "rows": page.data}
+    data = {
+        "question": question.name,
+        **to_full_builtins(question),
+        **to_full_builtins(scope),
+        "rows": page.data,
+    }
     del data["name"], data["sql"], data["view"], data["at"]
     began = local_time(scope.since_unix_s) if scope.since_unix_s else "the beginning"
     facts = [("question", question.title), ("period", f"{began} to {local_time(scope.until_unix_s)}")]

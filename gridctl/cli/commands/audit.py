@@ -13,8 +13,8 @@ import typer
 from gridctl.cli.commands.postmortem import open_history
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, as_json, emit, discard_blocked_output, print_notice
-from gridctl.cli.page import Output, Page, to_full_builtins, listing, local_time, present
+from gridctl.cli.output import Column, Format, as_json, discard_blocked_output, emit, print_notice
+from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.home import Home
 
@@ -175,7 +175,10 @@ def show(
         until_unix_s=parse_time(until, now_unix_s) if until else None,
     )
     present(
-        listing(list_actions(open_history(Console.of(context).home), criteria), ACTIONS, "no matching actions"), output
+        listing(
+            list_actions(open_history(Console.of(context).home), criteria), ACTIONS, "no matching actions"
+        ),
+        output,
     )
 
 

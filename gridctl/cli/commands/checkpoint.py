@@ -7,12 +7,23 @@ from msgspec.structs import replace
 
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.confirm import consent, check_can_confirm, who
+from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, age, to_full_builtins, listing, local_time, present, size, print_preview, where_option
-from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Trial, CheckpointRequest
+from gridctl.cli.page import (
+    Output,
+    Page,
+    age,
+    listing,
+    local_time,
+    present,
+    print_preview,
+    size,
+    to_full_builtins,
+    where_option,
+)
+from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal, Trial
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
 
@@ -32,7 +43,9 @@ PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be
 
 def _remarks(checkpoint: Checkpoint) -> str:
     needs = f"unrecoverable if any of {join_names(checkpoint.needs)} is lost" if checkpoint.needs else ""
-    return "; ".join(filter(None, (checkpoint.why, "abandoned" * checkpoint.abandoned, checkpoint.kept, needs)))
+    return "; ".join(
+        filter(None, (checkpoint.why, "abandoned" * checkpoint.abandoned, checkpoint.kept, needs))
+    )
 
 
 CHECKPOINTS = (
@@ -109,7 +122,9 @@ def show(context: typer.Context, name: Name, output: Output = Format.table) -> N
         ),
         *((fact, first.facts.get(fact)) for fact in ("script", "torch", "gpu")),
     ]
-    present(Page(data=to_full_builtins(checkpoint), columns=COPIES, items=checkpoint.copies, facts=facts), output)
+    present(
+        Page(data=to_full_builtins(checkpoint), columns=COPIES, items=checkpoint.copies, facts=facts), output
+    )
 
 
 @app.command()
@@ -124,7 +139,9 @@ def diff(
 
     Only digests are compared, so no key is released.
     """
-    found = Console.of(context).controller.checkpoint("diff", CheckpointRequest(name=old, other=new), list[Difference])
+    found = Console.of(context).controller.checkpoint(
+        "diff", CheckpointRequest(name=old, other=new), list[Difference]
+    )
     present(listing(found, DIFFERENCES, "", where), output)
 
 
@@ -240,7 +257,11 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
 
 @app.command()
 def retire(
-    context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "", dry_run: PreviewOnly = False
+    context: typer.Context,
+    tenant: Tenant,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: PreviewOnly = False,
 ) -> None:
     """Destroy all but the newest escrow key of a tenant.
 

@@ -16,7 +16,7 @@ from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Console, Reason, Yes, seconds, time_option
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, duration, to_full_builtins, present, print_preview
+from gridctl.cli.page import Output, Page, duration, present, print_preview, to_full_builtins
 from gridctl.errors import Refused
 from gridctl.model import fleet
 from gridctl.model.plans import Request
@@ -41,7 +41,9 @@ def start(
         str, typer.Option(metavar="STEPS|TIME", help="Set the interval: 500 (steps), 90s, 5m, 1h.")
     ] = "",
     memory_each: Annotated[int | None, _every_nth_option("to a buddy's memory (initially 1)")] = None,
-    erasure_each: Annotated[int | None, _every_nth_option("as fragments to the disks of the job's nodes")] = None,
+    erasure_each: Annotated[
+        int | None, _every_nth_option("as fragments to the disks of the job's nodes")
+    ] = None,
     object_each: Annotated[int | None, _every_nth_option("to the object store")] = None,
     code: Annotated[
         str, typer.Option(metavar="K+M", help="Write K+M fragments, of which M may be lost (initially 2+1).")
@@ -146,7 +148,9 @@ def advise(
             f"{conditions.stall_s:.3g} s stall, on disk {conditions.write_s:.3g} s later",
         ),
     ]
-    page = Page({"conditions": to_full_builtins(conditions), "advice": to_full_builtins(found)}, ADVICE, found, facts)
+    page = Page(
+        {"conditions": to_full_builtins(conditions), "advice": to_full_builtins(found)}, ADVICE, found, facts
+    )
     if not apply:
         return present(page, output)
     print_preview(page)

@@ -11,7 +11,7 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, to_full_builtins, local_time, present, size
+from gridctl.cli.page import Output, Page, local_time, present, size, to_full_builtins
 from gridctl.errors import Refused
 from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.fleet import Node
@@ -55,7 +55,11 @@ def collect(
     request = EvidenceRequest(target=target, folder=str(out.absolute()), who=who())
     found = console.controller.collect(request)
     present(_page(found), output)
-    missing = f"; {len(found.missing_items)} of {plural(len(found.items), 'item')} missing" if found.missing_items else ""
+    missing = (
+        f"; {len(found.missing_items)} of {plural(len(found.items), 'item')} missing"
+        if found.missing_items
+        else ""
+    )
     print_notice(f"{found.node}: evidence saved to {found.file} ({size(found.bytes)}){missing}")
 
 

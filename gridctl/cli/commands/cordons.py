@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from gridctl.cli import complete
-from gridctl.cli.commands.fleet import with_ranks, nodes_page
+from gridctl.cli.commands.fleet import nodes_page, with_ranks
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.dry_run import calls_page

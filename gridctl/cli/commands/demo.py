@@ -10,11 +10,11 @@ import typer
 
 from gridctl.cli.commands.swap import plan_page
 from gridctl.cli.commands.tui import require_terminal
-from gridctl.cli.confirm import consent, check_can_confirm
+from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, present, size, print_preview
+from gridctl.cli.page import Output, Page, present, print_preview, size
 from gridctl.errors import GridctlError
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run

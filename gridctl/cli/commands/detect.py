@@ -54,7 +54,9 @@ def score(
     if output is Format.table:
         for scored in scores:
             for fault in scored.missed():
-                print_notice(f"{scored.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s")
+                print_notice(
+                    f"{scored.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s"
+                )
             for text in scored.unnecessary:
                 print_notice(f"{scored.name}: unnecessary: {text}")
 

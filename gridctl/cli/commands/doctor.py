@@ -14,7 +14,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present
-from gridctl.errors import GridctlError, ControllerUnavailable
+from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.fleet import Node
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ def _live(console: Console) -> Iterator[Check]:
 
     try:
         controller = connect(console.home)
-    except ControllerUnavailable as error:
+    except NoResponse as error:
         yield Check(what="controller", state="unknown", text=str(error))
         return
     with contextlib.closing(controller):

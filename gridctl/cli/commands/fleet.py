@@ -12,9 +12,20 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, Watch, age, to_full_builtins, filter_items, listing, local_time, fetch_and_present, where_option
+from gridctl.cli.page import (
+    Output,
+    Page,
+    Watch,
+    age,
+    fetch_and_present,
+    filter_items,
+    listing,
+    local_time,
+    to_full_builtins,
+    where_option,
+)
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Node, Rank, Spare, superseded_ranks, ranks_of, join_names, state_of
+from gridctl.model.fleet import Job, Node, Rank, Spare, join_names, ranks_of, state_of, superseded_ranks
 from gridctl.model.runs import ENDS, Incident, Run
 
 _SKEWED_S = 1.0

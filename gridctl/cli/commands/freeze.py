@@ -94,7 +94,9 @@ def _report_outcome(done: str, answers: list[dict[str, str]], retry_hint: str) -
     return Exit.OK
 
 
-def _send_freeze(console: Console, scope: str, confirmation: Consent, retry_hint: str) -> tuple[list[dict[str, str]], str]:
+def _send_freeze(
+    console: Console, scope: str, confirmation: Consent, retry_hint: str
+) -> tuple[list[dict[str, str]], str]:
     """Freeze through the controller, or directly if it is unavailable (e.g. its disk is full).
 
     Returns:
@@ -103,9 +105,13 @@ def _send_freeze(console: Console, scope: str, confirmation: Consent, retry_hint
     try:
         answers = console.controller.freeze(scope, to_gate(confirmation))
         if console.controller.health()["journal_owed"]:
-            print_notice("cannot write the journal now; the controller will record the freeze as soon as it can")
+            print_notice(
+                "cannot write the journal now; the controller will record the freeze as soon as it can"
+            )
         if scope != FLEET and scope not in {job.name for job in console.controller.view("jobs", Job)}:
-            print_notice(f"no job named {scope} is known; the freeze applies to any job that starts with that name")
+            print_notice(
+                f"no job named {scope} is known; the freeze applies to any job that starts with that name"
+            )
         return answers, retry_hint
     except Refused:
         raise

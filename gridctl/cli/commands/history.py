@@ -9,7 +9,7 @@ from gridagent.plural import plural
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, to_full_builtins, listing, present, size
+from gridctl.cli.page import Output, Page, listing, present, size, to_full_builtins
 
 if TYPE_CHECKING:
     from gridctl.history.storage.compact import HistoryPaths

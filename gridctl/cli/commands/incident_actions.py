@@ -7,10 +7,10 @@ from typing import Annotated
 import typer
 
 from gridctl.cli import complete
-from gridctl.cli.confirm import prompt_line, check_can_confirm, who
+from gridctl.cli.confirm import check_can_confirm, prompt_line, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import print_notice
-from gridctl.model.runs import IncidentAction, Incident
+from gridctl.model.runs import Incident, IncidentAction
 
 Id = Annotated[
     str, typer.Argument(metavar="ID", help="Specify the incident.", autocompletion=complete.incidents)

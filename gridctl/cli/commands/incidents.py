@@ -8,7 +8,17 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, Watch, age, to_full_builtins, listing, local_time, fetch_and_present, where_option
+from gridctl.cli.page import (
+    Output,
+    Page,
+    Watch,
+    age,
+    fetch_and_present,
+    listing,
+    local_time,
+    to_full_builtins,
+    where_option,
+)
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
@@ -119,7 +129,9 @@ def _page(incident: Incident) -> Page:
     if choice:
         facts += choice_facts(choice, choice["p_24h"], choice["basis"])
     below = [alternatives(choice.get("alternatives", []))]
-    return Page(data=to_full_builtins(incident), columns=TIMELINE, items=incident.timeline, facts=facts, below=below)
+    return Page(
+        data=to_full_builtins(incident), columns=TIMELINE, items=incident.timeline, facts=facts, below=below
+    )
 
 
 def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple[str, object]]:

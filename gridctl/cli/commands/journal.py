@@ -5,7 +5,7 @@ import typer
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, to_full_builtins, present
+from gridctl.cli.page import Output, Page, present, to_full_builtins
 from gridctl.errors import ConfigError
 
 app = typer.Typer(no_args_is_help=True, help="Verify the append-only, hash-chained journal.")

@@ -8,12 +8,23 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from gridctl.cli.confirm import consent, check_can_confirm, who
-from gridctl.cli.context import Console, Reason, Yes, to_gate, time_option
+from gridctl.cli.confirm import check_can_confirm, consent, who
+from gridctl.cli.context import Console, Reason, Yes, time_option, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, Watch, duration, to_full_builtins, listing, local_time, present, fetch_and_present, print_preview
-from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms, MaintenanceRequest
+from gridctl.cli.page import (
+    Output,
+    Page,
+    Watch,
+    duration,
+    fetch_and_present,
+    listing,
+    local_time,
+    present,
+    print_preview,
+    to_full_builtins,
+)
+from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, MaintenanceRequest, Terms
 from gridctl.model.plans import Gate
 
 app = typer.Typer(
@@ -79,7 +90,10 @@ def page(maintenance: Maintenance) -> Page:
         ("state", maintenance.state),
         ("why", maintenance.why),
         ("replaces", maintenance.replaces),
-        ("window", f"{terms.window}: {local_time(maintenance.start_unix_s)} to {local_time(maintenance.end_unix_s)}, {length}"),
+        (
+            "window",
+            f"{terms.window}: {local_time(maintenance.start_unix_s)} to {local_time(maintenance.end_unix_s)}, {length}",
+        ),
         ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} per rack"),
         ("per node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
         ("nodes", _phase_counts(maintenance)),
@@ -97,12 +111,16 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
             f" gridctl maintain show {maintenance.id} --watch"
         )
         return
-    print_notice(f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {maintenance.id}")
+    print_notice(
+        f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {maintenance.id}"
+    )
     reported = {(visit.node, visit.phase, visit.why) for visit in maintenance.visits}
     while maintenance.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
         maintenance = _call(console, "show", MaintenanceRequest(id=maintenance.id))
-        for update in sorted({(visit.node, visit.phase, visit.why) for visit in maintenance.visits} - reported):
+        for update in sorted(
+            {(visit.node, visit.phase, visit.why) for visit in maintenance.visits} - reported
+        ):
             reported.add(update)
             print_notice(": ".join(update))
     present(page(maintenance), form)
@@ -159,7 +177,9 @@ def replan(
     """
     terms = _call(Console.of(context), "show", MaintenanceRequest(id=name)).terms
     terms = replace(terms, window=window or terms.window)
-    _propose(context, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+    _propose(
+        context, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output
+    )
 
 
 @app.command()
@@ -183,20 +203,29 @@ def apply(
     if not yes:
         print_preview(page(maintenance))
     confirmation = to_gate(consent(name, yes=yes, reason=reason), maintenance.digest)
-    follow(console, _call(console, "apply", MaintenanceRequest(id=name, gate=confirmation)), output, detach=detach)
+    follow(
+        console,
+        _call(console, "apply", MaintenanceRequest(id=name, gate=confirmation)),
+        output,
+        detach=detach,
+    )
 
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List all maintenances, oldest first."""
-    found = Console.of(context).controller.maintenance("maintain/list", MaintenanceRequest(), list[Maintenance])
+    found = Console.of(context).controller.maintenance(
+        "maintain/list", MaintenanceRequest(), list[Maintenance]
+    )
     present(listing(found, MAINTENANCES, "no maintenances: `gridctl maintain plan` creates one"), output)
 
 
 @app.command()
 def show(context: typer.Context, name: Id, output: Output = Format.table, watch: Watch = False) -> None:
     """Show each node's progress and what it is waiting for."""
-    fetch_and_present(lambda: _call(Console.of(context), "show", MaintenanceRequest(id=name)), page, output, watch)
+    fetch_and_present(
+        lambda: _call(Console.of(context), "show", MaintenanceRequest(id=name)), page, output, watch
+    )
 
 
 @app.command()
@@ -225,11 +254,15 @@ _add_action_command("resume", "Resume a paused maintenance.")
 _add_action_command("cancel", "Cancel a maintenance. Nodes whose work has not started return to service.")
 
 
-def _send_action(context: typer.Context, verb: str, request: MaintenanceRequest, reason: str, *, yes: bool) -> None:
+def _send_action(
+    context: typer.Context, verb: str, request: MaintenanceRequest, reason: str, *, yes: bool
+) -> None:
     console = Console.of(context)
     console.require_writable("change a maintenance")
     maintenance = _call(
-        console, verb, replace(request, gate=to_gate(consent(request.node or request.id, yes=yes, reason=reason)))
+        console,
+        verb,
+        replace(request, gate=to_gate(consent(request.node or request.id, yes=yes, reason=reason))),
     )
     print_notice(f"{maintenance.id} is {maintenance.state}: {_phase_counts(maintenance)}")
 
@@ -255,4 +288,6 @@ def _call(console: Console, verb: str, request: MaintenanceRequest) -> Maintenan
 
 
 def _phase_counts(maintenance: Maintenance) -> str:
-    return ", ".join(f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.visits).items())
+    return ", ".join(
+        f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.visits).items()
+    )

@@ -11,7 +11,7 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, to_full_builtins, listing, local_time, present
+from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.errors import Refused
 from gridctl.model.notices import NotifyStatus, SilenceRequest, format_matchers
 
@@ -62,7 +62,12 @@ def _status_page(found: NotifyStatus) -> Page:
     facts = [("file", found.file), ("error", found.error), ("not sending", found.read_only)]
     empty = f"no notifications are sent: {found.file} defines no receiver"
     return Page(
-        data=to_full_builtins(found), columns=RECEIVERS, items=found.receivers, facts=facts, below=below, empty=empty
+        data=to_full_builtins(found),
+        columns=RECEIVERS,
+        items=found.receivers,
+        facts=facts,
+        below=below,
+        empty=empty,
     )
 
 
@@ -154,10 +159,14 @@ def silence(
     match = dict(_parse_matcher(word) for word in of)
     until_unix_s = _parse_end_time(until, time.time())
     confirmation = consent(format_matchers(match), yes=yes, reason=reason)
-    request = SilenceRequest(match=match, until_unix_s=until_unix_s, who=confirmation.who, reason=confirmation.reason)
+    request = SilenceRequest(
+        match=match, until_unix_s=until_unix_s, who=confirmation.who, reason=confirmation.reason
+    )
     found = console.controller.silence(request)
     present(listing([found], SILENCES, ""), output)
-    print_notice(f"{found.id}: notifications for {format_matchers(match)} are silenced until {local_time(until_unix_s)}")
+    print_notice(
+        f"{found.id}: notifications for {format_matchers(match)} are silenced until {local_time(until_unix_s)}"
+    )
 
 
 @app.command()

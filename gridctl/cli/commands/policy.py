@@ -8,7 +8,7 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, to_full_builtins, listing, present, where_option
+from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
 from gridctl.errors import Refused
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from gridctl.cli import complete
 from gridctl.cli.commands.incident_actions import Id
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, as_json, emit, print_notice
-from gridctl.cli.page import Output, Page, to_full_builtins, present
+from gridctl.cli.page import Output, Page, present, to_full_builtins
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 

@@ -10,7 +10,7 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, age, listing, local_time, present
-from gridctl.model.maintenance import QuarantineCase, Maintenance, Terms, MaintenanceRequest
+from gridctl.model.maintenance import Maintenance, MaintenanceRequest, QuarantineCase, Terms
 from gridctl.model.plans import Gate
 
 app = typer.Typer(no_args_is_help=True, help="Keep nodes out of service until they pass a test.")
@@ -29,7 +29,9 @@ CASES = (
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List quarantined nodes, with reasons and repair deadlines."""
-    found = Console.of(context).controller.maintenance("quarantine/list", MaintenanceRequest(), list[QuarantineCase])
+    found = Console.of(context).controller.maintenance(
+        "quarantine/list", MaintenanceRequest(), list[QuarantineCase]
+    )
     present(listing(found, CASES, "no node is in quarantine"), output)
 
 
@@ -67,7 +69,10 @@ def return_(
     terms = Terms(work="replace" if replaced else "repair", soak_s=Terms().soak_s if soak is None else soak)
     request = MaintenanceRequest(node=node, terms=terms, gate=_confirm(context, node, reason, yes=yes))
     follow(
-        console, console.controller.maintenance("quarantine/return", request, Maintenance), output, detach=detach
+        console,
+        console.controller.maintenance("quarantine/return", request, Maintenance),
+        output,
+        detach=detach,
     )
 
 

@@ -29,7 +29,7 @@ def open_player(home: Home, what: str) -> "Player":
 
 def _incident_player(home: Home, incident: str) -> "Player":
     """Play an incident from a temporary file, kept until playback ends because rewinding rereads it."""
-    from gridctl.cli.commands.postmortem import write_recording, open_history
+    from gridctl.cli.commands.postmortem import open_history, write_recording
     from gridctl.tui.data.replay import Player
 
     folder = Path(tempfile.mkdtemp(prefix="gridctl-"))

@@ -10,7 +10,7 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import confirm_and_apply
 from gridctl.cli.output import Format, print_notice
-from gridctl.cli.page import Output, Page, to_full_builtins, local_time, present
+from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.model.plans import Plan, Request
 
 app = typer.Typer(
@@ -89,4 +89,6 @@ def apply(
     cordoned until `gridctl uncordon`.
     """
     console = Console.of(context)
-    confirm_and_apply(console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)
+    confirm_and_apply(
+        console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach
+    )

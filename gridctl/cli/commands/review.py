@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from gridctl.cli.commands.postmortem import Form, output_report, open_history
+from gridctl.cli.commands.postmortem import Form, open_history, output_report
 from gridctl.cli.context import Console
 
 

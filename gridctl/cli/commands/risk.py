@@ -8,7 +8,16 @@ from gridctl.cli import complete
 from gridctl.cli.commands.incidents import alternatives, choice_facts
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, Watch, duration, to_full_builtins, listing, fetch_and_present, where_option
+from gridctl.cli.page import (
+    Output,
+    Page,
+    Watch,
+    duration,
+    fetch_and_present,
+    listing,
+    to_full_builtins,
+    where_option,
+)
 from gridctl.errors import ConfigError
 
 PROBABILITY = "{:.2g}".format
@@ -74,7 +83,9 @@ def risk(
         if node:
             raise typer.BadParameter("--skill applies to the whole fleet; omit the node", param_hint="node")
         empty = "no full day of forecasts to score yet"
-        fetch_and_present(lambda: _skills(console), lambda found: listing(found, SKILL, empty, where), output, watch)
+        fetch_and_present(
+            lambda: _skills(console), lambda found: listing(found, SKILL, empty, where), output, watch
+        )
         return
 
     if node and where:
@@ -111,7 +122,14 @@ def _page(found: Any) -> Page:
         alternatives(choice["alternatives"]),
     ]
     classes = found.forecast.classes
-    return Page(data=to_full_builtins(found), columns=CLASSES, items=classes, facts=facts, below=below, title="By class")
+    return Page(
+        data=to_full_builtins(found),
+        columns=CLASSES,
+        items=classes,
+        facts=facts,
+        below=below,
+        title="By class",
+    )
 
 
 def _format_probabilities(found: Any) -> str:

@@ -11,7 +11,7 @@ from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.follow import follow, run_page
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, age, duration, listing, present, fetch_and_present, where_option
+from gridctl.cli.page import Output, Watch, age, duration, fetch_and_present, listing, present, where_option
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Run
 

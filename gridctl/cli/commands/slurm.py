@@ -7,9 +7,9 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from gridctl.cli.confirm import consent, check_can_confirm
+from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
-from gridctl.cli.output import Column, Format, escape, emit, print_notice
+from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
 from gridctl.model.hostlist import compress
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
@@ -50,7 +50,9 @@ RESERVATIONS = (
 def _add_list_command(what: str, kind: Any, columns: Sequence[Column], text: str) -> None:
     @app.command(what, help=text)
     def command(
-        context: typer.Context, where: Annotated[str, where_option(columns)] = "", output: Output = Format.table
+        context: typer.Context,
+        where: Annotated[str, where_option(columns)] = "",
+        output: Output = Format.table,
     ) -> None:
         found, fallback_note = Console.of(context).controller.slurm(what, SlurmRequest(), kind)
         present(listing(found, columns, f"Slurm has no {what}", where), output)
@@ -75,7 +77,9 @@ _add_list_command("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who d
 _add_list_command("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
 _add_list_command("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
 _add_change_command("drain", "Drain nodes. Another person's reason is never overwritten.")
-_add_change_command("resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained.")
+_add_change_command(
+    "resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained."
+)
 _add_change_command("reboot", "Reboot nodes once their jobs end. They stay down until `resume`.")
 _add_change_command("shrink", "Remove a vacated node from a running job. This cannot be undone.")
 
@@ -138,7 +142,9 @@ def unreserve(
     dry_run: CheckOnly = False,
 ) -> None:
     """End a reservation that gridctl created."""
-    change(context, "unreserve", SlurmRequest(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
+    change(
+        context, "unreserve", SlurmRequest(target=name, incident=incident), reason, yes=yes, dry_run=dry_run
+    )
 
 
 @app.command()
@@ -172,7 +178,9 @@ def change(
         check_can_confirm(yes=yes, reason=reason)
         if not yes:
             print_notice(console.controller.slurm(verb, change_request, str)[0])
-        change_request = replace(change_request, gate=to_gate(consent(change_request.name, yes=yes, reason=reason)))
+        change_request = replace(
+            change_request, gate=to_gate(consent(change_request.name, yes=yes, reason=reason))
+        )
     text, fallback_note = console.controller.slurm(verb, change_request, str)
     emit(f"{escape(text)}{' (dry run: nothing was changed)' * dry_run}\n")
     if fallback_note:

@@ -12,7 +12,7 @@ from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.follow import confirm_and_apply
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, listing, fetch_and_present
+from gridctl.cli.page import Output, Watch, fetch_and_present, listing
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Request
 
@@ -136,4 +136,6 @@ def plan_and_apply(
     console.require_writable("apply a plan")
     check_can_confirm(yes=yes, reason=reason)
     plan = console.controller.plan(replace(request, who=who()))
-    confirm_and_apply(console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False)
+    confirm_and_apply(
+        console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False
+    )

@@ -11,7 +11,7 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, duration, to_full_builtins, local_time, present, size
+from gridctl.cli.page import Output, Page, duration, local_time, present, size, to_full_builtins
 from gridctl.model.plans import Cost, Plan, Request
 
 app = typer.Typer(
@@ -86,7 +86,9 @@ def plan_page(plan: Plan) -> Page:
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
         Page(data=None, columns=BLOCKERS, items=plan.blockers, title="Why it would not be bit-identical"),
     ]
-    return Page(data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps")
+    return Page(
+        data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps"
+    )
 
 
 def propose(context: typer.Context, request: Request, form: Format) -> None:
@@ -181,4 +183,6 @@ def apply(
     On a terminal, prompts for the name of the node or job, and a reason. The run continues after Ctrl-C.
     """
     console = Console.of(context)
-    confirm_and_apply(console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)
+    confirm_and_apply(
+        console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach
+    )

@@ -78,7 +78,9 @@ def init(
     console = Console.of(context)
     console.require_writable("create a fleet")
     home = console.home
-    get_passphrase = _from_file(passphrase_file) if passphrase_file else _prompt_passphrase if sys.stdin.isatty() else None
+    get_passphrase = (
+        _from_file(passphrase_file) if passphrase_file else _prompt_passphrase if sys.stdin.isatty() else None
+    )
     with _trust_errors():
         from gridctl.trust import Authority
 
@@ -123,7 +125,9 @@ def enroll(
         _record_action(console.home, "enroll", node)
     url = f"https://{token.listen}"
     if known.get(node, url) != url:
-        print_notice(f"{console.home.fleet_file} lists {node} at {known[node]}; edit it if the address has changed")
+        print_notice(
+            f"{console.home.fleet_file} lists {node} at {known[node]}; edit it if the address has changed"
+        )
     if node not in known:
         entry = f"\n[[node]]\nname = {_toml(node)}\nurl = {_toml(url)}\nrack = {_toml(rack)}\n"
         _write(console.home.fleet_file, console.home.fleet_file.read_text(encoding="utf-8") + entry)
@@ -132,7 +136,9 @@ def enroll(
         emit(found["token"] + "\n")
     else:
         present(Page(data=found, columns=ENROLLED, items=[found]), output)
-    print_notice(f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour.")
+    print_notice(
+        f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour."
+    )
 
 
 def grant(
@@ -167,7 +173,9 @@ def grant(
                 f"{role}/{name} is your own identity, so revoking it would revoke yours too; use another name"
             )
         serial = authority.write_identity(folder, role.value, name, days=days)
-        _record_action(console.home, "grant", f"{role}/{name}", confirmation.who, confirmation.reason, [serial])
+        _record_action(
+            console.home, "grant", f"{role}/{name}", confirmation.who, confirmation.reason, [serial]
+        )
         end = local_time(own_identity(folder).not_after_unix_s)
     print_notice(
         f"{folder}: {role} {name}, valid until {end}. Install it as the colleague's ~/.config/gridctl/trust,"
@@ -199,8 +207,12 @@ def revoke(
         from gridctl.trust import Authority
 
         serials = Authority(console.home.trust).revoke(target, cause)
-        _record_action(console.home, "revoke", target, confirmation.who, f"{confirmation.reason} ({cause})", serials)
-    print_notice(f"{plural(len(serials), 'certificate')} newly revoked by {confirmation.who}: {confirmation.reason}")
+        _record_action(
+            console.home, "revoke", target, confirmation.who, f"{confirmation.reason} ({cause})", serials
+        )
+    print_notice(
+        f"{plural(len(serials), 'certificate')} newly revoked by {confirmation.who}: {confirmation.reason}"
+    )
     emit("".join(f"{serial}\n" for serial in serials))
 
 

@@ -180,7 +180,11 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
         ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )
     app = ConsoleApp(
-        listen, partial(ensure, console.home), known, preferences, preferences.play(replay) if replay else None
+        listen,
+        partial(ensure, console.home),
+        known,
+        preferences,
+        preferences.play(replay) if replay else None,
     )
     app.run(mouse=mouse)
     return app.return_code or 0

@@ -81,7 +81,9 @@ class PictureBuilder:
         """Return the node rows. Rebuild those whose `_RowKey` changed, and a rotating share of the rest."""
         monitor, devices = self._controller.monitor, self._controller.fleet.devices
         waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING}
-        open_incidents = {incident.node: incident.id for incident in self._controller.fleet.state.incidents.open()}
+        open_incidents = {
+            incident.node: incident.id for incident in self._controller.fleet.state.incidents.open()
+        }
         before, self._row_keys = self._row_keys, {}
         for node in nodes:
             name = node.name

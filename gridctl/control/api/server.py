@@ -75,7 +75,9 @@ class Service:
                 web.get("/v1/health", self._health),
                 web.get("/v1/view/{what}", self._view),
                 web.get("/v1/events", self._events),
-                web.get("/v1/{what:run|plan|incident|risk|findings|steps}/" + _any_segment("id"), self._get_item),
+                web.get(
+                    "/v1/{what:run|plan|incident|risk|findings|steps}/" + _any_segment("id"), self._get_item
+                ),
                 web.get("/v1/records", self._records),
                 web.get("/v1/live", self._live),
                 web.post("/v1/evidence", self._evidence),
@@ -83,12 +85,19 @@ class Service:
                 web.post("/v1/checkpoint/{verb:" + "|".join(VERBS) + "}", self._checkpoint),
                 web.post("/v1/slurm/{verb:" + "|".join(LISTS + CHANGES) + "}", self._slurm),
                 web.post("/v1/{what:maintain}/{verb:" + "|".join(manager.VERBS) + "}", self._maintenance),
-                web.post("/v1/{what:quarantine}/{verb:" + "|".join(quarantine.VERBS) + "}", self._maintenance),
+                web.post(
+                    "/v1/{what:quarantine}/{verb:" + "|".join(quarantine.VERBS) + "}", self._maintenance
+                ),
                 web.post("/v1/latency", self._latency),
                 web.post("/v1/plan", self._plan),
                 web.post("/v1/apply", self._apply),
-                web.post("/v1/run/" + _any_segment("id") + "/{verb:abort|rollback|resume}", self._control_run),
-                web.post("/v1/incident/" + _any_segment("id") + "/{verb:" + "|".join(actions.VERBS) + "}", self._incident_action),
+                web.post(
+                    "/v1/run/" + _any_segment("id") + "/{verb:abort|rollback|resume}", self._control_run
+                ),
+                web.post(
+                    "/v1/incident/" + _any_segment("id") + "/{verb:" + "|".join(actions.VERBS) + "}",
+                    self._incident_action,
+                ),
                 web.post("/v1/node/" + _any_segment("name") + "/uncordon", self._uncordon),
                 web.post("/v1/{verb:freeze|thaw}", self._freeze),
                 web.get("/v1/notify", self._notify),
@@ -253,7 +262,9 @@ class Service:
     async def _control_run(self, request: web.Request) -> web.StreamResponse:
         controller = self._controller
         if "dry_run" in request.query:
-            return _json(controller.runs.dry_run_control(request.match_info["id"], request.match_info["verb"]))
+            return _json(
+                controller.runs.dry_run_control(request.match_info["id"], request.match_info["verb"])
+            )
         gate = await _body(request, Gate)
         verbs = {
             "abort": controller.runs.abort,
@@ -267,7 +278,9 @@ class Service:
         if why := controller.fleet.read_only:
             raise Refused("read-only", f"this controller cannot make changes: {why}")
         return _json(
-            actions.apply_action(controller.fleet.state, route["id"], route["verb"], await _body(request, IncidentAction))
+            actions.apply_action(
+                controller.fleet.state, route["id"], route["verb"], await _body(request, IncidentAction)
+            )
         )
 
     async def _freeze(self, request: web.Request) -> web.StreamResponse:

@@ -77,7 +77,9 @@ def beginning(
     `names` selects nodes (all if empty). Raises `Refused` for an unknown name.
     """
     if unknown := names - nodes.keys():
-        raise Refused("unknown-node", f"the fleet has no node {join_names(unknown)}; `gridctl nodes` lists them")
+        raise Refused(
+            "unknown-node", f"the fleet has no node {join_names(unknown)}; `gridctl nodes` lists them"
+        )
     selected = [nodes[name] for name in sorted(names or nodes)]
     selected_names = {node.name for node in selected}
     ranks = {

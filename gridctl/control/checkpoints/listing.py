@@ -51,11 +51,19 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
             and set(checkpoint.tiers) != {"memory"}
             and checkpoint.id not in fleet.state.marks.seen
         ):
-            journal_checkpoint(fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent)
+            journal_checkpoint(
+                fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent
+            )
     return Catalog(checkpoints, [flaw for held in holdings for flaw in held.flaws], sorted(unread))
 
 
 def journal_checkpoint(fleet: FleetState, checkpoint: Checkpoint, state: str, **more: Any) -> None:
     """Journal a checkpoint's new state. Raises `Refused`."""
-    about = {"job": checkpoint.job, "step": checkpoint.step, "path": checkpoint.id, "sha256": checkpoint.sha256, "state": state}
+    about = {
+        "job": checkpoint.job,
+        "step": checkpoint.step,
+        "path": checkpoint.id,
+        "sha256": checkpoint.sha256,
+        "state": state,
+    }
     fleet.state.append("checkpoint", {**about, "bytes": sum(checkpoint.bytes.values()), **more})

@@ -17,7 +17,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, CheckpointRequest
+from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal
 from gridctl.model.fleet import active_ranks, jobs, join_names
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
@@ -75,7 +75,11 @@ class CheckpointManager:
                 elif protection.resuming:
                     progress[rank.job].add((rank.session, -1))
         for job, latest in progress.items():
-            if latest != self._last_progress.get(job) and job not in self._tasks and not self._fleet.read_only:
+            if (
+                latest != self._last_progress.get(job)
+                and job not in self._tasks
+                and not self._fleet.read_only
+            ):
                 self._last_progress[job], self._tasks[job] = latest, asyncio.create_task(self._maintain(job))
 
     async def close(self) -> None:
@@ -102,7 +106,10 @@ class CheckpointManager:
         """Restore once, and only the newest checkpoint: losing more steps is an operator's decision."""
         fleet, marks = self._fleet, self._fleet.state.marks
         job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
-        if not (fleet.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.restore_sessions:
+        if (
+            not (fleet.policy.auto and job and job.state == "resuming")
+            or job.ranks[0].session in marks.restore_sessions
+        ):
             return
         complete = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
         if complete and not reason_unusable(complete[0], name):
@@ -120,7 +127,8 @@ class CheckpointManager:
         old_facts, new_facts = ({**c.shards[0].facts, "world_size": str(c.world_size)} for c in (old, new))
         changed = sorted({name for name, _ in old_facts.items() ^ new_facts.items()})
         facts = [
-            Difference(n, "provenance", f"{old_facts.get(n, '-'):.16} -> {new_facts.get(n, '-'):.16}") for n in changed
+            Difference(n, "provenance", f"{old_facts.get(n, '-'):.16} -> {new_facts.get(n, '-'):.16}")
+            for n in changed
         ]
         return [*facts, *differences(await self._items(old), await self._items(new))]
 
@@ -152,7 +160,10 @@ class CheckpointManager:
         return await self._find(checkpoint.id)
 
     def _check_owned(self, checkpoint: Checkpoint) -> None:
-        if checkpoint.shards[0].order.escrow not in Escrow(self._fleet.home.trust, checkpoint.tenant).generations:
+        if (
+            checkpoint.shards[0].order.escrow
+            not in Escrow(self._fleet.home.trust, checkpoint.tenant).generations
+        ):
             text = "the home that started these checkpoints; its journal holds the pins and verdicts"
             raise Refused("no-key", f"{checkpoint.id} is managed by {text}")
 

@@ -13,13 +13,20 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
-from gridctl.assess.checkpoints import magnitude, may_retry, named, sanity_problem, reason_unusable, schedule_of
+from gridctl.assess.checkpoints import (
+    magnitude,
+    may_retry,
+    named,
+    reason_unusable,
+    sanity_problem,
+    schedule_of,
+)
 from gridctl.control.checkpoints.listing import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Checkpoint, Trial, CheckpointRequest
-from gridctl.model.fleet import Job, Node, active_ranks, jobs, ranks_of, join_names, state_of
+from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
+from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.rules.rulings import limits
 from gridctl.runbook import checkpointing
@@ -182,7 +189,9 @@ class _Restore:
 
     async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
         trial, vitals = await self._try(checkpoint, force=force)
-        if checkpoint.job == self._job.name:  # a result with another job's script is no verdict on the checkpoint
+        if (
+            checkpoint.job == self._job.name
+        ):  # a result with another job's script is no verdict on the checkpoint
             _journal_trial(self._fleet, checkpoint, trial, vitals, self._names)
         if trial.outcome != "verified" and not (force and vitals):
             return trial
@@ -204,7 +213,9 @@ class _Restore:
         return _judge(self._fleet, checkpoint, vitals), vitals
 
     async def _load(self, checkpoint: Checkpoint, name: str) -> Call:
-        call = await _release_keys(self._fleet, checkpoint, self._nodes[name], self._job.tenant, self._gate, "load")
+        call = await _release_keys(
+            self._fleet, checkpoint, self._nodes[name], self._job.tenant, self._gate, "load"
+        )
         sessions = [member.session for member in self._members if member.node == name]
         return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
 
@@ -213,7 +224,11 @@ class _Restore:
         wanted = replace(
             order,
             series=order.series if job == checkpoint.job else secrets.token_hex(8),
-            rewinds=[*order.rewinds, (0, checkpoint.epoch, checkpoint.step), (checkpoint.epoch + 1, self._epoch - 1, -1)],
+            rewinds=[
+                *order.rewinds,
+                (0, checkpoint.epoch, checkpoint.step),
+                (checkpoint.epoch + 1, self._epoch - 1, -1),
+            ],
             schedule=self._schedule,
             escrow=Escrow(self._fleet.home.trust, checkpoint.tenant).public(),
         )
@@ -222,7 +237,13 @@ class _Restore:
             await self._operate_all(checkpointing.expect_calls(job, orders, self._nodes, Schedule()))
         self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds})
         resumes = [
-            to_session(m, "job.resume", job, plain(Resume(checkpoint.id, self._epoch, orders[m.node])), _read_s(checkpoint))
+            to_session(
+                m,
+                "job.resume",
+                job,
+                plain(Resume(checkpoint.id, self._epoch, orders[m.node])),
+                _read_s(checkpoint),
+            )
             for m in self._members
         ]
         try:
@@ -238,7 +259,9 @@ class _Restore:
 
 def _check(fleet: FleetState, nodes: Sequence[Node], job: str) -> None:
     fleet.check_may_start(job)
-    refuse_if_fatal([blocker for node in nodes for blocker in preflight.node_blockers(node, job, fleet.policy)])
+    refuse_if_fatal(
+        [blocker for node in nodes for blocker in preflight.node_blockers(node, job, fleet.policy)]
+    )
 
 
 def _read_s(checkpoint: Checkpoint) -> float:
@@ -250,8 +273,21 @@ async def _release_keys(
 ) -> Call:
     """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
     offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), gate.who)
-    terms = Terms(offer, node.name, tenant, checkpoint.id, time.time() + _read_s(checkpoint), status_of(node).attestation)
-    record = {"what": "key-release", "who": gate.who, "reason": gate.reason, "id": checkpoint.id, **plain(terms)}
+    terms = Terms(
+        offer,
+        node.name,
+        tenant,
+        checkpoint.id,
+        time.time() + _read_s(checkpoint),
+        status_of(node).attestation,
+    )
+    record = {
+        "what": "key-release",
+        "who": gate.who,
+        "reason": gate.reason,
+        "id": checkpoint.id,
+        **plain(terms),
+    }
     try:
         wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms)
     except Refused as error:
@@ -260,8 +296,12 @@ async def _release_keys(
     text = f"keys of {checkpoint.id} (tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
     key_ids = [shard.key_id for shard in checkpoint.shards]
     fleet.state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
-    release = Release(terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()}))
-    return to_node(node, f"checkpoint.{use}", checkpoint.job, {"release": plain(release)}, _read_s(checkpoint))
+    release = Release(
+        terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()})
+    )
+    return to_node(
+        node, f"checkpoint.{use}", checkpoint.job, {"release": plain(release)}, _read_s(checkpoint)
+    )
 
 
 def _failed_trial(checkpoint: Checkpoint, error: Refused) -> Trial:
@@ -272,7 +312,11 @@ def _failed_trial(checkpoint: Checkpoint, error: Refused) -> Trial:
 
 def _implausibility(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vitals]) -> str:
     verified, bounds = fleet.state.marks.verified, limits().checkpoint
-    before = [value for name, value in verified.items() if name.endswith(checkpoint.series) and name != checkpoint.id]
+    before = [
+        value
+        for name, value in verified.items()
+        if name.endswith(checkpoint.series) and name != checkpoint.id
+    ]
     return sanity_problem(
         vitals,
         before[-1] if before else None,
@@ -282,7 +326,10 @@ def _implausibility(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vita
 
 
 def _judge(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vitals]) -> Trial:
-    why, notes = _implausibility(fleet, checkpoint, vitals), sorted({text for v in vitals for text in v.notes})
+    why, notes = (
+        _implausibility(fleet, checkpoint, vitals),
+        sorted({text for v in vitals for text in v.notes}),
+    )
     loss, last = next((v.probe_loss for v in vitals if v.probe_loss), ""), checkpoint.shards[0].loss
     if not (loss or why):
         notes.append("no loss was probed: the script reports none, or has no steps left")
@@ -294,6 +341,15 @@ def _judge(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vitals]) -> T
     return Trial(checkpoint.id, "rejected" if why else "verified", why, loss, notes)
 
 
-def _journal_trial(fleet: FleetState, checkpoint: Checkpoint, trial: Trial, vitals: list[Vitals], nodes: list[str]) -> None:
+def _journal_trial(
+    fleet: FleetState, checkpoint: Checkpoint, trial: Trial, vitals: list[Vitals], nodes: list[str]
+) -> None:
     found = {"why": trial.why, "probe_loss": trial.probe_loss, "notes": trial.notes, "nodes": nodes}
-    journal_checkpoint(fleet, checkpoint, trial.outcome, magnitude=magnitude(vitals), taken_unix_s=checkpoint.t_unix_s, **found)
+    journal_checkpoint(
+        fleet,
+        checkpoint,
+        trial.outcome,
+        magnitude=magnitude(vitals),
+        taken_unix_s=checkpoint.t_unix_s,
+        **found,
+    )

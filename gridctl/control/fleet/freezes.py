@@ -38,7 +38,9 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
     return list(await asyncio.gather(*(send_to(name, url) for name, url in urls.items())))
 
 
-def relay_record(scope: str, answers: Sequence[Mapping[str, str]], not_retried: Iterable[str] = ()) -> dict[str, Any]:
+def relay_record(
+    scope: str, answers: Sequence[Mapping[str, str]], not_retried: Iterable[str] = ()
+) -> dict[str, Any]:
     """Return the audit record of a relay. `not_retried` nodes missed it earlier and were not retried now."""
     refused = sorted(a["node"] for a in answers if "refused" in a)
     missed = {a["node"] for a in answers if a["answer"] != "ok"} - {*refused}
@@ -64,10 +66,14 @@ async def journal_and_relay(
 async def relay_missed(agents: Agents, state: JournalState, nodes: Mapping[str, Node]) -> None:
     """Resend missed freezes and thaws to nodes that are reachable again. Journal errors raise `Refused`."""
     for scope, missed in list(state.missed.items()):
-        reachable_again = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
+        reachable_again = {
+            name: node.url for name, node in nodes.items() if name in missed and node.reachable
+        }
         if reachable_again and (record := state.freezes.get(scope)):
             request = FreezeRequest(scope, record["what"] == "freeze", record["who"], record["reason"])
-            outcome = relay_record(scope, await relay(agents, request, reachable_again), missed - set(reachable_again))
+            outcome = relay_record(
+                scope, await relay(agents, request, reachable_again), missed - set(reachable_again)
+            )
             if _has_changed(state, outcome):
                 state.append("audit", outcome)
 

@@ -109,7 +109,10 @@ class Poll:
         except AgentError as error:
             node = self._mark_unreachable(member, str(error))
         except Exception as error:
-            known, node = self.nodes.get(member.name), self._mark_unreachable(member, f"poll failed: {error!r}")
+            known, node = (
+                self.nodes.get(member.name),
+                self._mark_unreachable(member, f"poll failed: {error!r}"),
+            )
             if known and known.error != node.error:  # otherwise already logged
                 log.exception("cannot poll %s at %s", member.name, member.url)
         if node.reachable and (before := self.nodes.get(member.name)):

@@ -48,7 +48,9 @@ class FleetState:
         self.policy = load_policy(home)
         self._read_only = read_only or self.config.fleet.read_only
         self.tls_identity = TlsIdentity(home.trust)
-        self.agents = Agents(self.tls_identity.context, self._check_peer, self.tls_identity.certificate_problem)
+        self.agents = Agents(
+            self.tls_identity.context, self._check_peer, self.tls_identity.certificate_problem
+        )
         holder = _holder(home)
         self.state = JournalState(home, holder)
         self.lease = FleetLease(self.agents, holder, lambda: self.urls, on_lease_lost)

@@ -9,7 +9,7 @@ from typing import Any
 
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState
-from gridctl.model.runs import IncidentAction, Incident
+from gridctl.model.runs import Incident, IncidentAction
 
 #: Every reader of the journal reads whole records. Anything larger belongs in a linked file.
 REASON_BYTES_MAX = 65_536
@@ -81,7 +81,9 @@ def _assign(_: JournalState, incident: Incident, action: IncidentAction) -> _Rec
 def _close(state: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
     """Close with a verdict. Works on a closed incident too, since the verdict is often known only later."""
     if action.value not in VERDICTS:
-        raise Refused("bad-request", f"invalid verdict {action.value[:40]!a}; choose from {', '.join(VERDICTS)}")
+        raise Refused(
+            "bad-request", f"invalid verdict {action.value[:40]!a}; choose from {', '.join(VERDICTS)}"
+        )
     _refuse_unended(state, incident)
     same = incident.state == "closed" and incident.verdict == action.value
     return None if same else _state_change(incident, action, "closed", verdict=action.value)

@@ -41,7 +41,9 @@ async def collect(fleet: FleetState, evidence_request: EvidenceRequest) -> Colle
     raise AssertionError("unreachable")
 
 
-async def _collect_once(fleet: FleetState, evidence_request: EvidenceRequest, node: str, name: str, incident: str) -> CollectedEvidence:
+async def _collect_once(
+    fleet: FleetState, evidence_request: EvidenceRequest, node: str, name: str, incident: str
+) -> CollectedEvidence:
     """Run one collection, journaling it before and after. Raises `Refused`."""
     record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": evidence_request.who}
     text = f"{evidence_request.who} requested evidence from {node}"

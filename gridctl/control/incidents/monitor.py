@@ -85,14 +85,18 @@ class IncidentMonitor:
         all_reported = all(node.status for node in nodes)
         known, by_name = jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
-        found = self._stalls.update(known, self._now_unix_s(), all_reported=all_reported, covered=with_standbys)
+        found = self._stalls.update(
+            known, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
+        )
         self._close_resolved()
         for output in found:
             self._handle_output(output)
         for node in nodes:
             if node.status:
                 self._watch.update(watched_node(node))
-                self._jobs[node.name] = {rank.job for rank in node.status.ranks if rank.state in _ACTIVE_STATES}
+                self._jobs[node.name] = {
+                    rank.job for rank in node.status.ranks if rank.state in _ACTIVE_STATES
+                }
 
     def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to another policy, keeping existing findings."""

@@ -17,7 +17,14 @@ import msgspec
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.notices import PendingNotice, NotifyStatus, ReceiverStatus, Silence, SilenceRequest, format_matchers
+from gridctl.model.notices import (
+    NotifyStatus,
+    PendingNotice,
+    ReceiverStatus,
+    Silence,
+    SilenceRequest,
+    format_matchers,
+)
 from gridctl.model.runs import Incident
 from gridctl.notify import messages
 from gridctl.notify.config import LABELS, Config, load
@@ -72,7 +79,11 @@ class Notifier:
         for notice in due(now_unix_s, subjects, self._config, self.history):
             retry = self.retries.get(notice.key)
             waits = retry is not None and now_unix_s < retry.next_unix_s
-            if waits or notice.key in self._sending or self._sends_in_progress(notice.receiver) >= CONCURRENT_SENDS_MAX:
+            if (
+                waits
+                or notice.key in self._sending
+                or self._sends_in_progress(notice.receiver) >= CONCURRENT_SENDS_MAX
+            ):
                 continue
             message = messages.render(notice, [subjects[n] for n in notice.incidents if n in subjects])
             self._begin(notice.key, self._deliver(message))
@@ -127,7 +138,9 @@ class Notifier:
             file=str(self._fleet.home.notify_file),
             error=self.config_error,
             read_only=self._fleet.read_only,
-            receivers=[ReceiverStatus(r.name, r.kind, self._notified_threads(r.name)) for r in self._config.receiver],
+            receivers=[
+                ReceiverStatus(r.name, r.kind, self._notified_threads(r.name)) for r in self._config.receiver
+            ],
             late=[
                 PendingNotice(key[2], key[3], key[1], retry.count, retry.next_unix_s, retry.text)
                 for key, retry in self.retries.items()
@@ -215,9 +228,15 @@ class Notifier:
 
     def _subject(self, incident: Incident) -> Subject:
         node = self._fleet.nodes.get(incident.node)
-        severities = [str(found.get("severity")) for found in (*incident.findings, incident.decision) if found]
+        severities = [
+            str(found.get("severity")) for found in (*incident.findings, incident.decision) if found
+        ]
         known = [severity for severity in severities if severity in SEVERITIES]
-        why = [str(line) for found in (incident.decision, *incident.findings[:1]) for line in found.get("why", [])]
+        why = [
+            str(line)
+            for found in (incident.decision, *incident.findings[:1])
+            for line in found.get("why", [])
+        ]
         return Subject(
             labels={
                 "incident": incident.id,

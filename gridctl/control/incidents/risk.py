@@ -218,7 +218,9 @@ class _FleetView:
 
     def _run_on(self, job: str) -> str:
         state = self._fleet.state
-        return next((run for run in state.unfinished_runs() if state.plans[state.runs[run][0]].job == job), "")
+        return next(
+            (run for run in state.unfinished_runs() if state.plans[state.runs[run][0]].job == job), ""
+        )
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return the largest job with ranks on the node, and those ranks, including dead ones."""

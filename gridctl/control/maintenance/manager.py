@@ -14,7 +14,7 @@ from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecord
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
 from gridctl.model.hostlist import compress, expand
-from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, Terms, MaintenanceRequest, MaintenanceEntry
+from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceRequest, Terms
 from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
 from gridctl.runbook.maintenance import FleetView
@@ -54,7 +54,11 @@ class MaintenanceManager:
             )
         if verb in ("plan", "replan"):
             await fleet.survey(set())
-            terms = self._remaining_terms(self._all[request.id], request.terms) if verb == "replan" else request.terms
+            terms = (
+                self._remaining_terms(self._all[request.id], request.terms)
+                if verb == "replan"
+                else request.terms
+            )
             return self._plans.write(self._plans.plan(terms, await self._plans.scene(), request.id), gate.who)
         current = self._all[request.id]
         if verb != "show":
@@ -71,7 +75,9 @@ class MaintenanceManager:
         elif verb in _TRANSITIONS:
             if current.state not in _TRANSITIONS[verb][0]:
                 raise Refused("not-now", f"{current.id} is {current.state}: there is nothing to {verb}")
-            self._plans.record_change(current, _TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
+            self._plans.record_change(
+                current, _TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who
+            )
         current = self._all[request.id]
         active = (m for m in self._all.values() if m.state in ACTIVE)
         out = join_names(visit.node for m in active for visit in m.visits if visit.phase in OUT)
@@ -107,7 +113,9 @@ class MaintenanceManager:
             raise Refused("not-now", f"{current.id} is not waiting for manual work on {request.node}")
         if visit.work == "replace":
             self._quarantine.check_replaced(visit.node, visit.hardware)
-        self._worker(current, visit).enter_phase("testing", f"{request.gate.who} completed the work: {request.gate.reason}")
+        self._worker(current, visit).enter_phase(
+            "testing", f"{request.gate.who} completed the work: {request.gate.reason}"
+        )
 
     def _apply_window(self, current: Maintenance) -> None:
         fleet, now_unix_s = self._fleet, time.time()
@@ -119,7 +127,10 @@ class MaintenanceManager:
             known = maintenance.pending(self._all.values()) | {visit.node for visit in current.visits}
             deferred = sorted(maintenance.deferred(scene, current.terms).values(), key=lambda pair: pair[0])
             self._plans.record_change(
-                current, "running", "its window is open", adopted=[v for _, v in deferred if v.node not in known]
+                current,
+                "running",
+                "its window is open",
+                adopted=[v for _, v in deferred if v.node not in known],
             )
 
     def _admit(self, current: Maintenance) -> None:
@@ -158,7 +169,9 @@ class MaintenanceManager:
         complete = all(
             visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in current.visits
         )
-        why = f"{phases['renewed']} of {len(current.visits)} serviced" + f"; {current.why}" * (current.state != "running")
+        why = f"{phases['renewed']} of {len(current.visits)} serviced" + f"; {current.why}" * (
+            current.state != "running"
+        )
         self._plans.record_change(current, "done" if complete else "ended", why)
 
     def _begin(self, current: Maintenance, visit: MaintenanceEntry) -> bool:

@@ -38,7 +38,14 @@ from gridctl.model.slurm import SlurmRequest
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.maintenance import POWERS_OFF, FleetView, delays, skip_reason, rejoins_pool, blocking_jobs
+from gridctl.runbook.maintenance import (
+    POWERS_OFF,
+    FleetView,
+    blocking_jobs,
+    delays,
+    rejoins_pool,
+    skip_reason,
+)
 from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.swap import preflight
@@ -119,7 +126,11 @@ class NodeMaintenance:
 
     def enter_phase(self, phase: str, why: str) -> None:
         """Journal the transition to `phase`. Raises `Refused`."""
-        visit = self._with_initial_state() if phase == "leaving" and self._entry.phase == "waiting" else self._entry
+        visit = (
+            self._with_initial_state()
+            if phase == "leaving" and self._entry.phase == "waiting"
+            else self._entry
+        )
         if phase == "quarantined":
             if visit.work != "evict":
                 self._pause(why)
@@ -320,7 +331,9 @@ class NodeMaintenance:
         gates.check_no_other_run(self._name, request.job, map(fleet.state.run, fleet.state.unfinished_runs()))
         plan = await self._manager.plan(replace(request, who=gate.who))
         if fleet.state.incident(plan.incident).kind == "manual":
-            actions.apply_action(fleet.state, plan.incident, "ack", IncidentAction(who=gate.who, reason=gate.reason))
+            actions.apply_action(
+                fleet.state, plan.incident, "ack", IncidentAction(who=gate.who, reason=gate.reason)
+            )
         if plan.standing or (plan.has_cutover and self._maintenance.state != "running"):
             raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._maintenance.why)
         if why := gates.for_a_person(plan):
@@ -380,7 +393,9 @@ class NodeMaintenance:
             pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )
 
-    async def _operate(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
+    async def _operate(
+        self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0
+    ) -> Any:
         """Run an operation on the node. `once` gives it a fixed id, so that it never runs twice."""
         await self._status()
         self._fleet.check_may_start("fleet")

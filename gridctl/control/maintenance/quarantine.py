@@ -61,7 +61,9 @@ class QuarantineManager:
             if time.time() > case.due_unix_s and not case.incidents[1:]:
                 why = f"is still in quarantine after its deadline ({case.incidents[0]}): {case.reason}"
                 ticket = self._records.ticket("quarantine_overdue", case.node, why)
-                self._records.record_change(replace(case, incidents=[*case.incidents, ticket]), "overdue", why, POLICY)
+                self._records.record_change(
+                    replace(case, incidents=[*case.incidents, ticket]), "overdue", why, POLICY
+                )
         if cases and (self._marking is None or self._marking.done()):
             self._marking = asyncio.create_task(self._mark(list(cases)))
 

@@ -14,7 +14,7 @@ from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import active_ranks
 from gridctl.model.hostlist import compress
-from gridctl.model.maintenance import ACTIVE, QuarantineCase, Hardware, Maintenance, Terms
+from gridctl.model.maintenance import ACTIVE, Hardware, Maintenance, QuarantineCase, Terms
 from gridctl.model.plans import Gate
 from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook import maintenance
@@ -65,7 +65,9 @@ class MaintenancePlans:
     def confirm(self, current: Maintenance, gate: Gate) -> Maintenance:
         """Confirm and schedule a maintenance, which then runs unattended."""
         if current.state != "planned":
-            raise Refused("used-plan", f"{current.id} is {current.state}; use `gridctl maintain replan {current.id}`")
+            raise Refused(
+                "used-plan", f"{current.id} is {current.state}; use `gridctl maintain replan {current.id}`"
+            )
         if time.time() + current.terms.per_node_s > current.end_unix_s:
             raise Refused(
                 "expired-plan", f"its window is over; use `gridctl maintain replan {current.id} --window ...`"
@@ -80,10 +82,14 @@ class MaintenancePlans:
         maintenance.overlaps(current, [other for other in self._all.values() if other is not old])
         if old and old.state in ACTIVE:
             self.record_change(old, "ending", f"replaced by {current.id}", gate.who)
-        self.record_change(current, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate)
+        self.record_change(
+            current, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate
+        )
         return self._all[current.id]
 
-    def record_change(self, current: Maintenance, state: str, why: str, who: str = POLICY, **more: Any) -> None:
+    def record_change(
+        self, current: Maintenance, state: str, why: str, who: str = POLICY, **more: Any
+    ) -> None:
         """Journal a change of state."""
         record = {"what": "maintenance", "id": current.id, "state": state, "who": who, "why": why}
         self._fleet.state.append(

@@ -32,7 +32,9 @@ class Autopilot:
     def __init__(self, fleet: FleetState, assessor: Assessor, runs: RunManager) -> None:
         self._fleet, self._assessor, self._runs = fleet, assessor, runs
         self._unplanned: dict[str, str] = {}  #: incident -> last journaled refusal code
-        self._interrupted = set(fleet.state.unfinished_runs())  #: runs have no driver when a controller starts
+        self._interrupted = set(
+            fleet.state.unfinished_runs()
+        )  #: runs have no driver when a controller starts
 
     # ----------------------------------------------------------------------------------------------
     # Decisions
@@ -135,7 +137,9 @@ class Autopilot:
             if run.state != "interrupted":  # ended, held for an operator, or already resumed
                 self._interrupted.discard(name)
             elif not self._is_automatic(run):
-                self._journal_waiting(run, "person", "an operator started it or intervened, and must decide what to do")
+                self._journal_waiting(
+                    run, "person", "an operator started it or intervened, and must decide what to do"
+                )
                 self._interrupted.discard(name)
             elif blocker := self._resume_blocker(run):
                 self._journal_waiting(run, *blocker)

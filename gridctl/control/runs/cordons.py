@@ -27,7 +27,9 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     node = await _cordoned(fleet, name)
     gates.check_no_other_run(name, "", fleet.state.all_runs())
     op = node.status.running_op if node.status else ""
-    if op.partition(".")[0] in fleet.state.maintenance.maintenances:  # like `check_no_other_run`, for maintenances
+    if (
+        op.partition(".")[0] in fleet.state.maintenance.maintenances
+    ):  # like `check_no_other_run`, for maintenances
         raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     user = f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user)

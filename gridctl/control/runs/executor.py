@@ -27,9 +27,9 @@ from gridctl.runbook.engine.events import (
     Record,
     Send,
     Stop,
-    WatchPending,
     Watch,
     Watched,
+    WatchPending,
 )
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, resolve

@@ -20,8 +20,8 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import ENDS, Run
 from gridctl.runbook.engine import gates
-from gridctl.runbook.engine.dry_run import dry_run_remaining, dry_run, leases
-from gridctl.runbook.engine.events import RollbackRequested, Event, Halted, Started
+from gridctl.runbook.engine.dry_run import dry_run, dry_run_remaining, leases
+from gridctl.runbook.engine.events import Event, Halted, RollbackRequested, Started
 from gridctl.runbook.engine.machine import RunState
 from gridctl.runbook.engine.rollback import check_can_roll_back, done
 from gridctl.runbook.swap import preflight
@@ -89,7 +89,11 @@ class RunManager:
             self._fleet.refuse_frozen(plan.job)
             gates.check_lease_free(self._fleet.lease.holder, nodes.values())
             refuse_if_fatal(
-                [b for node in nodes.values() for b in preflight.node_blockers(node, plan.job, self._fleet.policy)]
+                [
+                    b
+                    for node in nodes.values()
+                    for b in preflight.node_blockers(node, plan.job, self._fleet.policy)
+                ]
             )
             gates.check_fresh(plan, time.time(), nodes)
             if plan.assume_dead:

@@ -31,7 +31,7 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.plan import build
-from gridctl.runbook.swap.selection import Selection, resolve_request, members_of, refuse_if_fatal, select
+from gridctl.runbook.swap.selection import Selection, members_of, refuse_if_fatal, resolve_request, select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from gridctl.trust.escrow import Escrow
 
@@ -59,7 +59,9 @@ class Planner:
         if request.incident:
             self._fleet.state.incident(request.incident)
         polled = await (
-            self._fleet.survey({request.node, request.to}) if poll_only is None else self._fleet.poll_now(poll_only)
+            self._fleet.survey({request.node, request.to})
+            if poll_only is None
+            else self._fleet.poll_now(poll_only)
         )
         nodes = {**self._fleet.nodes, **polled}
         try:
@@ -74,10 +76,14 @@ class Planner:
         if self._fleet.state.incidents.get(plan.incident) is None:
             what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
             goal = (
-                f"a swap of {plan.job} off {what}" if plan.requested_runbook == "hot-swap" else f"a plan: {plan.purpose}"
+                f"a swap of {plan.job} off {what}"
+                if plan.requested_runbook == "hot-swap"
+                else f"a plan: {plan.purpose}"
             )
             title = f"{request.who or 'an unknown user'} requested {goal}"
-            _open_incident(self._fleet, _manual_incident(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
+            _open_incident(
+                self._fleet, _manual_incident(plan.incident, plan.node, title, plan.job, plan.created_unix_s)
+            )
         return _journal_plan(self._fleet, plan)
 
     async def _from_best_source(self, request: Request, nodes: Mapping[str, Node]) -> Plan:
@@ -92,7 +98,9 @@ class Planner:
         copies = await _copies(self._fleet, replication.series, nodes) if replication else []
         return await self._plan_handover(request, nodes, StoredSnapshots(copies, because))
 
-    async def _plan_handover(self, request: Request, nodes: Mapping[str, Node], snapshots: StoredSnapshots | None) -> Plan:
+    async def _plan_handover(
+        self, request: Request, nodes: Mapping[str, Node], snapshots: StoredSnapshots | None
+    ) -> Plan:
         left = request.node if request.node in nodes else resolve_request(request, nodes)[0].node
         known_nodes = self._candidates(
             {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}

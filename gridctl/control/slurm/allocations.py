@@ -14,7 +14,7 @@ from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.slurm import drains
-from gridctl.runbook.slurm.allocations import POOL, allocations_in, why_down_kills, in_use, why_node_needed
+from gridctl.runbook.slurm.allocations import POOL, allocations_in, in_use, why_down_kills, why_node_needed
 from gridctl.runbook.swap.selection import status_of
 
 #: A description of a change, and the function that makes it.
@@ -22,7 +22,12 @@ Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
 async def hold(
-    fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode], *, candidates: Candidates
+    fleet: FleetState,
+    slurm: Slurm,
+    request: SlurmRequest,
+    targets: list[SlurmNode],
+    *,
+    candidates: Candidates,
 ) -> Change:
     """Fill the spare pool, healthiest idle nodes first. A job whose spare became a rank does not count."""
     if not (script := slurm.access.spare_job):
@@ -98,9 +103,7 @@ async def shrink(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets
                 await slurm.down(name, node.reason)
                 return
 
-    text = (
-        f"{name} permanently leaves {', '.join(map(_describe_job, node_jobs))}, whose other tasks on it are killed"
-    )
+    text = f"{name} permanently leaves {', '.join(map(_describe_job, node_jobs))}, whose other tasks on it are killed"
     return f"{text}. If Slurm refuses to resize, the node is set DOWN, provided that ends no job", make
 
 
@@ -112,7 +115,12 @@ async def down(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: 
     node, ended = (await fleet.survey({name})).get(name), {}
     for job in await jobs_on(slurm, name):
         usage = in_use(node, job) if node and node.reachable else ""
-        if why := why_node_needed(job, name) or usage or await _down_risk(slurm, job) or _why_needed(fleet, job, name):
+        if (
+            why := why_node_needed(job, name)
+            or usage
+            or await _down_risk(slurm, job)
+            or _why_needed(fleet, job, name)
+        ):
             ended[job.id] = f"{_describe_job(job)}: {why}"
     reason = drains.reason_of(request.gate.who, request.gate.reason, request.incident) if request.gate else ""
     which = "; ".join(ended.values())
@@ -147,11 +155,15 @@ async def _vacate(fleet: FleetState, name: str, job: SlurmJob, request: SlurmReq
         raise Refused("not-idle", f"{name}: {why}")
     for spare in status_of(node).spares:
         if request.gate and spare.connected and spare.seat.allocation == str(job.id):
-            await operate_with_lease(fleet, to_node(node, "spare.end", "", {"session": spare.session}), request.gate.who)
+            await operate_with_lease(
+                fleet, to_node(node, "spare.end", "", {"session": spare.session}), request.gate.who
+            )
     for task in status_of(node).supervisors:  # if Slurm killed them, srun would see a failure
         launcher = task.seat.launcher
         if request.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
-            await operate_with_lease(fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), request.gate.who)
+            await operate_with_lease(
+                fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), request.gate.who
+            )
 
 
 def _why_needed(fleet: FleetState, job: SlurmJob, name: str) -> str:

@@ -237,7 +237,9 @@ async def _unreserve(slurm: Slurm, request: SlurmRequest) -> Change:
             "unknown-name", f"Slurm has no reservation {request.target}: see `gridctl slurm reservations`"
         )
     if not request.target.startswith(drains.RESERVED):
-        raise Refused("not-owner", f"{request.target} is another user's reservation; only its owner may end it")
+        raise Refused(
+            "not-owner", f"{request.target} is another user's reservation; only its owner may end it"
+        )
     return f"{request.target}: ended", partial(slurm.unreserve, request.target)
 
 

@@ -75,7 +75,9 @@ class Causes:
         facts = self._nodes[name].facts
         return next((f"{what} {place}" for what in _PLACES[kind] if (place := getattr(facts, what))), "")
 
-    def _shared_places(self, now_s: float, kind: str, devices: dict[str, list[Finding]]) -> Iterator[NodeFinding]:
+    def _shared_places(
+        self, now_s: float, kind: str, devices: dict[str, list[Finding]]
+    ) -> Iterator[NodeFinding]:
         places: dict[str, set[str]] = {}
         for name in devices:
             if place := self._place(kind, name):
@@ -88,7 +90,9 @@ class Causes:
         for key in [key for key in self._places if key[0] == kind and key[1] not in places]:
             del self._places[key]
 
-    def _attribute_on_node(self, now_s: float, kind: str, name: str, found: list[Finding]) -> Iterator[NodeFinding]:
+    def _attribute_on_node(
+        self, now_s: float, kind: str, name: str, found: list[Finding]
+    ) -> Iterator[NodeFinding]:
         node = self._nodes[name]
         reported = [
             f for (_, found_kind, layer), f in node.findings.items() if found_kind == kind and layer == _LAYER

@@ -79,7 +79,9 @@ class HostLog:
         for message in record.message.split("\n"):
             if error := switch_error(message):
                 if name := switch_rule(error):
-                    yield self._finding_for_rule(t_unix_s, name, message, self._device_of(error.pci), error.pci)
+                    yield self._finding_for_rule(
+                        t_unix_s, name, message, self._device_of(error.pci), error.pci
+                    )
             elif event := host_event(message):
                 yield from self._host(t_unix_s, event, message)
             elif pcie := pcie_line(message):

@@ -13,7 +13,7 @@ _LAYER = "trend"
 class Memory:
     """Track the available memory of one node."""
 
-    __slots__ = ("_limits", "_node", "_said", "_samples", "_total_mib")
+    __slots__ = ("_limits", "_node", "_samples", "_total_mib", "_warned")
 
     def __init__(self, limits: MemoryTrend, node: str) -> None:
         self._limits = limits

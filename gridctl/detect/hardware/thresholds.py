@@ -22,7 +22,7 @@ _NO_RISES: Mapping[int, deque[float]] = {}
 class Levels:
     """Apply the rows of levels.tsv to one device. An unknown value counts neither way."""
 
-    __slots__ = ("_at_s", "_history", "_last", "_name", "_node", "_rises", "_rows", "_said", "changed")
+    __slots__ = ("_active_rows", "_at_s", "_history", "_last", "_name", "_node", "_rises", "_rows", "changed")
 
     def __init__(self, rows: list[LevelRow], node: str, name: str) -> None:
         self._rows = rows

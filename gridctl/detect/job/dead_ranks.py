@@ -56,7 +56,12 @@ class StalledJobs:
         self._seen: set[str] | None = None  #: all existing jobs; None if some may be missing
 
     def update(
-        self, jobs: Iterable[Job], now_unix_s: float, *, all_reported: bool = True, covered: Collection[str] = ()
+        self,
+        jobs: Iterable[Job],
+        now_unix_s: float,
+        *,
+        all_reported: bool = True,
+        covered: Collection[str] = (),
     ) -> list[Finding | Decision]:
         """Process the current state of all jobs, and update what `outcome` and `findings` return.
 
@@ -73,7 +78,9 @@ class StalledJobs:
             del self._deaths[name]
             self._outcomes[name] = ENDED
         return [
-            output for job in known.values() for output in self._update_job(job, now_unix_s, job.name in covered)
+            output
+            for job in known.values()
+            for output in self._update_job(job, now_unix_s, job.name in covered)
         ]
 
     def death(self, job: str) -> Death:
@@ -124,7 +131,9 @@ class StalledJobs:
             self._deaths[job.name] = before
         self._waiting += [reported[rank.session] for rank in dead]
         self._waiting += [
-            _silence_finding(job, rank, now_unix_s) if _has_died(reported[rank.session]) else reported[rank.session]
+            _silence_finding(job, rank, now_unix_s)
+            if _has_died(reported[rank.session])
+            else reported[rank.session]
             for rank in silent
         ]
         yield from found.values()

@@ -44,7 +44,7 @@ def _median(ordered: list[float]) -> float:
 
 
 class _Rank:
-    __slots__ = ("behind_s", "history", "node", "said", "step")
+    __slots__ = ("behind_s", "history", "node", "reported", "step")
 
     def __init__(self) -> None:
         self.step = float("-inf")
@@ -117,7 +117,7 @@ class Steps:
 
     def _begin(self, job: _Job, step: float) -> Iterator[NodeFinding]:
         """Reset a job that restarts, possibly on other nodes and from an earlier step."""
-        for node in sorted({rank.node for rank in job.ranks.values() if rank.said}):
+        for node in sorted({rank.node for rank in job.ranks.values() if rank.reported}):
             yield node, _cleared("straggler")
         job.ranks.clear()
         job.open.clear()

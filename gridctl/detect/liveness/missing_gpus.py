@@ -15,7 +15,7 @@ _LONGER = 3.0
 class MissingGpus:
     """Track when each GPU of one node was last sampled, by the reader's clock."""
 
-    __slots__ = ("_first_unix_s", "_limits", "_longest_s", "_node", "_pauses", "_said", "seen_unix_s")
+    __slots__ = ("_first_unix_s", "_limits", "_longest_s", "_node", "_pauses", "_reported", "seen_unix_s")
 
     def __init__(self, node: str, limits: Blindness) -> None:
         self._node = node

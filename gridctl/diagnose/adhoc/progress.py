@@ -14,7 +14,7 @@ from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
 from gridctl.diagnose.input.text import sought_form
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 
 _POWER = (
     "power_w",
@@ -188,7 +188,9 @@ def _log(jobs: dict[str, Job], material: InputText) -> None:
         if ("loss" in begin or "norm" in begin) and (match := _LOG_LOSS.search(line[:2000])):
             step, rank = _LOG_STEP.search(line[:2000]), _LOG_RANK.search(line[:200])
             what = f"{match['name']} is {match['value']}"
-            jobs.setdefault("", Job("")).record_nonfinite(rank[1] if rank else "-", what, step[1] if step else "")
+            jobs.setdefault("", Job("")).record_nonfinite(
+                rank[1] if rank else "-", what, step[1] if step else ""
+            )
 
 
 def _nonfinite_diagnosis(job: Job) -> Diagnosis | None:
@@ -219,7 +221,9 @@ def _hang(job: Job) -> Diagnosis | None:
         return None
     what = [f"job {job.job or '-'} has been stuck at step {job.step:g} for {still_s:g} s"]
     util = _format_value(util_pct)
-    what.append(f"power went from {_format_value(before_w)} to {_format_value(now_w)} W, utilisation {util} %")
+    what.append(
+        f"power went from {_format_value(before_w)} to {_format_value(now_w)} W, utilisation {util} %"
+    )
     counted = f"hardware errors reported: {job.errors:g}" if job.counted else "hardware errors: unknown"
     what += [counted, f"all ran {job.versions}"] if job.versions else [counted]
     event = {
@@ -229,7 +233,9 @@ def _hang(job: Job) -> Diagnosis | None:
         "power_fell": fell,
         "suspect": job.versions,
     }
-    return diagnosis_for_rule("progress.hang-errors" if job.errors else "progress.silent-hang", what, events=[event])
+    return diagnosis_for_rule(
+        "progress.hang-errors" if job.errors else "progress.silent-hang", what, events=[event]
+    )
 
 
 def _format_value(value: float | None) -> str:

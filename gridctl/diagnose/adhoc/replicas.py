@@ -83,7 +83,9 @@ def _diagnose(values: _Values) -> Iterator[Diagnosis]:
         return
     if compared:
         rule = "resume.replicas-same" if equal else "resume.replicas-unclear"
-        yield diagnosis_for_rule(rule, [f"{plural(compared, 'value')} compared across replicas"], event_count=0)
+        yield diagnosis_for_rule(
+            rule, [f"{plural(compared, 'value')} compared across replicas"], event_count=0
+        )
 
 
 def _int_or_text(rank: str) -> int | str:

@@ -15,7 +15,7 @@ from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 
 SAVED = set(
     "saved save before source src expected checkpoint ckpt old sent captured reference ref original orig "
@@ -218,4 +218,6 @@ def _diagnose(pairs: _Pairs) -> Iterator[Diagnosis]:
         yield diagnosis_for_rule("resume.unknown", missing, event_count=0)
     elif pairs.compared or pairs.curve_same:
         same = pairs.compared + pairs.curve_same
-        yield diagnosis_for_rule("resume.same", [f"{plural(same, 'value')} equal on both sides"], event_count=0)
+        yield diagnosis_for_rule(
+            "resume.same", [f"{plural(same, 'value')} equal on both sides"], event_count=0
+        )

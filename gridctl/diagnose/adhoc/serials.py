@@ -50,7 +50,9 @@ def spares(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         yield _verdict(quarantined, offered)
     elif has_candidate and has_list:
         side = "quarantine list" if offered else "candidate"
-        yield diagnosis_for_rule("spare.no-identity", [f"the {side} has no serial number, UUID or tag"], event_count=0)
+        yield diagnosis_for_rule(
+            "spare.no-identity", [f"the {side} has no serial number, UUID or tag"], event_count=0
+        )
 
 
 def _merge(known: dict[str, str], ids: Mapping[str, str], description: str) -> None:

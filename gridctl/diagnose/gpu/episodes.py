@@ -181,7 +181,14 @@ class Incidents:
         return event_meaning.kind == incident.cause.kind and event_meaning.kind in self._lasting
 
     def _advise(
-        self, node: _Node, host: str, event: Event, event_meaning: Meaning, when: When, message: str, lines: int
+        self,
+        node: _Node,
+        host: str,
+        event: Event,
+        event_meaning: Meaning,
+        when: When,
+        message: str,
+        lines: int,
     ) -> None:
         """Apply the driver's recovery advice. "No action needed" resolves the earlier incidents."""
         if event_meaning.advice == 0:

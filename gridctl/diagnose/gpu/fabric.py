@@ -11,7 +11,7 @@ from gridagent.signals.lines import KernelLine, unwrap
 from gridagent.signals.values import number
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.input.fields import key_of
-from gridctl.diagnose.input.prefilter import Test, form_of, containing, like
+from gridctl.diagnose.input.prefilter import Test, containing, form_of, like
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware
@@ -87,7 +87,9 @@ class Fabric:
     def feed(self, line: str) -> bool:
         """Process one line; return False if it is not about the fabric."""
         if self._service and line.strip() in _STATES:
-            self._set_manager_state("up" if line.strip() == "active" else "down", f"nvidia-fabricmanager is {line.strip()}")
+            self._set_manager_state(
+                "up" if line.strip() == "active" else "down", f"nvidia-fabricmanager is {line.strip()}"
+            )
             return True
         if line.startswith("GPU ") and (match := _GPU.match(line)):
             self._gpu = match["index"]
@@ -157,7 +159,9 @@ class Fabric:
 
     def findings(self, gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
         """Yield the diagnoses, also using the registration state in the samples of `gpus`."""
-        states = [_State(gpu.index, gpu.pci, *_state_and_status(gpu)) for gpu in gpus if "fabric_state" in gpu.last]
+        states = [
+            _State(gpu.index, gpu.pci, *_state_and_status(gpu)) for gpu in gpus if "fabric_state" in gpu.last
+        ]
         states += [_State(index, "", *pair) for index, pair in self.states.items()]
         known = [state for state in states if state.outcome != "unknown"]
         multi_node = self.multi_node or any(_clustered(gpu) for gpu in gpus)
@@ -263,7 +267,9 @@ def _clustered(gpu: Gpu) -> bool:
 def _registration(bad: list[_State], known: list[_State]) -> Diagnosis:
     if not known:
         return rule("fabric.not_applicable", [bad[0].text])
-    failed = [state for state in bad if state.outcome == "failed"] or [s for s in bad if s.outcome == "unknown"]
+    failed = [state for state in bad if state.outcome == "failed"] or [
+        s for s in bad if s.outcome == "unknown"
+    ]
     name = "fabric.registration" if failed else "fabric.not_ready"
     head = (failed or bad)[0]
     return rule(

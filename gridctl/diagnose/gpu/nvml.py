@@ -9,7 +9,7 @@ from gridctl.diagnose.gpu.gauges import HEAT, POWER_BRAKE, Gpu
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.model.findings import worse
 from gridctl.rules.classify import Meaning, by_rule
-from gridctl.rules.diagnosis import rule, build_diagnosis
+from gridctl.rules.diagnosis import build_diagnosis, rule
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, RecoveryRow
 
@@ -86,10 +86,14 @@ def _recovery_meaning(value: int, row: RecoveryRow | None) -> Meaning:
 def _memory(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for metric, name in (("remap_failed", "smi.remap_failed"), ("remap_pending", "smi.remap_pending")):
         if hit := [gpu for gpu in gpus if gpu.flag(metric)]:
-            yield _gpu_diagnosis(name, hit, [f"{gpu.label}: {metric} is set" for gpu in hit], [{} for _ in hit])
+            yield _gpu_diagnosis(
+                name, hit, [f"{gpu.label}: {metric} is set" for gpu in hit], [{} for _ in hit]
+            )
     if hit := [gpu for gpu in gpus if _retired(gpu) >= hardware().limit("memory", "retired_pages")]:
         seen = [f"{gpu.label}: {_retired(gpu):g} retired pages" for gpu in hit]
-        yield _gpu_diagnosis("smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit])
+        yield _gpu_diagnosis(
+            "smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit]
+        )
     if hit := [gpu for gpu in gpus if gpu.flag("retired_pending")]:
         seen = [f"{gpu.label}: a page will be retired at the next reset" for gpu in hit]
         yield _gpu_diagnosis("smi.remap_pending", hit, seen, [{} for _ in hit])
@@ -166,7 +170,9 @@ def _values(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         yield _gpu_diagnosis("smi.lost", hit, [f"{gpu.label}: GPU is lost" for gpu in hit], [{} for _ in hit])
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "unknown_error"]:
         seen = [f"{gpu.label}: {_names(gpu, 'unknown_error')}" for gpu in hit]
-        yield _gpu_diagnosis("smi.values_bad", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
+        yield _gpu_diagnosis(
+            "smi.values_bad", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit]
+        )
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "blank"]:
         seen = [f"{gpu.label}: {_names(gpu, 'blank')}" for gpu in hit]
         yield _gpu_diagnosis("dcgm.blank", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])

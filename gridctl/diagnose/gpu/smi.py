@@ -13,7 +13,7 @@ from gridagent.signals.lines import unwrap
 from gridagent.signals.nvidia import canonical_pci
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import key_of
-from gridctl.diagnose.input.prefilter import Test, form_of, containing, like
+from gridctl.diagnose.input.prefilter import Test, containing, form_of, like
 
 _SPELLINGS = """
 t: t ts t_s time timestamp time_s unix_s t_unix_s epoch

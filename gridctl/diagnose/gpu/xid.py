@@ -12,7 +12,7 @@ from gridctl.diagnose.input.timestamps import clusters
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.model.findings import SEVERITIES, worse
 from gridctl.rules.classify import NVLINK5, Meaning, base_rule, by_rule
-from gridctl.rules.diagnosis import address, rule, build_diagnosis
+from gridctl.rules.diagnosis import address, build_diagnosis, rule
 from gridctl.rules.hardware import hardware
 
 _JOB_GAP_S = 60.0
@@ -154,7 +154,9 @@ def _origin(entry: Judged) -> int:
 
 def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
     """Return a summary diagnosis for GPUs that need different actions; None if all need the same."""
-    eligible = [item for item in judged if item.told.action != "none" and not _is_consequence(item, judged, window_s)]
+    eligible = [
+        item for item in judged if item.told.action != "none" and not _is_consequence(item, judged, window_s)
+    ]
     devices = {
         (item.group.host, "nvlink" if item.told.kind == "nvlink_error" else item.group.pci)
         for item in eligible

@@ -15,7 +15,7 @@ from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 
 #: Meaning of a counter -> its names without case and punctuation: sysfs, perfquery, ethtool, exporters.
 COUNTERS: dict[str, str] = {
@@ -254,12 +254,16 @@ def _diagnose_state(port: Port, ports: dict[tuple[str, str, str], Port]) -> Diag
     event = {"host": port.host, "hca": port.device, "port": port.port}
     if port.was_up:
         since = "" if port.down_since_s is None else f" since {port.down_since_s:g} s"
-        return diagnosis_for_rule("nic.port-down", [f"{port.name()} was up and is down{since}"], events=[event])
+        return diagnosis_for_rule(
+            "nic.port-down", [f"{port.name()} was up and is down{since}"], events=[event]
+        )
     siblings = [other for other in ports.values() if other.host == port.host and other is not port]
     if port.readings == 1 and len(siblings) >= 3 and all(other.up for other in siblings):
         what = f"{port.name()} is down while the {len(siblings)} other ports of the host are up"
         return diagnosis_for_rule("nic.port-down-alone", [what], events=[event])
-    return diagnosis_for_rule("nic.port-unused", [f"{port.name()} was never seen up"], events=[event], event_count=0)
+    return diagnosis_for_rule(
+        "nic.port-unused", [f"{port.name()} was never seen up"], events=[event], event_count=0
+    )
 
 
 def _diagnose_drops(port: Port) -> Diagnosis | None:

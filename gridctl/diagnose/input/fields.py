@@ -244,9 +244,7 @@ def log_lines(material: InputText, *words: str, form: str = "") -> Iterator[str]
             yield line
 
 
-def objects_of(
-    inputs: Iterable[InputText], roots: str = ""
-) -> Iterator[tuple[InputText, dict[str, object]]]:
+def objects_of(inputs: Iterable[InputText], roots: str = "") -> Iterator[tuple[InputText, dict[str, object]]]:
     """Yield each JSON object, also those in arrays, with its input. `roots` as in `rows_of`."""
     for material in inputs:
         for value in documents(material, roots):

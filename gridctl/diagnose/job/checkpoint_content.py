@@ -16,7 +16,7 @@ from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import bare, field, key_of, leaves, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, lines_with, sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 
 _HEX_LINE = re.compile(
     r"\s*(?P<bytes>(?:0x)?[0-9a-fA-F]{2,4}(?:[ ,]{1,2}(?:0x)?[0-9a-fA-F]{2,4}){0,31})"
@@ -217,7 +217,9 @@ def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         begin, end = (re.sub(r"0x|[^0-9a-f]", "", text.lower()[:100_000]) for text in (head, tail))
         if begin.startswith(_ZIP_BEGIN.hex()) and _ZIP_END.hex() not in end:
             name = str(field(document, "file", "path", "name") or "the file")
-            yield diagnosis_for_rule("checkpoint.truncated", [f"{name} has a ZIP header", "zip end record missing"])
+            yield diagnosis_for_rule(
+                "checkpoint.truncated", [f"{name} has a ZIP header", "zip end record missing"]
+            )
 
 
 def _saved_since_suspect(document: Mapping[str, object]) -> Iterator[Diagnosis]:
@@ -235,7 +237,9 @@ def _saved_since_suspect(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     event: dict[str, Any] = {"tainted": tainted, "latest_valid": older[-1] if older else None}
     what = [f"suspect since step {first:g}; saved since then: {tainted[:8]}, before: {older[-1:]}"]
     if tainted:
-        yield diagnosis_for_rule("checkpoint.use-older" if older else "checkpoint.tainted", what, events=[event])
+        yield diagnosis_for_rule(
+            "checkpoint.use-older" if older else "checkpoint.tainted", what, events=[event]
+        )
 
 
 def _tensors(document: Mapping[str, object]) -> Iterator[tuple[str, Mapping[str, object]]]:

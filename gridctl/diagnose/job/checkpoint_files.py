@@ -15,7 +15,7 @@ from gridctl.diagnose.input.fields import field, objects_of, words_of
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.text import LISTED, all_lines
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import limits, diagnosis_for_rule
+from gridctl.rules.rulings import diagnosis_for_rule, limits
 
 _HEADING = re.compile(
     r"(?:#+ *|=+ *)?(?:(?P<host>[\w.-]{1,100}):)?(?P<path>[./~\w][^\s:]{0,400}?)/?:? *(?:=+)?"
@@ -195,11 +195,15 @@ def _diagnose(checkpoints: list[Checkpoint]) -> Diagnosis:
     newest = ordered[-1]
     event: dict[str, Any] = {"latest_valid": valid[-1] if valid else None, "rejected": rejected}
     if not faults[newest.name]:
-        return diagnosis_for_rule("checkpoint.complete", [f"{newest.name} is complete"], events=[event], event_count=0)
+        return diagnosis_for_rule(
+            "checkpoint.complete", [f"{newest.name} is complete"], events=[event], event_count=0
+        )
     event["why"] = faults[newest.name][:16]
     what = [f"{newest.name}: {'; '.join(faults[newest.name][:6])}"]
     what.append(f"{valid[-1]} is the newest complete one" if valid else "none of them is complete")
-    return diagnosis_for_rule("checkpoint.incomplete" if valid else "checkpoint.none-complete", what, events=[event])
+    return diagnosis_for_rule(
+        "checkpoint.incomplete" if valid else "checkpoint.none-complete", what, events=[event]
+    )
 
 
 def _family(name: str, checkpoint: Checkpoint) -> str:
@@ -289,12 +293,18 @@ def _shared(document: Mapping[str, object], hosts: Mapping[str, set[str]]) -> It
         what = f"{len(shards)} shards on {len(hosts)} hosts" + (
             "" if not no_index else ", .metadata on none of them"
         )
-        yield diagnosis_for_rule("checkpoint.shards-lost", [what, "some are missing from all hosts"], events=[event])
+        yield diagnosis_for_rule(
+            "checkpoint.shards-lost", [what, "some are missing from all hosts"], events=[event]
+        )
     elif missing and shared is not True:
         what = ", ".join(f"{host} lacks {count}" for host, count in sorted(missing.items())[:8])
-        yield diagnosis_for_rule("checkpoint.not-shared", [f"{len(every)} files in total: {what}"], events=[event])
+        yield diagnosis_for_rule(
+            "checkpoint.not-shared", [f"{len(every)} files in total: {what}"], events=[event]
+        )
     else:
-        yield diagnosis_for_rule("checkpoint.complete", [f"all {len(hosts)} hosts see all files"], event_count=0)
+        yield diagnosis_for_rule(
+            "checkpoint.complete", [f"all {len(hosts)} hosts see all files"], event_count=0
+        )
 
 
 def _ranks(names: Iterable[str]) -> set[str]:

@@ -17,7 +17,7 @@ from gridagent.plural import plural
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import SHOWN_CHARS_MAX, limits, diagnosis_for_rule
+from gridctl.rules.rulings import SHOWN_CHARS_MAX, diagnosis_for_rule, limits
 
 _PREFIX = re.compile(
     r"(?P<host>[\w.-]{1,255}):[0-9]{1,10}:[0-9]{1,10}(?: ?\[[^\[\]]{0,60}\]){1,3} "
@@ -163,7 +163,9 @@ def _peers(reports: Reports, explained: set[str]) -> Iterator[Diagnosis]:
         what = f"{plural(len(events), 'pair')} of hosts lost their connection"
         yield diagnosis_for_rule("nccl.peer-closed", [what, *_first(reports.closed)], events=events)
     elif reports.flushed and not (reports.ports or reports.silent or reports.other):
-        yield diagnosis_for_rule("nccl.flushed", [f"{reports.flushed} flushed completions"], raw_lines=reports.flushed)
+        yield diagnosis_for_rule(
+            "nccl.flushed", [f"{reports.flushed} flushed completions"], raw_lines=reports.flushed
+        )
 
 
 def _suspects(

@@ -91,7 +91,9 @@ def torch_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         line = next(iter(watch.stuck.values()))
         what = f"the watchdog of {_format_ranks(sorted(watch.stuck))} is stuck; {others}"
         events = _ranks(sorted(watch.stuck))
-        yield diagnosis_for_rule("torch.watchdog-stuck", [what, line], events=events, raw_lines=watch.stuck_lines)
+        yield diagnosis_for_rule(
+            "torch.watchdog-stuck", [what, line], events=events, raw_lines=watch.stuck_lines
+        )
     yield from _ras(watch)
 
 
@@ -161,12 +163,16 @@ def _timeout(watch: Watch) -> Diagnosis:
             )
     all_ranks = sorted({rank for ranks in watch.groups.values() for rank in ranks})
     if set(watch.ras) == {"OK"} and not watch.ras_dead:
-        what = f"{_format_ranks(all_ranks)} timed out while RAS reports all {watch.ras['OK']} communicators OK"
+        what = (
+            f"{_format_ranks(all_ranks)} timed out while RAS reports all {watch.ras['OK']} communicators OK"
+        )
         return diagnosis_for_rule(
             "torch.timeout-ras-well", [what, watch.first], events=_ranks(all_ranks), raw_lines=count
         )
     if behind := _behind(watch):
-        what = f"{_format_ranks([event['rank'] for event in behind])} enqueued less than the rest of the group"
+        what = (
+            f"{_format_ranks([event['rank'] for event in behind])} enqueued less than the rest of the group"
+        )
         more = [f"{len(all_ranks) - len(behind)} other ranks are victims", watch.first]
         return diagnosis_for_rule("torch.rank-behind", [what, *more], events=behind, raw_lines=count)
     if silent := missing_ranks(set(all_ranks)):

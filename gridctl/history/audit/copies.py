@@ -32,7 +32,9 @@ def first_mismatch(journal: Path, records: int, history: History) -> tuple[int, 
         raise HistoryError(f"cannot compare the archive with the journal: {error}") from None
 
 
-def _first_changed_record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
+def _first_changed_record(
+    database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int
+) -> int | None:
     """Return the number of the first record that was changed, inserted or omitted."""
     found = database.execute(f"SELECT {', '.join(RECORD)} FROM {RECORDS}")
     mismatches = []

@@ -35,7 +35,9 @@ class AuditResult(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]  #: observations that are not damage
 
 
-def audit(journal: Path, files: Iterable[Path], public: str = "", history: History | None = None) -> AuditResult:
+def audit(
+    journal: Path, files: Iterable[Path], public: str = "", history: History | None = None
+) -> AuditResult:
     """Check every byte of the journal.
 
     The unsigned archive next to the journal is consulted too, since it records how far the journal reached.
@@ -110,7 +112,9 @@ def _read_signatures(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpo
     for record in read(journal, damaged=True):
         if record.kind == "audit" and record.data.get("what") == "checkpoint":
             try:
-                signature = msgspec.convert({name: record.data.get(name) for name in _SIGNATURE_FIELDS}, Checkpoint)
+                signature = msgspec.convert(
+                    {name: record.data.get(name) for name in _SIGNATURE_FIELDS}, Checkpoint
+                )
             except msgspec.ValidationError:
                 bad += 1
                 continue
@@ -126,7 +130,8 @@ def _contradiction(
     Every signature must match, so a later one on a forged chain cannot override an earlier one.
     """
     witnesses = [
-        (signature.seq, signature.hash, f"the signature made at {_describe_signature(signature)}") for signature in sound
+        (signature.seq, signature.hash, f"the signature made at {_describe_signature(signature)}")
+        for signature in sound
     ]
     if catalog_state.sealed_seq:
         witnesses.append((catalog_state.sealed_seq, catalog_state.sealed_hash, "the archive"))

@@ -137,7 +137,9 @@ def compose(history: History, question: Question, options: QueryOptions, policy:
         used = f"{question.sql}\n{chosen}"
         counted = question.view != "incidents" or _uses_columns(_AGGREGATED, used)
         view = question.view if counted else "incident_states"
-        source = _rows(view, question.at, join_node=bool(options.by) or _uses_columns(_NODE_ATTRIBUTES.keys(), used))
+        source = _rows(
+            view, question.at, join_node=bool(options.by) or _uses_columns(_NODE_ATTRIBUTES.keys(), used)
+        )
     return (
         f"WITH asked AS (\n    SELECT {known}\n), subject AS (\n    SELECT *, {by} AS scope\n"
         f"    FROM ({source}){chosen}\n)\nSELECT * FROM (\n{question.sql}\n)"

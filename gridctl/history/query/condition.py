@@ -6,7 +6,18 @@ from collections.abc import Mapping
 from gridctl.errors import UsageError
 from gridctl.history.storage.tables import quoted
 from gridctl.model.filter.parser import BOOLEANS
-from gridctl.model.filter.terms import OPPOSITE, And, Compare, Fuzzy, Not, Operand, Or, Text, Tree, is_timestamp
+from gridctl.model.filter.terms import (
+    OPPOSITE,
+    And,
+    Compare,
+    Fuzzy,
+    Not,
+    Operand,
+    Or,
+    Text,
+    Tree,
+    is_timestamp,
+)
 
 _NUMERIC = re.compile(r"U?(?:TINY|SMALL|BIG|HUGE)?INT(?:EGER)?|FLOAT|DOUBLE|DECIMAL.*")
 

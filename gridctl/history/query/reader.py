@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gridagent.journal import JournalDamaged, segments, read_verified
+from gridagent.journal import JournalDamaged, read_verified, segments
 from gridctl.errors import GridctlError
 from gridctl.history.storage.archive import RECORDS
 from gridctl.history.storage.base import LocalStore, Store
@@ -21,10 +21,9 @@ from gridctl.history.storage.locate import store_at
 from gridctl.history.storage.spool import spooled
 from gridctl.history.storage.tables import (
     TELEMETRY,
-    is_file_error,
     digest,
-    view_statements,
     empty,
+    is_file_error,
     lines,
     needed,
     over,
@@ -34,6 +33,7 @@ from gridctl.history.storage.tables import (
     rows,
     spooled_progress,
     spooled_samples,
+    view_statements,
 )
 from gridctl.home import Home
 from gridctl.model.policy import Retention
@@ -231,7 +231,11 @@ class History:
         import duckdb
 
         catalog, error = self._catalog()
-        bad = [file for file in catalog.files if file.path in self._bad or not self._store.has_recorded_size(file)]
+        bad = [
+            file
+            for file in catalog.files
+            if file.path in self._bad or not self._store.has_recorded_size(file)
+        ]
         if any(file.table == RECORDS for file in bad):
             kept = tuple(file for file in catalog.files if file.table in TELEMETRY)
             catalog = Catalog(files=kept, spooled=catalog.spooled, risen=catalog.risen)

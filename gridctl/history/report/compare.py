@@ -22,8 +22,14 @@ def compare(a: Report, b: Report) -> list[Row]:
     clock = Clock(None)
     return [
         Row("opened", clock.format(a.incident.opened_unix_s), clock.format(b.incident.opened_unix_s)),
-        *(Row(name, first, other) for (name, first), (_, other) in zip(_attributes(a), _attributes(b), strict=True)),
-        *(Row(name, first, other) for (name, first), (_, other) in zip(_measurements(a), _measurements(b), strict=True)),
+        *(
+            Row(name, first, other)
+            for (name, first), (_, other) in zip(_attributes(a), _attributes(b), strict=True)
+        ),
+        *(
+            Row(name, first, other)
+            for (name, first), (_, other) in zip(_measurements(a), _measurements(b), strict=True)
+        ),
         *_signals(a, b),
     ]
 

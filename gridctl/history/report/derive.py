@@ -144,7 +144,9 @@ def _suppressed(record: Record) -> facts.Suppressed:
     data = record.data
     named = {name: str(data.get(name, "")) for name in ("device", "kind", "rule")}
     lines = [*map(str, data["why"])]
-    return facts.Suppressed(t_unix_s=_event_time(record), seq=record.seq, lines=lines, raw=_raw(data), **named)
+    return facts.Suppressed(
+        t_unix_s=_event_time(record), seq=record.seq, lines=lines, raw=_raw(data), **named
+    )
 
 
 def _raw(data: dict[str, Any]) -> list[str]:
@@ -327,7 +329,9 @@ def _run(folded: _IncidentState, name: str) -> Run:
 def _cost(cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None) -> facts.Cost | None:
     if not cutovers:
         return None
-    waited = [(cutovers[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cutovers]
+    waited = (
+        [(cutovers[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cutovers]
+    )
     gpu_h = sum(gpus * seconds for gpus, seconds in waited) / HOUR_S
     priced = [(o.usd, o.gpu_h) for c in choices for o in c.options if o.usd and o.gpu_h]
     price = priced[-1][0] / priced[-1][1] if priced else None

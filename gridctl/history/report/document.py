@@ -204,7 +204,11 @@ def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
         yield from _lines(found)
     heads = ["UTC", "local", "node", "state", "by", "file", "SHA-256"]
     yield from _table(
-        heads, ([*clock.utc_and_local(a.t_unix_s), a.node, a.state, a.who, a.file, a.sha256] for a in report.archives)
+        heads,
+        (
+            [*clock.utc_and_local(a.t_unix_s), a.node, a.state, a.who, a.file, a.sha256]
+            for a in report.archives
+        ),
     )
 
 
@@ -250,7 +254,9 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
 
 def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
     for found in report.suppressed:
-        yield Text(f"{clock.format(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}")
+        yield Text(
+            f"{clock.format(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}"
+        )
         yield from _lines(found)
 
 
@@ -300,7 +306,12 @@ def _handover(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(
         ["phase", "UTC", "local", "last", "reports"],
         (
-            [p.phase, *clock.utc_and_local(p.first_unix_s), f"+{p.last_unix_s - p.first_unix_s:.3f} s", str(p.told)]
+            [
+                p.phase,
+                *clock.utc_and_local(p.first_unix_s),
+                f"+{p.last_unix_s - p.first_unix_s:.3f} s",
+                str(p.told),
+            ]
             for p in report.phases
         ),
     )
@@ -330,7 +341,10 @@ def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
             ", ".join(f"{key} (rank {rank})" for rank, key in sorted(cutover.key_ids.items())),
         )
     if cutover.attestation:
-        yield "attestation", ", ".join(f"{node}: {text}" for node, text in sorted(cutover.attestation.items()))
+        yield (
+            "attestation",
+            ", ".join(f"{node}: {text}" for node, text in sorted(cutover.attestation.items())),
+        )
     yield "parts", ", ".join(f"{name} {ms:.3f} ms" for name, ms in sorted(cutover.parts_ms.items()))
 
 
@@ -370,7 +384,8 @@ def _notes_and_links(report: Report, clock: Clock) -> Iterator[Block]:
 
 def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
     rows = (
-        [earlier.incident, *clock.utc_and_local(earlier.opened_unix_s), earlier.kind] for earlier in report.earlier
+        [earlier.incident, *clock.utc_and_local(earlier.opened_unix_s), earlier.kind]
+        for earlier in report.earlier
     )
     yield from _table(["incident", "UTC", "local", "kind"], rows)
 

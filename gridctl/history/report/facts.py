@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridctl.model.runs import Incident, TimelineEntry, Run
+from gridctl.model.runs import Incident, Run, TimelineEntry
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):

@@ -61,7 +61,11 @@ def _item(text: str, command: str) -> str:
 
 def _link(text: str, url_text: str) -> str:
     safe = address(url_text)
-    shown = f'<a rel="noreferrer noopener" href="{markup(safe)}">{markup(url_text)}</a>' if safe else markup(url_text)
+    shown = (
+        f'<a rel="noreferrer noopener" href="{markup(safe)}">{markup(url_text)}</a>'
+        if safe
+        else markup(url_text)
+    )
     return f"<li>{markup(text)}: {shown}</li>"
 
 

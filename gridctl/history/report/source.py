@@ -81,7 +81,9 @@ def read(history: History, incident: str) -> Source:
         to_unix_s=window[1],
         samples=_query_telemetry(history, "samples", _samples(node, window), blind),
         progress=_query_telemetry(history, "progress", _progress(job, window), blind),
-        boundary=_query_telemetry(history, "progress", _boundary_sql(job, window, _boundary_steps(records)), blind),
+        boundary=_query_telemetry(
+            history, "progress", _boundary_sql(job, window, _boundary_steps(records)), blind
+        ),
         blind=blind,
         unread=len(all_records) - len(records),
     )
@@ -243,9 +245,10 @@ def _progress(job: str, window: tuple[float, float]) -> str:
 
 
 def _boundary_sql(job: str, window: tuple[float, float], boundaries: list[int]) -> str:
-    near = [f"step BETWEEN {boundary_step - BOUNDARY_STEPS} AND {boundary_step + BOUNDARY_STEPS - 1}" for boundary_step in boundaries] or [
-        "false"
-    ]
+    near = [
+        f"step BETWEEN {boundary_step - BOUNDARY_STEPS} AND {boundary_step + BOUNDARY_STEPS - 1}"
+        for boundary_step in boundaries
+    ] or ["false"]
     return (
         "SELECT step, avg(loss) FILTER (isfinite(loss)) AS loss,"
         " avg(step_s) FILTER (isfinite(step_s)) AS step_s"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridctl.history.storage.archive import Archiver, ArchiveError, check_same
+from gridctl.history.storage.archive import ArchiveError, Archiver, check_same
 from gridctl.history.storage.base import Store, StoreError
 from gridctl.history.storage.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
 from gridctl.history.storage.locate import store_at
@@ -75,9 +75,9 @@ def compact(place: HistoryPaths, retention: Retention, *, rebuild: bool = False)
             problem = _archive_journal(archiver, place.journal)
         telemetry.rises()
         rows = _telemetry_rows(archiver.catalog)
-        telemetry.take_in(place.spool)
+        telemetry.ingest(place.spool)
         taken = _telemetry_rows(archiver.catalog) - rows
-        telemetry.thin(retention, time.time())
+        telemetry.downsample(retention, time.time())
         archiver.delete_unused()
     catalog = archiver.catalog
     damaged += [file for file in catalog.files if not place.store.has_recorded_size(file)]
@@ -97,7 +97,7 @@ def retain(place: HistoryPaths, retention: Retention) -> list[tuple[File, int]]:
     with open_writer(place) as (archiver, telemetry, database):
         _load_catalog(place.store, archiver, database, rebuild=False)
         found = due(archiver.catalog, retention, time.time())
-        telemetry.thin(retention, time.time())
+        telemetry.downsample(retention, time.time())
         archiver.delete_unused()
     return found
 
@@ -110,7 +110,9 @@ def open_writer(place: HistoryPaths) -> "Iterator[tuple[Archiver, Telemetry, duc
     with place.store.writing() as staging:
         database = duckdb.connect(":memory:")
         try:
-            database.execute(f"SET temp_directory = {quoted(str(staging / 'temp'))}; SET memory_limit = '1GB'")
+            database.execute(
+                f"SET temp_directory = {quoted(str(staging / 'temp'))}; SET memory_limit = '1GB'"
+            )
             place.store.attach(database)
             archiver = Archiver(place.store, staging, database)
             yield archiver, Telemetry(place.store, archiver, database), database
@@ -131,7 +133,9 @@ def _archive_journal(writer: Archiver, journal: Path) -> str:
     return ""
 
 
-def _load_catalog(store: Store, writer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
+def _load_catalog(
+    store: Store, writer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool
+) -> None:
     """Load the store's catalog into `writer`; if it is lost, reconstruct it from the files."""
     try:
         writer.catalog = store.catalog()

@@ -56,7 +56,9 @@ def stats(place: HistoryPaths, retention: Retention) -> Stats:
         catalog, problem = Catalog(), str(error)
     except ArchiveError as error:
         problem = str(error)
-    if bad := [place.store.url(file.path) for file in catalog.files if not place.store.has_recorded_size(file)]:
+    if bad := [
+        place.store.url(file.path) for file in catalog.files if not place.store.has_recorded_size(file)
+    ]:
         problem = problem or f"{bad[0]} is missing or truncated: run `gridctl history compact --rebuild`"
     parts = segments(place.journal)
     last = 0

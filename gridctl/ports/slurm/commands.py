@@ -123,10 +123,16 @@ class Commands:
     async def reserve(self, reservation: Reservation) -> None:
         """Create a reservation for the current account."""
         times = (
-            time.strftime("%FT%T", time.gmtime(t_unix_s)) for t_unix_s in (reservation.start_unix_s, reservation.end_unix_s)
+            time.strftime("%FT%T", time.gmtime(t_unix_s))
+            for t_unix_s in (reservation.start_unix_s, reservation.end_unix_s)
         )
         await self._run(
-            *("scontrol", "create", f"ReservationName={reservation.name}", f"Nodes={compress(reservation.nodes)}"),
+            *(
+                "scontrol",
+                "create",
+                f"ReservationName={reservation.name}",
+                f"Nodes={compress(reservation.nodes)}",
+            ),
             *(f"StartTime={next(times)}", f"EndTime={next(times)}"),
             *(f"Users={pwd.getpwuid(os.getuid()).pw_name}", f"Flags={','.join(reservation.flags)}"),
         )

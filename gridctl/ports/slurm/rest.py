@@ -34,7 +34,9 @@ class Rest:
             if status != 404:
                 break
         if status != 200:  # 22.05 does not distinguish a bad token from a dead slurmctld
-            raise SlurmUnreachable(f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?")
+            raise SlurmUnreachable(
+                f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?"
+            )
         return content
 
     async def _get(self, path: str) -> tuple[int, bytes]:
@@ -55,5 +57,7 @@ class Rest:
                 url = f"{access.rest.rstrip('/')}/slurm/{self._version}/{path}"
                 response = await client.get(url, headers=headers)
         except (OSError, Refused, httpx.HTTPError, httpx.InvalidURL) as error:
-            raise SlurmUnreachable(f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}") from None
+            raise SlurmUnreachable(
+                f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}"
+            ) from None
         return response.status_code, response.content

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gridctl.errors import ControllerUnavailable
+from gridctl.errors import NoResponse
 from gridctl.model.hostlist import expand
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State, parse_state
@@ -16,7 +16,7 @@ from gridctl.model.slurm_states import State, parse_state
 T = TypeVar("T")
 
 
-class SlurmUnreachable(ControllerUnavailable):
+class SlurmUnreachable(NoResponse):
     """Slurm gave no reliable reply. A requested change may still have been made."""
 
 

@@ -254,7 +254,9 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     if all(_is_training(rank, plan.epoch_to) for rank in targets):
         return Problem("committed", "the new process is training: the cutover was committed")
     old = sources + survivors
-    if all(_has_rejoined(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)):
+    if all(
+        _has_rejoined(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)
+    ):
         text = "the new process was lost before its first step"
         return Problem(
             "target-lost", f"{text}; {_after_return(plan.standing)} in generation {plan.epoch_to + 1}"

@@ -28,7 +28,9 @@ def dry_run(plan: Plan, urls: Mapping[str, str]) -> list[DryCall]:
     return shown
 
 
-def dry_run_remaining(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool) -> list[DryCall]:
+def dry_run_remaining(
+    plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool
+) -> list[DryCall]:
     """Return a run's remaining calls, forward or `back`, assuming that none fails."""
     shown: list[DryCall] = []
     if back or progress.undoing:

@@ -17,7 +17,6 @@ from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.checks import Context, Problem
 from gridctl.runbook.engine.events import (
     Arm,
-    RollbackRequested,
     Deadline,
     Drop,
     Effect,
@@ -27,12 +26,13 @@ from gridctl.runbook.engine.events import (
     Observed,
     OpEnded,
     Record,
+    RollbackRequested,
     Send,
     Started,
     Stop,
-    WatchPending,
     Watch,
     Watched,
+    WatchPending,
 )
 from gridctl.runbook.engine.progress import Progress, fold
 from gridctl.runbook.engine.watch import judge
@@ -260,7 +260,9 @@ def _enter(state: RunState) -> Advance:
         code = next(
             (step_run.code for step_run in state.progress.steps.values() if step_run.code in MISSED), ""
         )
-        state, effects = _record_run(state, "failed" if code else "done", code=code, text=_failed_steps_text(state))
+        state, effects = _record_run(
+            state, "failed" if code else "done", code=code, text=_failed_steps_text(state)
+        )
         return _replace(state, stage="stopped"), [*effects, Stop()]
     state = _fresh(state, step.name)
     if step.precheck and step.name not in state.progress.started:
@@ -477,8 +479,12 @@ def _failed_steps_text(state: RunState) -> str:
 
 
 def _unknown_outcome_text(state: RunState) -> str:
-    cutover_text = f"the cutover outcome of handover {state.plan.handover} could not be determined from its ranks"
-    what = cutover_text if state.plan.handover else f"the outcome could not be determined ({state.plan.purpose})"
+    cutover_text = (
+        f"the cutover outcome of handover {state.plan.handover} could not be determined from its ranks"
+    )
+    what = (
+        cutover_text if state.plan.handover else f"the outcome could not be determined ({state.plan.purpose})"
+    )
     return f"{what}; `gridctl run resume {state.run}` checks again"
 
 

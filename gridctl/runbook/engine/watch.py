@@ -40,7 +40,9 @@ class RankReport(NamedTuple):
     step: int  #: the newest finished step
 
 
-def describe_pending(members: Iterable[Member], steps: int, received: Mapping[int, int], reports: Mapping[int, RankReport]) -> str:
+def describe_pending(
+    members: Iterable[Member], steps: int, received: Mapping[int, int], reports: Mapping[int, RankReport]
+) -> str:
     """Describe what a watch of `steps` steps still lacks, to distinguish a stalled job from missing records.
 
     `received` maps a rank to the number of its steps of the new generation that the stream delivered.

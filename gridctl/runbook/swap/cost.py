@@ -83,10 +83,14 @@ def _lines(comparison: Comparison, window_h: float) -> list[str]:
         for when, cost in (("now", comparison.now), (f"in {window_h:g} h", comparison.deferred))
         for part in cost.parts
     ]
-    return lines + ["a close call: within the range of P(fault) either could be cheaper"] * comparison.uncertain
+    return (
+        lines + ["a close call: within the range of P(fault) either could be cheaper"] * comparison.uncertain
+    )
 
 
-def _fault_probabilities(selection: Selection, hours: float, forecasts: Mapping[str, Forecast]) -> dict[str, Any]:
+def _fault_probabilities(
+    selection: Selection, hours: float, forecasts: Mapping[str, Forecast]
+) -> dict[str, Any]:
     """Return the fault probabilities of the source node and the first target, if they have forecasts."""
     probabilities: dict[str, Any] = {}
     if source := forecasts.get(selection.request.node):

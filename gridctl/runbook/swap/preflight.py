@@ -95,7 +95,9 @@ def job_blockers(job: Job) -> Iterator[Blocker]:
             )
 
 
-def spare_blockers(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Policy) -> Iterator[Blocker]:
+def spare_blockers(
+    source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Policy
+) -> Iterator[Blocker]:
     """Yield what forbids moving a rank with `gpus` devices from the source node to this spare."""
     status = node.status
     if status is None or not node.reachable:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, join_names
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Ranked
@@ -16,7 +16,14 @@ from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
 from gridctl.runbook.swap.preflight import fatal
-from gridctl.runbook.swap.sources import StoredSnapshots, StateSources, choose_snapshot, is_caught_up, live_buddy, choose_live_sources
+from gridctl.runbook.swap.sources import (
+    StateSources,
+    StoredSnapshots,
+    choose_live_sources,
+    choose_snapshot,
+    is_caught_up,
+    live_buddy,
+)
 from gridctl.runbook.swap.spares import NO_CLAIMS, Chosen, choose, standbys_of
 
 #: States of a rank whose job is running or stalled.
@@ -87,7 +94,9 @@ def resolve_request(request: Request, nodes: Mapping[str, Node]) -> tuple[Reques
     if request.node:
         job = _job(request, nodes[request.node], nodes)
         return replace(request, job=job.name), job
-    live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in LIVE_STATES for rank in job.ranks)}
+    live = {
+        job.name: job for job in jobs(nodes.values()) if any(rank.state in LIVE_STATES for rank in job.ranks)
+    }
     if request.job not in live:
         raise Refused("unknown-job", f"no live job {request.job}; live jobs: {join_names(live) or 'none'}")
     job = live[request.job]
@@ -114,7 +123,9 @@ def select(
     request = request if request.node in nodes else resolve_request(request, nodes)[0]
     nodes = _assume_dead(request, nodes) if request.assume_dead else nodes
     source = nodes[request.node]
-    refuse_if_fatal(list(preflight.node_blockers(source, request.job, policy)) + _assume_dead_hint(source, nodes))
+    refuse_if_fatal(
+        list(preflight.node_blockers(source, request.job, policy)) + _assume_dead_hint(source, nodes)
+    )
     job = resolve_request(request, nodes)[1]
     leaving = _leaving(request, source, job)
     staying = [rank for rank in job.ranks if rank not in leaving]
@@ -123,7 +134,11 @@ def select(
     refuse_if_fatal(blockers)
     spare_by_rank = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
     dead = [rank for rank in leaving if rank.state in GIVEN_UP]
-    way = choose_snapshot(request, job, dead, snapshots) if snapshots else choose_live_sources(request, job, dead, spare_by_rank)
+    way = (
+        choose_snapshot(request, job, dead, snapshots)
+        if snapshots
+        else choose_live_sources(request, job, dead, spare_by_rank)
+    )
     moves = [_move(rank, job, spare_by_rank[rank.rank], way, nodes) for rank in leaving if spare_by_rank]
     survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
     if request.shrink:
@@ -134,7 +149,9 @@ def select(
         blockers.append(_shrink_blocker(job, dead))
     elif not way.back:
         blockers += [
-            _unproven(rank, job) for rank in dead if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
+            _unproven(rank, job)
+            for rank in dead
+            if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
         ]
     involved = {member.node for move in moves for member in (move.source, move.target)}
     # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
@@ -281,7 +298,9 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
     found = {job.name: job for job in jobs(nodes.values())}
     here = {r.job for r in ranks_of(source) if r.job in found and r.state != "finished"}
     # A job with only dead ranks left is over, whatever else is remembered of it.
-    live = sorted(name for name in here if any(r.state in (*LIVE_STATES, "unknown") for r in found[name].ranks))
+    live = sorted(
+        name for name in here if any(r.state in (*LIVE_STATES, "unknown") for r in found[name].ranks)
+    )
     if request.job and request.job not in live:
         raise Refused(
             "unknown-job",

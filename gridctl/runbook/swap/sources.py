@@ -51,7 +51,9 @@ def is_caught_up(standby: Spare | None, job: Job) -> bool:
     return standby is not None and standby.following is not None and standby.following.step >= job.step
 
 
-def choose_live_sources(request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]) -> StateSources:
+def choose_live_sources(
+    request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]
+) -> StateSources:
     """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
     if request.runbook == ROLLBACK or request.source in TIERS or request.step >= 0:
         raise Refused("state-lost", "a snapshot was requested")
@@ -73,7 +75,9 @@ def choose_live_sources(request: Request, job: Job, dead: Sequence[Rank], standb
     return StateSources(live=live, sources=[*sources, *_not_needed(job)] if dead else [])
 
 
-def choose_snapshot(request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots) -> StateSources:
+def choose_snapshot(
+    request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots
+) -> StateSources:
     """Choose the requested step, or the newest of which every rank has a snapshot. Raises `Refused`."""
     # While a job trains, snapshots in memory are replaced before anyone has read the plan.
     order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
@@ -84,7 +88,9 @@ def choose_snapshot(request: Request, job: Job, dead: Sequence[Rank], stored: St
     )
     ranks_to_restore = {rank.rank for rank in dead or job.ranks}
     by_tier = {
-        tier: _complete_sets([c for c in copies if c.snapshot.tier == tier or c.snapshot.rank not in ranks_to_restore], job)
+        tier: _complete_sets(
+            [c for c in copies if c.snapshot.tier == tier or c.snapshot.rank not in ranks_to_restore], job
+        )
         for tier in TIERS
     }
     offered = [] if request.source in LIVE else by_tier.get(request.source, _complete_sets(copies, job))

@@ -68,7 +68,9 @@ def choose(
             and ranks[0].state == "training"
         ):
             found.append(fatal("spare-barred", f"{why}; pass --to {spare.node} to use it anyway"))
-        apart = allow_same_node and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
+        apart = allow_same_node and not any(
+            set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost"
+        )
         return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
 
     own = {
@@ -114,7 +116,8 @@ def _parked(
         return replace(known.get(node.name) or candidate(node), processes=processes)
 
     ranked = rank(
-        candidate_for(source, len(ranks)), (candidate_for(nodes[name], len(on_node)) for name, on_node in by_node.items())
+        candidate_for(source, len(ranks)),
+        (candidate_for(nodes[name], len(on_node)) for name, on_node in by_node.items()),
     )
     return Chosen(
         [spare for entry in ranked for spare in by_node[entry.node]][: len(ranks)], [], ranked[:RANKED_MAX]

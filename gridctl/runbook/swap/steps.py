@@ -72,7 +72,12 @@ class Steps:
             cut_deadline_s=10.0 + self.move_s,
             resume_deadline_s=10.0,
         )
-        self.cutover_s = self.cutover.arm_deadline_s + self.cutover.cut_deadline_s + 2 * self.cutover.resume_deadline_s + 5.0
+        self.cutover_s = (
+            self.cutover.arm_deadline_s
+            + self.cutover.cut_deadline_s
+            + 2 * self.cutover.resume_deadline_s
+            + 5.0
+        )
         self.watch_s = 60.0 + 10.0 * policy.watch_steps * step_s
 
     def all(self) -> list[Step]:

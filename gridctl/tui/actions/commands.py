@@ -43,7 +43,15 @@ class Commands:
         verb, space, prefix = text.partition(" ")
         if space:
             return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(prefix)), "")
-        known = (*self._app.places, *_ABOUT, *self._with_argument, *self._without_argument, "arm", "disarm", *_SUBJECT_KINDS)
+        known = (
+            *self._app.places,
+            *_ABOUT,
+            *self._with_argument,
+            *self._without_argument,
+            "arm",
+            "disarm",
+            *_SUBJECT_KINDS,
+        )
         return next((word for word in known if verb and word.startswith(verb)), "")
 
     def _names(self, verb: str) -> Iterable[str]:
@@ -101,5 +109,7 @@ class Commands:
 
     def _list(self, verb: str) -> ListView:
         if not isinstance(self._app.current_view, ListView):
-            raise UsageError(f"{verb}: only lists have columns; this is the {self._app.current_view.name} view")
+            raise UsageError(
+                f"{verb}: only lists have columns; this is the {self._app.current_view.name} view"
+            )
         return self._app.current_view

@@ -98,7 +98,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
             for field in question.fields:
                 with Horizontal():
                     yield Label(f"{visible(field.label)}:", markup=False)
-                    line = Input(field.begins, id=f"field-{field.name}", compact=True, disabled=True)
+                    line = Input(field.initial, id=f"field-{field.name}", compact=True, disabled=True)
                     line.cursor_blink = False
                     yield line
             yield Static("", id="twin", markup=False)

@@ -159,7 +159,9 @@ class ActionFlow:
             lines=lambda: [verb.text],
             fields=(Field("value", verb.value),),
             button_label="Plan",
-            cli_command=lambda answers: verb.cli_command(subject.name, Answers(who=self._who, value=answers["value"])),
+            cli_command=lambda answers: verb.cli_command(
+                subject.name, Answers(who=self._who, value=answers["value"])
+            ),
             age=self._age,
         )
 
@@ -225,7 +227,9 @@ class ActionFlow:
                 return
             self._app.say(f"{verb.name} ...")
             self._app.ask(
-                lambda client: _run_all(client, verb, [(s.name, self._build_answers(s, entered, phrase)) for s in subjects]),
+                lambda client: _run_all(
+                    client, verb, [(s.name, self._build_answers(s, entered, phrase)) for s in subjects]
+                ),
                 self._app.say,
             )
 

@@ -251,13 +251,25 @@ def _incident_verb(
     cli_command = _note_command if name == "note" else _confirmed_command(f"incident {name}", option)
     reason_label = "note" if name == "note" else "reason"
     return Verb(
-        name, key, "incident", text, REVERSIBLE, _on_incident(name, result), cli_command, unless, value, choices, reason_label
+        name,
+        key,
+        "incident",
+        text,
+        REVERSIBLE,
+        _on_incident(name, result),
+        cli_command,
+        unless,
+        value,
+        choices,
+        reason_label,
     )
 
 
 def _planning_verb(name: str, key: str, on: str, text: str, command: str) -> Verb:
     text = f"{text}; plan only"
-    return Verb(name, key, on, text, READ_ONLY, _nothing, _plain_command(command), _always, opens=f"{name} {{name}}")
+    return Verb(
+        name, key, on, text, READ_ONLY, _nothing, _plain_command(command), _always, opens=f"{name} {{name}}"
+    )
 
 
 VERDICTS = ("true_fault", "false_alarm", "unknown")
@@ -352,7 +364,16 @@ VERBS: tuple[Verb, ...] = (
         _confirmed_command("run rollback"),
         _undoable,
     ),
-    Verb("resume", "e", "run", "continue the run", DISRUPTIVE, _run_control("resume"), _confirmed_command("run resume"), _held),
+    Verb(
+        "resume",
+        "e",
+        "run",
+        "continue the run",
+        DISRUPTIVE,
+        _run_control("resume"),
+        _confirmed_command("run resume"),
+        _held,
+    ),
     _incident_verb(
         "ack",
         "a",
@@ -383,7 +404,9 @@ VERBS: tuple[Verb, ...] = (
         _confirmed_command("freeze"),
         _always,
     ),
-    Verb("thaw", "t", "job", "lift this job's freeze", DISRUPTIVE, _thaw, _confirmed_command("thaw"), _always),
+    Verb(
+        "thaw", "t", "job", "lift this job's freeze", DISRUPTIVE, _thaw, _confirmed_command("thaw"), _always
+    ),
     Verb(
         "freeze",
         "f",

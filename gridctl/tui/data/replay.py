@@ -70,7 +70,11 @@ class Player:
 
     def event(self, by: int) -> None:
         """Jump to the next finding or decision, or (-1) the previous one."""
-        self._commands.put(self._timeline.seek_next_event if by > 0 else lambda: self._timeline.seek(self._timeline.previous_event_s()))
+        self._commands.put(
+            self._timeline.seek_next_event
+            if by > 0
+            else lambda: self._timeline.seek(self._timeline.previous_event_s())
+        )
 
     def end(self) -> None:
         """Stop the replay."""

@@ -32,4 +32,6 @@ class AsciiFilter(LineFilter):
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
         """Return the translated segments, which keep their width."""
-        return [Segment(text.translate(self._REPLACEMENTS), style, control) for text, style, control in segments]
+        return [
+            Segment(text.translate(self._REPLACEMENTS), style, control) for text, style, control in segments
+        ]

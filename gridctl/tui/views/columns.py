@@ -69,7 +69,16 @@ NODES: tuple[Column[NodeRow], ...] = (
     Column("ranks", "RANKS", lambda n: n.ranks, several, column_width=12),
     Column("spare", "SPARE", lambda n: n.spare, lambda text: text or "-", column_width=7),
     Column("temp_c", "MAX °C", _hottest_c, column_width=6, right=True, figure=True),
-    Column("step_s", "STEP", lambda n: n.step_s or None, seconds, column_width=8, right=True, wide=True, figure=True),
+    Column(
+        "step_s",
+        "STEP",
+        lambda n: n.step_s or None,
+        seconds,
+        column_width=8,
+        right=True,
+        wide=True,
+        figure=True,
+    ),
     Column("driver", "DRIVER", lambda n: n.driver, lambda text: text or "-", column_width=11, wide=True),
     Column("incident", "INCIDENT", lambda n: n.incident, lambda text: text or "-", column_width=10),
 )
@@ -81,9 +90,21 @@ JOBS: tuple[Column[JobRow], ...] = (
     Column("epoch", "GEN", lambda j: j.epoch, column_width=5, right=True),
     Column("step", "STEP", lambda j: j.step, column_width=9, right=True),
     Column("step_s", "STEP TIME", lambda j: j.step_s or None, seconds, column_width=9, right=True),
-    Column("loss", "LOSS", lambda j: j.loss, lambda v: "-" if v is None else f"{v:.4f}", column_width=9, right=True),
     Column(
-        "missing", "MISSING", lambda j: j.missing, several, column_width=10, tone=lambda j: "bad" if j.missing else ""
+        "loss",
+        "LOSS",
+        lambda j: j.loss,
+        lambda v: "-" if v is None else f"{v:.4f}",
+        column_width=9,
+        right=True,
+    ),
+    Column(
+        "missing",
+        "MISSING",
+        lambda j: j.missing,
+        several,
+        column_width=10,
+        tone=lambda j: "bad" if j.missing else "",
     ),
     Column("nodes", "NODES", lambda j: j.nodes, several, column_width=10, share=3),
 )

@@ -57,7 +57,11 @@ class HelpView(PageView):
         lines += self._table([key for key in self._keys if not key[2]])
         lines += ["", Heading("Keys that do nothing here")]
         lines += self._table([key for key in self._keys if key[2]])
-        return [*lines, "", *(line for text in _LEGEND.splitlines() for line in hanging("", text, self.line_width))]
+        return [
+            *lines,
+            "",
+            *(line for text in _LEGEND.splitlines() for line in hanging("", text, self.line_width)),
+        ]
 
     def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
         lines = []

@@ -50,7 +50,7 @@ class IncidentView(PageView):
         row = _row(self.picture, name)
         self.answer.refresh(
             name,
-            lambda client: client.one("incident", name, Incident),
+            lambda client: client.get("incident", name, Incident),
             urgent_key=row,
             lazy_key=health.journal_seq if health else 0,
         )

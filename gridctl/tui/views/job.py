@@ -97,7 +97,10 @@ class JobView(PageView):
         details = self.answer.value if self.answer.about == row.name else None
         points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
         plots = _plots(
-            merged_points(points, details.steps if details else ()), self.line_width, self.size.height, self.ascii
+            merged_points(points, details.steps if details else ()),
+            self.line_width,
+            self.size.height,
+            self.ascii,
         )
         ranks = _ranks(details.job if details else None, self.picture.t_unix_s)
         why_old = self.answer.stale_reason
@@ -110,7 +113,10 @@ class JobView(PageView):
             ("Generations and state changes", list(_events(row, points))),
             ("Handovers and other runs", list(_runs(row, self.picture.runs))),
         )
-        lines: list[str | Content] = [*([self.stale_reason(), ""] if self.stale_reason() else []), *_head(row)]
+        lines: list[str | Content] = [
+            *([self.stale_reason(), ""] if self.stale_reason() else []),
+            *_head(row),
+        ]
         for title, section in sections:
             lines += ["", Heading(title), *section]
         return lines
@@ -238,7 +244,9 @@ def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
         began = f"from {short(run.node, WORD)}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
         yield f"  {short(run.id, WORD)}: {state}, {began} {short(run.text, SENTENCE)}".rstrip()
         for step in run.steps:
-            yield from filter(None, (_cutover_line(value) for value in step.values if isinstance(value, dict)))
+            yield from filter(
+                None, (_cutover_line(value) for value in step.values if isinstance(value, dict))
+            )
     if not job_runs:
         yield "  none among the fleet's recent runs"
 

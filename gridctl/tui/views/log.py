@@ -73,7 +73,9 @@ COLUMNS: tuple[Column[Line], ...] = (
     Column("kind", "KIND", lambda r: r.kind, lambda t: t or "-", column_width=9),
     Column("node", "NODE", lambda r: r.node, lambda t: t or "-", column_width=10),
     Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", column_width=10),
-    Column("text", "TEXT", lambda r: r.text, column_width=20, share=1, tone=lambda r: "" if r.seq else "blind"),
+    Column(
+        "text", "TEXT", lambda r: r.text, column_width=20, share=1, tone=lambda r: "" if r.seq else "blind"
+    ),
 )
 
 

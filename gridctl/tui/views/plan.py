@@ -114,7 +114,14 @@ def run_lines(run: Run, now_unix_s: float, width: int) -> list[str]:
         for number, step in enumerate(run.steps, 1)
         for line in _step_lines(number, step, now_unix_s, width)
     ]
-    return [*_table(facts, width), "", *steps, *_handover_lines(run, width), "", *hanging("", _next_step_hint(run), width)]
+    return [
+        *_table(facts, width),
+        "",
+        *steps,
+        *_handover_lines(run, width),
+        "",
+        *hanging("", _next_step_hint(run), width),
+    ]
 
 
 def _handover_lines(run: Run, width: int) -> list[str]:

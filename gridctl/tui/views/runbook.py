@@ -85,7 +85,9 @@ class RunbookView(PageView):
         elif self.run is not None:
             self.console.say("this plan was already applied; press a for actions")
         elif self.plan is not None or self.about.startswith(_PLANNED):
-            request = self._request() if self.plan is None else _repeat_request(self.plan, self.console.seat.who)
+            request = (
+                self._request() if self.plan is None else _repeat_request(self.plan, self.console.seat.who)
+            )
             self.plan = None
             self._plan(request)
 
@@ -113,11 +115,11 @@ class RunbookView(PageView):
         elif self.about.startswith("p-"):
             name = self.about
             self._pending_text = f"Loading plan {visible(name)} ..."
-            self.ask(lambda client: client.one("plan", name, Plan), self._planned, self._on_error)
+            self.ask(lambda client: client.get("plan", name, Plan), self._planned, self._on_error)
         elif self.run is None:
             name = self.about
             self._pending_text = f"Loading run {visible(name)} ..."
-            self.ask(lambda client: client.one("run", name, Run), self._found, self._on_error)
+            self.ask(lambda client: client.get("run", name, Run), self._found, self._on_error)
         self.show()
 
     def _request(self) -> Request:

@@ -12,7 +12,7 @@ import pytest
 
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
-from gridctl.errors import ControllerUnavailable
+from gridctl.errors import NoResponse
 from gridctl.home import Home
 from support.fleets.command_line import data, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet, wait_for
@@ -35,7 +35,7 @@ def home_in(fleet: SwapFleet, root: Path, trust: Path | None = None) -> Iterator
     try:
         yield home
     finally:
-        with contextlib.suppress(ControllerUnavailable, ValueError, OSError):
+        with contextlib.suppress(NoResponse, ValueError, OSError):
             os.kill(int(home.lock.read_text()), signal.SIGKILL)
         for agent in fleet.agents.values():
             if agent.process and agent.process.poll() is not None:

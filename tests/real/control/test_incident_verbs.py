@@ -18,7 +18,7 @@ from gridctl.errors import Refused
 from gridctl.history import History
 from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
-from gridctl.model.runs import IncidentAction, Incident
+from gridctl.model.runs import Incident, IncidentAction
 from support.fleets.command_line import COMMAND, OnTerminal, data, environment, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet, wait_for
 

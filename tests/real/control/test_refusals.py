@@ -14,7 +14,7 @@ import pytest
 
 from gridagent.journal import read, verify
 from gridctl.client.api import Client
-from gridctl.errors import GridctlError, Refused, ControllerUnavailable
+from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.home import Home
 from gridctl.model.fleet import Node, Spare
 from gridctl.model.plans import Gate, Plan, Request
@@ -80,7 +80,7 @@ def home_of(fleet: SwapFleet, root: Path, who: str = "operator", head: str = "")
         try:
             yield other
         finally:
-            with contextlib.suppress(ControllerUnavailable, ValueError, OSError):
+            with contextlib.suppress(NoResponse, ValueError, OSError):
                 os.kill(int(home.lock.read_text()), signal.SIGKILL)
 
 

@@ -20,7 +20,7 @@ from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import read as sources
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Retention, Policy
+from gridctl.model.policy import Policy, Retention
 from support.samples.incident_story import INCIDENT, NOW, STORY
 
 SET = {"back an hour": -3600.0, "to 1970": -NOW, "before 1970": -NOW - 1e6, "to 2200": 5e9, "no time": 1e300}
@@ -50,7 +50,9 @@ def test_all_is_answered_and_no_time_is_negative(tmp_path: Path, first: int, by_
             ((least,),) = history.query(f"SELECT min(duration_s) FROM {view}")[1]
             assert least is None or least >= 0
         for question in questions(Path("nowhere")).values():
-            columns, rows = history.query(compose(history, question, QueryOptions(until_unix_s=2e9), Policy()))
+            columns, rows = history.query(
+                compose(history, question, QueryOptions(until_unix_s=2e9), Policy())
+            )
             lengths = [n for n, name in enumerate(columns) if name.endswith(("_s", "_ms", "_h"))]
             lengths = [n for n in lengths if not columns[n].endswith("_unix_s")]
             assert all((row[n] or 0) >= 0 for row in rows for n in lengths), question.name

@@ -22,7 +22,7 @@ from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.stats import stats
 from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
-from gridctl.model.policy import Retention, Policy
+from gridctl.model.policy import Policy, Retention
 
 #: Name -> records and incidents of its journal, and samples of its nodes, with the rises that the hours tell.
 EARLIER = {
@@ -60,7 +60,9 @@ def figures(place: HistoryPaths) -> tuple[int, int, int, int]:
     return events, incidents, int(samples), int(rises)
 
 
-def test_what_they_wrote_is_read_compacted_and_goes_on(earlier: tuple[str, HistoryPaths], tmp_path: Path) -> None:
+def test_what_they_wrote_is_read_compacted_and_goes_on(
+    earlier: tuple[str, HistoryPaths], tmp_path: Path
+) -> None:
     name, place = earlier
     before = everything(place)
     assert figures(place) == EARLIER[name]

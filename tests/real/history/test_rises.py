@@ -68,7 +68,9 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
     assert ask(place, tiers)[0] == (1, 4, 6.0), "each of them once"
 
 
-def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compaction(place: HistoryPaths) -> None:
+def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compaction(
+    place: HistoryPaths,
+) -> None:
     spool(place, *(told(TODAY - 5 * DAY_S + 60 * n, float(n // 3)) for n in range(9)))
     spool(place, told(TODAY + 1, 0.0))
     compact(place, Retention())

@@ -108,7 +108,9 @@ def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
 def test_a_day_is_a_file_and_a_month_that_is_over_is_one(place: HistoryPaths) -> None:
     sealed(place)
     catalog = place.store.catalog()
-    assert len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
+    assert (
+        len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
+    )
     assert all(len(file.period) == len("2026-03") for file in catalog.files_for("incidents"))
     assert catalog.replaced == ()  # a month that is over when it is sealed is written once
     for file in catalog.files:

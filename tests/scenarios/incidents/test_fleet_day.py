@@ -4,7 +4,7 @@ from functools import cache
 
 from gridctl.ports.recording.reader import Job, job_members
 from gridctl.replay.playback import Playback
-from gridctl.replay.score import Scorer, Score, quantile
+from gridctl.replay.score import Score, Scorer, quantile
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.layout import fleet

@@ -11,7 +11,7 @@ import pytest
 
 from gridctl.ports.recording.reader import Job, job_members
 from gridctl.replay.playback import Playback
-from gridctl.replay.score import Scorer, Score
+from gridctl.replay.score import Score, Scorer
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.incidents import INCIDENTS, incident_story

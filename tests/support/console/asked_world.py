@@ -3,12 +3,12 @@
 from typing import Any, cast
 
 from gridctl.client.api import Client
-from gridctl.errors import GridctlError, ControllerUnavailable
+from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Confirm
 from support.console.console_world import World
 
-NOBODY = ControllerUnavailable("no controller answers")
+NOBODY = NoResponse("no controller answers")
 
 
 class Answers:

@@ -10,7 +10,7 @@ from textual.pilot import Pilot
 from textual.widgets import Static
 
 from gridctl.client.api import Client
-from gridctl.errors import ControllerUnavailable
+from gridctl.errors import NoResponse
 from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.model.runs import Incident, TimelineEntry
 from gridctl.tui.app import ConsoleApp
@@ -57,17 +57,19 @@ class World:
         for line in lines:
             self.lines.put(line)
         self.now_s = 0.0
-        seat = Preferences(theme="dark", saved_layouts=kept or SavedLayouts(None), keys=keys or {}, ascii=ascii)
+        seat = Preferences(
+            theme="dark", saved_layouts=kept or SavedLayouts(None), keys=keys or {}, ascii=ascii
+        )
         known = themes(Path("/nonexistent"))
         self.app = ConsoleApp(self.listen, self.nobody, known, seat, clock=lambda: self.now_s)
 
     def nobody(self) -> Client:
-        raise ControllerUnavailable("no controller answers")
+        raise NoResponse("no controller answers")
 
     def listen(self) -> Iterator[Live]:
         while (line := self.lines.get()) is not None:
             yield line
-        raise ControllerUnavailable("no controller answers")
+        raise NoResponse("no controller answers")
 
     async def until(self, pilot: Pilot[None], holds: Callable[[], bool]) -> None:
         for _ in range(500):

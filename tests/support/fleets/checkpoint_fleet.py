@@ -18,7 +18,7 @@ from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.loading import LoadedState
 from gridagent.train.checkpoint.reader import CheckpointReader
 from gridagent.train.checkpoint.shards import Placement
-from gridagent.train.checkpoint.staging import StagingBuffer, Stager
+from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.checkpoint.writer import CheckpointWriter
 from gridagent.train.state.inventory import RankState, digests
 from gridctl.assess.checkpoints import Marks, assemble

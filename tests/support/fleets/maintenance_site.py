@@ -108,7 +108,10 @@ class Site:
         for record in read(self.home.journal):  # pytest shows it of a test that has failed
             about = [record.data.get(key) for key in ("what", "node", "step", "state", "text", "title")]
             print(f"{record.t_unix_s % 1000:.1f}", record.kind, *filter(None, about))
-        print(self.client.maintenance("maintain/list", MaintenanceRequest(), Any), self.home.log.read_text()[-4000:])
+        print(
+            self.client.maintenance("maintain/list", MaintenanceRequest(), Any),
+            self.home.log.read_text()[-4000:],
+        )
         self.client.stop()
         self.client.close()
         for process in (its for run in self.fleet.runs for its in run.processes()):

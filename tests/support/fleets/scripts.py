@@ -168,7 +168,10 @@ class ScriptDrill(Drill):
         name, home = self.run.name, self.home.state
         data(home, "checkpoint", "start", name, "--every", "17", *YES)
         self.reach(19)
-        wait_for("it is stored", lambda: self.client.checkpoint("ls", CheckpointRequest(name=name), Catalog).checkpoints)
+        wait_for(
+            "it is stored",
+            lambda: self.client.checkpoint("ls", CheckpointRequest(name=name), Catalog).checkpoints,
+        )
         wait_for(
             "it is whole",
             lambda: [c for c in data(home, "checkpoint", "ls", name) if "disk" in json.dumps(c)],

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from gridctl.client.api import Client, is_listening
 from gridctl.control import ensure
-from gridctl.errors import ControllerUnavailable
+from gridctl.errors import NoResponse
 from gridctl.home import Home
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.plans import Gate, Plan
@@ -161,7 +161,7 @@ class SwapFleet(Fleet):
     def close(self) -> None:
         for client in self.clients:
             client.close()
-        with contextlib.suppress(ControllerUnavailable, OSError, ValueError):
+        with contextlib.suppress(NoResponse, OSError, ValueError):
             os.kill(self.controller_pid(), signal.SIGKILL)
         for agent in self.agents.values():
             if agent.process and agent.process.poll() is None:

@@ -34,7 +34,10 @@ def answer(history: History, name: str, policy: Policy | None = None, **asked: A
     }
     question = questions(Path("nowhere"))[name]
     sql = compose(
-        history, question, QueryOptions(**{"until_unix_s": T0 + 100 * HOUR, **times}, **asked), policy or Policy()
+        history,
+        question,
+        QueryOptions(**{"until_unix_s": T0 + 100 * HOUR, **times}, **asked),
+        policy or Policy(),
     )
     columns, rows = history.query(sql)
     assert columns == list(question.columns), "the header says which columns there are"

@@ -5,7 +5,7 @@ import threading
 from typing import Any
 
 from gridagent.train.state.inventory import RankState
-from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
+from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.transfer import TransferError, receive_state, send_state
 

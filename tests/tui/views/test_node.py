@@ -149,7 +149,9 @@ def test_text_from_outside_breaks_no_node(size: tuple[int, int]) -> None:
     row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,
                   devices="\x1b\u202e.", ranks=[HOSTILE], driver=HOSTILE)  # fmt: skip
     world = asked(replace(WHOLE, nodes=[row], incidents=[]))
-    seen = ReportedFinding(device=HOSTILE, kind=HOSTILE, severity=HOSTILE, why=[HOSTILE], raw=[HOSTILE], rule=HOSTILE)
+    seen = ReportedFinding(
+        device=HOSTILE, kind=HOSTILE, severity=HOSTILE, why=[HOSTILE], raw=[HOSTILE], rule=HOSTILE
+    )
     world.answers.known |= {f"risk/{HOSTILE}": RISK, f"findings/{HOSTILE}": [seen]}
 
     async def test(pilot: Pilot[None]) -> None:

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from gridagent.environment import ALL, DIGESTS_MAX, carried_variables, variable_digests, count_withheld
+from gridagent.environment import ALL, DIGESTS_MAX, carried_variables, count_withheld, variable_digests
 
 OWN = {
     "HOSTNAME": "a", "HOME": "/root", "PWD": "/x", "SSH_AUTH_SOCK": "/s", "XDG_RUNTIME_DIR": "/r",

@@ -364,7 +364,10 @@ def test_what_is_no_secret_stays() -> None:
     assert redacted({"keys": ["x"], "auth": {"a": "x"}, "tokens": 7, "pass": None}) == {
         "keys": REDACTED, "auth": REDACTED, "tokens": 7, "pass": None,
     }  # fmt: skip
-    assert redacted_text("password=x,xid=79 key: 'a', next") == f"password={REDACTED},xid=79 key: {REDACTED}, next"
+    assert (
+        redacted_text("password=x,xid=79 key: 'a', next")
+        == f"password={REDACTED},xid=79 key: {REDACTED}, next"
+    )
     assert redacted_argv(["train", "--auth-token", "x", "--lr", "1", "--key", "--flag"]) == [
         "train", "--auth-token", REDACTED, "--lr", "1", "--key", "--flag",
     ]  # fmt: skip

@@ -108,7 +108,11 @@ def test_what_accelerate_launch_sets_is_no_difference():
         "FSDP_VERSION": "2",
         "KMP_BLOCKTIME": "1",
     }
-    assert variable_digests({**spare, **carried_variables(rank, ())}) == variable_digests(rank) != variable_digests({**rank, "SCALE": "3"})
+    assert (
+        variable_digests({**spare, **carried_variables(rank, ())})
+        == variable_digests(rank)
+        != variable_digests({**rank, "SCALE": "3"})
+    )
 
 
 @pytest.mark.parametrize(

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.shards import Placement
-from gridagent.train.checkpoint.staging import StagingBuffer, Stager, TornCopyError
+from gridagent.train.checkpoint.staging import Stager, StagingBuffer, TornCopyError
 from gridagent.train.state.inventory import Entry, RankState
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
-from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, sanity_problem, removals
+from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, removals, sanity_problem
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Node
@@ -109,7 +109,9 @@ def test_a_name_means_one_checkpoint() -> None:
 
 def test_a_stripe_goes_round_the_racks() -> None:
     nodes = {f"n{i}": Node(name=f"n{i}", url="", rack=f"r{i // 3}") for i in range(9)}
-    for name, order in node_settings(nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))).items():
+    for name, order in node_settings(
+        nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))
+    ).items():
         assert len({nodes[its.node].rack for its in order.stripe if its.node != name}) == 3
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.assess.caps import HandoverRecord, fleet_limit, exceeded_limits
+from gridctl.assess.caps import HandoverRecord, exceeded_limits, fleet_limit
 from gridctl.assess.decide import AUTOMATIC, LADDER, LEAVING, Case, Choice, decide
 from gridctl.assess.forecast import NodeHistory, forecast
 from gridctl.assess.record import DAY_S, Entry, FleetRecord, hindcast
@@ -249,7 +249,9 @@ CAPS = st.builds(
 
 
 @given(CAPS, st.lists(ACTS, max_size=12), ACTS, st.integers(1, 600))
-def test_caps_against_a_slow_twin(caps: Caps, acts: list[HandoverRecord], wanted: HandoverRecord, nodes: int) -> None:
+def test_caps_against_a_slow_twin(
+    caps: Caps, acts: list[HandoverRecord], wanted: HandoverRecord, nodes: int
+) -> None:
     broken = 0
     domain = wanted.nvlink_domain
     for limit, same, within_s in (

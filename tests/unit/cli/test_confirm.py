@@ -10,7 +10,7 @@ import typer
 
 from gridctl.cli.confirm import consent
 from gridctl.cli.exits import MEANINGS, Exit, code_for
-from gridctl.errors import ConfigError, GridctlError, Refused, ControllerUnavailable
+from gridctl.errors import ConfigError, GridctlError, NoResponse, Refused
 from gridctl.model import refusals
 
 
@@ -106,7 +106,7 @@ def test_every_refusal_has_an_exit_code_that_fits() -> None:
 
 def test_other_errors_have_their_exit_codes() -> None:
     assert code_for(ConfigError("")) is Exit.USAGE
-    assert code_for(ControllerUnavailable("")) is Exit.UNKNOWN
+    assert code_for(NoResponse("")) is Exit.UNKNOWN
     assert code_for(GridctlError("")) is Exit.ERROR
 
 

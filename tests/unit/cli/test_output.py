@@ -18,14 +18,14 @@ from gridctl.cli.output import (
     as_json,
     as_yaml,
     display_width,
-    escape,
-    truncate,
     encodable,
+    escape,
     fit,
     table,
+    truncate,
     wrap,
 )
-from gridctl.cli.page import Page, duration, to_full_builtins, listing, size
+from gridctl.cli.page import Page, duration, listing, size, to_full_builtins
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)), max_size=40)
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\r\n\u202egnp.exe[/red]\x9b31m{}%s"

@@ -19,7 +19,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
-from gridctl.model.runs import IncidentAction, Incident
+from gridctl.model.runs import Incident, IncidentAction
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import World, fleet, plan_for
 

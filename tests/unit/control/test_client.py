@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gridctl.client.api import Client, is_listening
-from gridctl.errors import ConfigError, GridctlError, ControllerTimeout, Refused, ControllerUnavailable
+from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse, Refused
 from gridctl.home import Home
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -39,18 +39,18 @@ def answering(home: Home, answer: bytes) -> Iterator[Client]:
 def test_nobody_there(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
     assert not is_listening(home)
-    with pytest.raises(ControllerUnavailable, match=r"no controller answers on .*: \[Errno 2\] No such file"):
+    with pytest.raises(NoResponse, match=r"no controller answers on .*: \[Errno 2\] No such file"):
         Client(home).health()
 
 
 def test_who_hangs_up_has_not_answered(tmp_path: Path) -> None:
-    with answering(Home.at(tmp_path), b"") as client, pytest.raises(ControllerUnavailable, match="without response"):
+    with answering(Home.at(tmp_path), b"") as client, pytest.raises(NoResponse, match="without response"):
         client.health()
 
 
 def test_an_answer_that_breaks_off_is_none(tmp_path: Path) -> None:
     half = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"
-    with answering(Home.at(tmp_path), half) as client, pytest.raises(ControllerUnavailable, match="broke off"):
+    with answering(Home.at(tmp_path), half) as client, pytest.raises(NoResponse, match="broke off"):
         client.health()
 
 
@@ -59,7 +59,7 @@ def test_lines_come_as_they_are_told_and_a_stream_that_breaks_off_says_so(tmp_pa
     with answering(Home.at(tmp_path), CHUNKED + told) as client:
         events = client.events()
         assert [next(events).seq, next(events).seq] == [1, 1]
-        with pytest.raises(ControllerUnavailable, match="broke off"):
+        with pytest.raises(NoResponse, match="broke off"):
             next(events)
 
 

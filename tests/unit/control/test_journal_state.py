@@ -208,7 +208,14 @@ def test_events_are_told_from_any_point_and_as_they_come(home: Home) -> None:
 def test_the_newest_steps_are_kept_apart_by_epoch() -> None:
     log = StepLog()
     for step in range(STEPS_MAX + 5):
-        v = {"job": "lm", "rank": 1, "epoch": int(step >= STEPS_MAX), "step": step, "loss": 1.0, "step_s": 0.1}
+        v = {
+            "job": "lm",
+            "rank": 1,
+            "epoch": int(step >= STEPS_MAX),
+            "step": step,
+            "loss": 1.0,
+            "step_s": 0.1,
+        }
         log.feed(StreamRecord(seq=step + 1, boot="b", t_unix_s=1.0, node="n2", kind="progress", v=v))
     log.feed(StreamRecord(seq=9999, boot="b", t_unix_s=1.0, node="n2", kind="beat"))
     assert [e.step for e in log.after("lm", [1], 1)[1]] == list(range(STEPS_MAX, STEPS_MAX + 5))

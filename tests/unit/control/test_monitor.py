@@ -13,7 +13,7 @@ from gridagent.journal import read
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents import monitor
-from gridctl.detect.job.dead_ranks import ENDED, RESUMED, REPLACED
+from gridctl.detect.job.dead_ranks import ENDED, REPLACED, RESUMED
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.findings import Decision

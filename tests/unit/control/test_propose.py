@@ -78,7 +78,9 @@ class Seat:
 
     def propose(self) -> bool:
         (decision,) = [
-            out for out in StalledJobs().update(jobs(fleet(**STANDS).values()), 1.0) if isinstance(out, Decision)
+            out
+            for out in StalledJobs().update(jobs(fleet(**STANDS).values()), 1.0)
+            if isinstance(out, Decision)
         ]
         return asyncio.run(self.autopilot.propose(self.ledger.incident("i1"), decision))
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.hardware import Reader
 from gridctl.diagnose.input import text as sifting
-from gridctl.diagnose.input.prefilter import Sieve, form_of, containing
+from gridctl.diagnose.input.prefilter import Sieve, containing, form_of
 from gridctl.diagnose.input.text import lines_with
 from gridctl.model.diagnosis import InputText
 from gridctl.rules.tables import builtin

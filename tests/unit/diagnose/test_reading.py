@@ -14,7 +14,7 @@ from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines,
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import lines_of, mentions
 from gridctl.model.diagnosis import InputText
-from gridctl.rules.rulings import clean, limits, diagnosis_for_rule, rules
+from gridctl.rules.rulings import clean, diagnosis_for_rule, limits, rules
 
 RECORDS = [{"t": 1, "a": 5}, {"t": 2, "a": 6}]
 LINES = "\n".join(json.dumps(record) for record in RECORDS)
@@ -39,7 +39,9 @@ LINES = "\n".join(json.dumps(record) for record in RECORDS)
 )
 def test_records_of_any_shape(text: str) -> None:
     found = [
-        (row.number("t"), row.number("a")) for row in rows_of(InputText("m", text)) if row.get("a") is not None
+        (row.number("t"), row.number("a"))
+        for row in rows_of(InputText("m", text))
+        if row.get("a") is not None
     ]
     assert found == [(1.0, 5.0), (2.0, 6.0)]
 

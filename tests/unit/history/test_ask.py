@@ -10,7 +10,7 @@ import pytest
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
 from gridctl.history.audit.actions import ActionFilter, list_actions
-from gridctl.history.query.ask import BY, QueryOptions, compose, parse_time, parse, questions
+from gridctl.history.query.ask import BY, QueryOptions, compose, parse, parse_time, questions
 from gridctl.history.query.schema import schema
 from gridctl.history.storage.tables import needed
 from gridctl.model.policy import Policy, Slo
@@ -394,7 +394,9 @@ def test_only_what_a_question_names_is_made() -> None:
 def test_the_document_s_example_is_a_question(history: History) -> None:
     text = (Path(__file__).parents[3] / "docs/history.md").read_text(encoding="utf-8")
     question = parse("example", text.partition("```sql\n")[2].partition("```")[0])
-    names, rows = history.query(compose(history, question, QueryOptions(until_unix_s=T0 + 100 * HOUR), Policy()))
+    names, rows = history.query(
+        compose(history, question, QueryOptions(until_unix_s=T0 + 100 * HOUR), Policy())
+    )
     assert names == list(question.columns)
     assert rows[0] == ("fleet", "k", 4)
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gridctl.model.truth import Fault, Noise, Truth
-from gridctl.replay.score import Scorer, Score, quantile, total, upper_bound
+from gridctl.replay.score import Score, Scorer, quantile, total, upper_bound
 
 
 def fault(**members: Any) -> Fault:

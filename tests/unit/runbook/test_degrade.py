@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gridagent.ops import burn_in
 from gridagent.wire import Portions
-from gridctl.runbook.degrade import rebalanced, lost_share
+from gridctl.runbook.degrade import lost_share, rebalanced
 
 
 @given(st.integers(2, 4), st.integers(0, 8), st.floats(0.05, 1.0), st.data())

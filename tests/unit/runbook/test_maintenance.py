@@ -15,12 +15,12 @@ from gridctl.assess import acceptance
 from gridctl.assess.timetable import DueNode, order, rounds
 from gridctl.errors import Refused
 from gridctl.model.live import Saved
-from gridctl.model.maintenance import QuarantineCase, Maintenance, Terms, MaintenanceEntry
+from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase, Terms
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.runbook.maintenance import FleetView, rejoins_pool, plan
+from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.quarantine import not_replaced, renamed
 from gridctl.runbook.slurm.drains import SlurmView, reason_of

@@ -11,7 +11,7 @@ from gridagent.wire import HandoverJoin, HandoverOpen, OpRequest, Specialise, St
 from gridctl.journal.incidents import Incidents
 from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan
-from gridctl.runbook.engine.dry_run import HIDDEN, dry_run_remaining, dry_run, redacted
+from gridctl.runbook.engine.dry_run import HIDDEN, dry_run, dry_run_remaining, redacted
 from gridctl.runbook.engine.gates import digest
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.references import launches_in, resolve

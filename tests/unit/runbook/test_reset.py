@@ -20,13 +20,13 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.events import (
-    RollbackRequested,
     Effect,
     Event,
     Halted,
     Observe,
     Observed,
     OpEnded,
+    RollbackRequested,
     Started,
 )
 from gridctl.runbook.engine.evidence import DESTROYED_BY

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import TAG_BYTES, EncryptedSocket, ChannelError
+from gridagent.train.transport.encrypted import TAG_BYTES, ChannelError, EncryptedSocket
 from gridagent.train.transport.transfer import Piece, _Hashes, chunks
 
 HANDOVER = "ho-test"

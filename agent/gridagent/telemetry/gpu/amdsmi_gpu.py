@@ -148,7 +148,9 @@ class GpuReader:
             self._identify("model", lambda: self.smi.amdsmi_get_gpu_asic_info(self.handle)["market_name"])
         for group, call in calls.items():
             none = (*_NONE, _NONE_16) if group in FAST else _NONE
-            values.update(zip(group, (_number(value, *none) for value in self.query(group, call)), strict=True))
+            values.update(
+                zip(group, (_number(value, *none) for value in self.query(group, call)), strict=True)
+            )
         return Answer(
             self._index, self._identity, values, self._errors, lost=None if responds is None else False
         )

@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 from gridagent.telemetry.gpu.nvml_gpu import GpuReader
-from gridagent.telemetry.gpu.worker import Answer, ParentSocket, Notice, Unusable, XidEvent, serve
+from gridagent.telemetry.gpu.worker import Answer, Notice, ParentSocket, Unusable, XidEvent, serve
 
 EVENT_WAIT_MS = 1000
 #: While a GPU is lost, every wait for events fails immediately.

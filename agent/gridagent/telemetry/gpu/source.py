@@ -21,7 +21,7 @@ import msgspec
 from gridagent.plural import plural
 from gridagent.telemetry import Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
-from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Ready, Notice, XidEvent
+from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Notice, Ready, XidEvent
 
 #: With this many hung children, a silent GPU is not retried.
 HUNG_MAX = 3
@@ -324,7 +324,11 @@ class Gpus:
         if isinstance(message, XidEvent):
             where = f"PCI:{message.pci.rpartition('.')[0]}{' ' if message.mig else ''}{message.mig}"
             yield self._log(f"NVRM: Xid ({where}): {message.xid}, reported by NVML without the kernel's text")
-        elif isinstance(message, Notice) and message.text not in self._reported_notices and len(self._reported_notices) < _NOTICES_MAX:
+        elif (
+            isinstance(message, Notice)
+            and message.text not in self._reported_notices
+            and len(self._reported_notices) < _NOTICES_MAX
+        ):
             self._reported_notices.add(message.text)
             yield self._note(message.text)
 

@@ -163,7 +163,11 @@ class LogFile(LogProbe):
             text = f"/{self._path} was replaced while the agent was down; the old file's last lines are lost"
             found.append(note(self.tree.source, "lost", text))
             self._rotated = self._open_missed(_mtime_ns(self._cursor), found)
-        if before is not None and before.old is not None and (old := self._find_renamed(before.old)) is not None:
+        if (
+            before is not None
+            and before.old is not None
+            and (old := self._find_renamed(before.old)) is not None
+        ):
             self._rotated.insert(0, old)
             self._old_until_s = self.clock() + GRACE_S
 

@@ -28,7 +28,7 @@ class LoadedState:
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
         pieces = {}
         for item in saved:
-            local_item = item if item.whole is None else placement.here(item)
+            local_item = item if item.whole is None else placement.local_item(item)
             pieces[key_of(item, source)] = Piece(
                 local_item, torch.empty(local_item.shape, dtype=dtype_of(item))
             )

@@ -23,7 +23,7 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.transport import partial
 
 if TYPE_CHECKING:
-    from gridagent.train.checkpoint.staging import StagingBuffer, Stager
+    from gridagent.train.checkpoint.staging import Stager, StagingBuffer
     from gridagent.train.checkpoint.writer import CheckpointWriter
 
 _log = logging.getLogger("gridagent.train")
@@ -126,7 +126,9 @@ class Saver:
         from gridagent.train.checkpoint.staging import StagingBuffer
 
         buffer, self._buffer = self._buffer, None
-        self._buffer = buffer = buffer if buffer and len(buffer.view) >= size_bytes else StagingBuffer(size_bytes)
+        self._buffer = buffer = (
+            buffer if buffer and len(buffer.view) >= size_bytes else StagingBuffer(size_bytes)
+        )
         return buffer
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
@@ -168,13 +170,17 @@ class Saver:
         self._free.clear()
         written.add_done_callback(lambda done: self._written(done, shard, writer, began_s))
 
-    def _written(self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float) -> None:
+    def _written(
+        self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float
+    ) -> None:
         from gridagent.train.checkpoint.staging import TornCopyError
 
         if error := done.exception():
             cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
             self._overlap &= not isinstance(cause, TornCopyError)
-            if self._connection and self._connection.broken:  # an abandoned server may still be reading that memory
+            if (
+                self._connection and self._connection.broken
+            ):  # an abandoned server may still be reading that memory
                 self._buffer = None
             self._missed(shard.step, cause)
         else:

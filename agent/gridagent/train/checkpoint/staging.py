@@ -87,7 +87,9 @@ class Stager(AsyncStager):
             else:
                 self._copy(entry)
         staged: Future[dict[str, Any]] = Future()
-        threading.Thread(target=self._copy_deferred, args=(deferred, staged), name="gridagent-staging").start()
+        threading.Thread(
+            target=self._copy_deferred, args=(deferred, staged), name="gridagent-staging"
+        ).start()
         return staged
 
     def synchronize_staging(self) -> None:
@@ -96,13 +98,17 @@ class Stager(AsyncStager):
     def close(self) -> None:
         """Do nothing: the shared memory outlives the stager."""
 
-    def _copy_deferred(self, deferred: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]) -> None:
+    def _copy_deferred(
+        self, deferred: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]
+    ) -> None:
         try:
             for entry, _ in deferred:
                 self._copy(entry)
             for entry, version in deferred:
                 if self._placement.version(entry) != version:
-                    raise TornCopyError(f"{entry.name} was written outside the optimizer's step while it was copied")
+                    raise TornCopyError(
+                        f"{entry.name} was written outside the optimizer's step while it was copied"
+                    )
             staged.set_result(self._pieces)
         except Exception as error:
             staged.set_exception(error)

@@ -23,7 +23,9 @@ _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 120.0, 5e6
 class CheckpointWriter(dcp.StorageWriter):
     """Writes one shard. `connect` returns the server connection; `tiers` are the targets besides the disk."""
 
-    def __init__(self, connect: Callable[[], RpcConnection], stager: Stager, shard: Shard, tiers: list[str]) -> None:
+    def __init__(
+        self, connect: Callable[[], RpcConnection], stager: Stager, shard: Shard, tiers: list[str]
+    ) -> None:
         self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
         self.tier_errors: list[str] = []  #: errors of the other tiers, as the server reports them
 

@@ -183,7 +183,10 @@ class FailureHandler:
                 dropped.append(work.detach())
             # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
-                target=_destroy_groups, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
+                target=_destroy_groups,
+                args=(dropped, self._aborted),
+                name="gridagent-drop-groups",
+                daemon=True,
             )
             self._dropping.start()
         for key in self._waits.pending():

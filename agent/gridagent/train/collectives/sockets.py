@@ -25,7 +25,9 @@ def tracking(group: object) -> Iterator[None]:
     """Attribute sockets opened within to `group`: gloo connects all pairs up front, and exposes none."""
     before = _open()
     yield
-    _sockets_by_group[group] = {inode: descriptor for inode, descriptor in _open().items() if inode not in before}
+    _sockets_by_group[group] = {
+        inode: descriptor for inode, descriptor in _open().items() if inode not in before
+    }
     for descriptor in still_open(_sockets_by_group[group]).values():
         with suppress(OSError):
             os.set_inheritable(descriptor, False)
@@ -33,7 +35,12 @@ def tracking(group: object) -> Iterator[None]:
 
 def for_groups(groups: Iterable[object]) -> Sockets:
     """Return the groups' sockets. Anything not registered through `tracking` has none."""
-    return {inode: descriptor for group in groups if group in _sockets_by_group for inode, descriptor in _sockets_by_group[group].items()}
+    return {
+        inode: descriptor
+        for group in groups
+        if group in _sockets_by_group
+        for inode, descriptor in _sockets_by_group[group].items()
+    }
 
 
 def still_open(sockets: Sockets) -> Sockets:
@@ -86,7 +93,10 @@ def _open() -> Sockets:
 def _drop_in_child() -> None:
     """Drop the sockets in a forked child, such as a loader's worker: it would keep a dead rank's open."""
     with open(os.devnull, "rb") as devnull:
-        for descriptor in (*still_open(for_groups(list(_sockets_by_group))).values(), *(sock.fileno() for sock in LIVENESS_SOCKETS)):
+        for descriptor in (
+            *still_open(for_groups(list(_sockets_by_group))).values(),
+            *(sock.fileno() for sock in LIVENESS_SOCKETS),
+        ):
             if descriptor >= 0:
                 os.dup2(devnull.fileno(), descriptor, inheritable=False)
 

@@ -54,7 +54,9 @@ class Feeds:
         self._read: set[str] = set()  #: names of the registered loaders among them
         self.used = False
         self.unregistered_type = ""  #: type name of an unregistered loader that was read
-        self.rehearsal_blockers: list[tuple[str, str, bool]] = []  #: (code, text, fatal): what a rehearsal has found
+        self.rehearsal_blockers: list[
+            tuple[str, str, bool]
+        ] = []  #: (code, text, fatal): what a rehearsal has found
         self.known_to_differ: dict[str, None] = {}  #: differences that spares found in this rank's loaders
         self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
@@ -191,7 +193,10 @@ class Feeds:
     def blockers(self) -> list[tuple[str, str, bool]]:
         """Return (code, text, fatal) for what forbids a swap or breaks bit identity."""
         differing = [*self.known_to_differ, *self.findings().differs]
-        found = [*self.rehearsal_blockers, *(("next-batch", text, False) for text in dict.fromkeys(differing))]
+        found = [
+            *self.rehearsal_blockers,
+            *(("next-batch", text, False) for text in dict.fromkeys(differing)),
+        ]
         if self._communicates:
             text = (
                 f"{self._communicates} gets its batches by collectives, which a spare cannot replay: let each"

@@ -19,7 +19,7 @@ from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import PreparedLoader
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
-from gridagent.train.frameworks.run import Restart, Run, is_warming, warn_on_train, session_blocker, wrap
+from gridagent.train.frameworks.run import Restart, Run, is_warming, session_blocker, warn_on_train, wrap
 from gridagent.train.frameworks.start_hooks import observing
 
 _PRIVATE = (

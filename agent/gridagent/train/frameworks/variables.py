@@ -229,7 +229,9 @@ class Unmoved:
         for state in self._states:
             moving = set() if everything else set(state.followed())
             for name, key, value in state.everything():
-                own = (state.is_user_defined(name) or is_user_defined(type(value))) and id(value) not in self._feeders
+                own = (state.is_user_defined(name) or is_user_defined(type(value))) and id(
+                    value
+                ) not in self._feeders
                 if own and (name, key) not in moving and _may_hold_state(value):
                     yield f"{name}.{key}".removeprefix("__main__.").lstrip("0123456789 "), value
         # The next batch is compared, but a counter or a schedule here may change only later ones.
@@ -267,7 +269,9 @@ def _names_in(code: types.CodeType) -> Iterator[str]:
 def _is_record(value: Any) -> bool:
     if is_a(value, (types.SimpleNamespace, Namespace)):
         return True
-    return is_user_defined(type(value)) and hasattr(value, "__dict__") and not is_a(value, (nn.Module, Dataset))
+    return (
+        is_user_defined(type(value)) and hasattr(value, "__dict__") and not is_a(value, (nn.Module, Dataset))
+    )
 
 
 def _is_small(value: Any, parts_max: int) -> bool:

@@ -17,7 +17,7 @@ from gridagent.train.agent_link import Link
 from gridagent.train.collectives.group import node_address
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.events import COORDINATOR
-from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, ChannelError, connect
+from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
 
 MEET_TIMEOUT_S = 60.0
 
@@ -63,7 +63,9 @@ class Channels:
         public = listener.meet(request.public_key, request.purpose)
         return wire.MeetReply(public_key=public, host=listener.host, port=listener.port)
 
-    def call(self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = COORDINATOR) -> None:
+    def call(
+        self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = COORDINATOR
+    ) -> None:
         """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `ChannelError`.
 
         `name` identifies the channel in `on_message`, `on_lost` and `send` if there are several to the coordinator.
@@ -77,7 +79,9 @@ class Channels:
             to_session=peer.session,
             public_key=pair.public,
         )
-        answer = link.request("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, MEET_TIMEOUT_S)
+        answer = link.request(
+            "meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, MEET_TIMEOUT_S
+        )
         reply = msgspec.convert(answer, wire.MeetReply)
         channel = connect(reply.host, reply.port, pair, reply.public_key, self._handover, purpose)
         self._add(purpose, name if purpose == "star" else f"{me.role}:{me.rank}", channel)

@@ -57,7 +57,7 @@ from gridagent.train.handover.records import RecordFile
 from gridagent.train.handover.recovery import align, dead_sources, publish_standby_vote
 from gridagent.train.handover.state_source import StateSource
 from gridagent.train.handover.timings import CutoverLog
-from gridagent.train.transport.encrypted import PeerGoneError, ChannelError
+from gridagent.train.transport.encrypted import ChannelError, PeerGoneError
 from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.transfer import TransferError, TransferReport
 
@@ -148,7 +148,9 @@ class Driver:
         if order.standing and me.role == "target":
             publish_standby_vote(self._runtime, self._parts.standbys.follower, store)
         elif order.standing:
-            self._boundary = align(self._runtime, self._parts.attempts, store, order.members, self._join_error)
+            self._boundary = align(
+                self._runtime, self._parts.attempts, store, order.members, self._join_error
+            )
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
@@ -295,7 +297,9 @@ class Driver:
             # takes the lock. Then read its step under the lock.
             self._runtime.attention = True
             with self._runtime.lock:
-                effects = machine.on(Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic())
+                effects = machine.on(
+                    Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic()
+                )
                 for effect in effects:
                     if isinstance(effect, StopAt):
                         self._runtime.stop_at = effect.boundary

@@ -205,7 +205,9 @@ class Entry(Message):
     owners: Owners
 
 
-_SENDER_ROLES: Final[dict[type[Message], tuple[str, ...]]] = {  # the roles that may send it to the coordinator
+_SENDER_ROLES: Final[
+    dict[type[Message], tuple[str, ...]]
+] = {  # the roles that may send it to the coordinator
     Armed: (SURVIVOR, SOURCE, TARGET),
     TooLate: (SURVIVOR, SOURCE, TARGET),
     AtBoundary: (SURVIVOR, SOURCE),

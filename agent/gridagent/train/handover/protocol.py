@@ -23,10 +23,10 @@ from gridagent.train.handover.events import (
     Cancel,
     CaptureDone,
     CaptureFailed,
-    CoordinatorEvent,
     ContinueNew,
     ContinueOld,
     ContinueReturned,
+    CoordinatorEvent,
     Die,
     Discard,
     Effect,
@@ -407,7 +407,11 @@ class Member:
     def _on_deadline(self) -> list[Effect]:
         if not self._bound():
             return self._leave(f"deadline passed in phase {self.phase.name}")
-        cause = "lost the channel to the coordinator" if self._coordinator_lost else "the coordinator did not respond"
+        cause = (
+            "lost the channel to the coordinator"
+            if self._coordinator_lost
+            else "the coordinator did not respond"
+        )
         why = f"{cause} and the hard deadline of phase {self.phase.name} passed"
         self._final(Phase.DEAD)
         return [Die(why)]

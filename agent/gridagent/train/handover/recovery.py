@@ -41,7 +41,11 @@ def publish_standby_vote(runtime: Runtime, follower: Follower | None, store: Sto
 
 
 def align(
-    runtime: Runtime, attempts: Attempts, store: Store, members: list[wire.Member], abort_reason: Callable[[], str]
+    runtime: Runtime,
+    attempts: Attempts,
+    store: Store,
+    members: list[wire.Member],
+    abort_reason: Callable[[], str],
 ) -> int:
     """Bring all live ranks to the same boundary, and return its step once all have reported theirs.
 

@@ -28,7 +28,9 @@ class Standbys:
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
-        self.dropped_sessions: list[str] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
+        self.dropped_sessions: list[
+            str
+        ] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
         self.found = wire.Joined()  #: what a follower has compared with its rank as it began
         self._standby_session = ""
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
@@ -60,7 +62,9 @@ class Standbys:
                 if self._attempts.broken:  # the recovery waits for this run's end
                     raise HandoverError("the job stalled before the hot standby was in sync")
             if not leader.settled.is_set() or leader.drop_reason:
-                raise HandoverError(f"the hot standby did not sync: {leader.drop_reason or 'too few steps ran'}")
+                raise HandoverError(
+                    f"the hot standby did not sync: {leader.drop_reason or 'too few steps ran'}"
+                )
         except Exception:
             channel.close()
             raise
@@ -92,7 +96,10 @@ class Standbys:
             raise HandoverError(f"rank {self._runtime.rank} already has a hot standby")
         if hidden := wrapper_optimizer(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
-        self.leader, self._standby_session = Leader(self._runtime, channel, lambda: self._attempts.broken), spare
+        self.leader, self._standby_session = (
+            Leader(self._runtime, channel, lambda: self._attempts.broken),
+            spare,
+        )
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:

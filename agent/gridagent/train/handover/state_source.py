@@ -15,7 +15,7 @@ from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue
 from gridagent.train.handover.parts import Parts
-from gridagent.train.replication.reconstruct import rebuild_peer_state, own_state
+from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import Entry, StateError, digests
@@ -148,7 +148,9 @@ class StateSource:
         if self._parts.standbys.leader:
             self._parts.standbys.step_ended()
 
-    def _state_from_standby(self, channel: EncryptedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
+    def _state_from_standby(
+        self, channel: EncryptedSocket, boundary: int
+    ) -> tuple[dict[str, Entry], TransferReport]:
         follower = self._parts.standbys.follower
         if follower is None:
             raise StateError("this spare has not followed any rank")
@@ -164,7 +166,9 @@ class StateSource:
         head = partial.receive(channel)
         received = partial.copy_into_live(partial.receive_entries(channel, head), live)
         parts = {name: live[name] for name in head.kept} | received
-        proof = partial.digests_from_sums(parts.values(), sums | partial.checksums(received.values(), boundary))
+        proof = partial.digests_from_sums(
+            parts.values(), sums | partial.checksums(received.values(), boundary)
+        )
         if head.about == "small":
             parts |= {name: entry for name, entry in live.items() if partial.is_trained(entry)}
         partial.check_fit(parts, live)

@@ -21,7 +21,7 @@ from gridagent.train.state.inventory import (
 )
 from gridagent.train.state.optimizers import indexed, put_back_groups
 from gridagent.train.transport import partial
-from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
+from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket
 from gridagent.train.transport.partial import Head
 
 
@@ -77,7 +77,11 @@ class Follower:
 
     @property
     def _can_catch_up(self) -> bool:
-        return bool(self.last_header.digests) and self._updates_suffice and self._commits + (self._update is not None) == 1
+        return (
+            bool(self.last_header.digests)
+            and self._updates_suffice
+            and self._commits + (self._update is not None) == 1
+        )
 
     def _run(self) -> None:
         try:
@@ -100,7 +104,10 @@ class Follower:
         match head.kind:
             case "update":
                 self._update = None  # left over from an aborted step
-                self._update = (head.about, partial.receive_entries(self._channel, head, self._gradient_buffers(head)))
+                self._update = (
+                    head.about,
+                    partial.receive_entries(self._channel, head, self._gradient_buffers(head)),
+                )
             case "commit":
                 self._commit()
                 return

@@ -26,7 +26,7 @@ from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, plain_groups
 from gridagent.train.transport import partial as parcel
-from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
+from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
@@ -46,7 +46,9 @@ class Leader:
         self._runtime, self._channel, self._broken = runtime, channel, broken
         self._groups = CONTEXT.registry.created
         self._waiting = _units(runtime.state)
-        self._last_gradient: dict[int, tuple[int, int]] = {}  #: parameter -> its last gradient's step and bytes
+        self._last_gradient: dict[
+            int, tuple[int, int]
+        ] = {}  #: parameter -> its last gradient's step and bytes
         self._offered = self._stepping = ""  #: names of optimizers
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
         self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
@@ -78,7 +80,9 @@ class Leader:
             }
             digests = {} if uncopied else parcel.digests_from_sums(entries, ours)
             self.last_header = Head("ended", step, kept=sorted(kept), digests=digests)
-            parcel.send(self._channel, self.last_header, [entry for entry in entries if entry.name not in kept])
+            parcel.send(
+                self._channel, self.last_header, [entry for entry in entries if entry.name not in kept]
+            )
             self._receive_reply()
             if digests:
                 self.settled.set()
@@ -105,7 +109,9 @@ class Leader:
         if self.drop_reason or self._stepping or closure or self._broken():
             return
         with self._drop_on_error():
-            scaled = {key: value for key in SCALER_ATTRIBUTES if (value := vars(optimizer).get(key)) is not None}
+            scaled = {
+                key: value for key in SCALER_ATTRIBUTES if (value := vars(optimizer).get(key)) is not None
+            }
             entries = tree_entries("settings", "other", [plain_groups(optimizer), scaled])
             entries += self._gradients(optimizer)
             parcel.send(self._channel, Head("update", self._runtime.step, name), entries)

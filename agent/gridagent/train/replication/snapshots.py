@@ -105,7 +105,9 @@ class Snapshots:
     def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
         assert CONTEXT.link is not None
         try:
-            CONTEXT.link.request("snapshot", wire.plain(taken), _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S)
+            CONTEXT.link.request(
+                "snapshot", wire.plain(taken), _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
+            )
         except LinkError as error:
             self._set_error(str(error))
         else:

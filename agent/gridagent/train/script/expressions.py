@@ -350,7 +350,9 @@ class Expressions(abc.ABC):
         if (result := self._call_builtin(obj, name, arguments)) is not None:
             return result
         name = getattr(obj, "__name__", name)
-        effect = library.function_effect(library.module_of(obj, UNKNOWN), name, given_state=_has_state(arguments))
+        effect = library.function_effect(
+            library.module_of(obj, UNKNOWN), name, given_state=_has_state(arguments)
+        )
         return self._apply(effect, name, None, arguments).depending(callee.sources)
 
     def _call_builtin(self, function: Any, name: str, arguments: Arguments) -> Value | None:

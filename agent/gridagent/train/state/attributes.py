@@ -239,7 +239,9 @@ def _optimizer_internals() -> frozenset[str]:
 
 def _classes(owner: Any) -> list[type]:
     """Return the object's classes that come from neither torch nor the standard library."""
-    return [kind for kind in type(owner).__mro__ if kind.__module__.partition(".")[0] not in _LIBRARY_PACKAGES]
+    return [
+        kind for kind in type(owner).__mro__ if kind.__module__.partition(".")[0] not in _LIBRARY_PACKAGES
+    ]
 
 
 def _moves(value: Any) -> bool:

@@ -44,7 +44,13 @@ _BY_IDENTITY = (
     threading.Thread,
 )
 #: Internals of these packages are not the script's state: their counters change at each step.
-_INTERNAL_PACKAGES = ("torch._", "torch.distributed.", "gridagent.", "accelerate.state.", "accelerate.accelerator.")
+_INTERNAL_PACKAGES = (
+    "torch._",
+    "torch.distributed.",
+    "gridagent.",
+    "accelerate.state.",
+    "accelerate.accelerator.",
+)
 _TEXT = (float, complex, PurePath, torch.dtype, torch.device, torch.layout, torch.memory_format)
 
 
@@ -57,7 +63,9 @@ class ValueDigest:
     """The digest of a value at one moment."""
 
     digest: bytes
-    identity_refs: list[Callable[[], Any]]  #: references to the objects compared by identity; None once collected
+    identity_refs: list[
+        Callable[[], Any]
+    ]  #: references to the objects compared by identity; None once collected
     whole: bool  #: the whole value was read
 
     def same(self, other: "ValueDigest") -> bool:

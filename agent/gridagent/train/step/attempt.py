@@ -22,7 +22,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import hold_s, requeue, print_notice
+from gridagent.train.exit import hold_s, print_notice, requeue
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
@@ -32,7 +32,7 @@ from gridagent.train.step.between import CollectiveLog
 from gridagent.train.step.buddy import BuddyExchange
 from gridagent.train.step.ddp import add_exits, can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
-from gridagent.train.step.fsdp import make_eval_reset, forget_step
+from gridagent.train.step.fsdp import forget_step, make_eval_reset
 from gridagent.train.step.undo import Window
 
 _log = logging.getLogger("gridagent.train")
@@ -90,7 +90,9 @@ class Attempts:
     def window(self) -> Window:
         """The saved state of the running step. Raises `StateError` if none is saved yet."""
         if self._window is None:
-            raise StateError(f"this rank's steps do not run as attempts: {self.disabled_reason or 'none has started'}")
+            raise StateError(
+                f"this rank's steps do not run as attempts: {self.disabled_reason or 'none has started'}"
+            )
         return self._window
 
     @property
@@ -211,7 +213,9 @@ class Attempts:
                     f" ({self._failures.failure}), which cannot be repeated",
                 )
             if self.enabled:
-                self.buddy_exchange.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
+                self.buddy_exchange.check_tail(
+                    loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed
+                )
                 if why := self._try_exchange(self.buddy_exchange.exchange_final):
                     self._failures.fail(why)
 
@@ -289,10 +293,14 @@ class Attempts:
             and runtime.world_size > 1
             and not all_eligible(runtime, not self.disabled_reason)
         ):
-            self.disabled_reason = self.disabled_reason or "another rank reports that its steps cannot run as attempts"
+            self.disabled_reason = (
+                self.disabled_reason or "another rank reports that its steps cannot run as attempts"
+            )
         if self.disabled_reason:
             if CONTEXT.link is not None:
-                _log.warning("steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason)
+                _log.warning(
+                    "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
+                )
             return False
         self._failures = CONTEXT.registry.tolerate_failures()
         give_up = functools.partial(requeue, runtime)

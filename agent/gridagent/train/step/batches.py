@@ -47,7 +47,7 @@ class StepBatches:
 
     def repeat_blocker(self) -> str:
         """Return why the batches cannot be repeated; "" if no reason is known."""
-        changed = (why for batch in self.kept if (why := batch.trouble()))
+        changed = (why for batch in self.kept if (why := batch.reuse_problem()))
         return next(changed, "") or self._reused_memory() or self._untracked_loaders()
 
     def _reused_memory(self) -> str:
@@ -77,7 +77,9 @@ class StepBatches:
         if not self._positions:
             return ""
         loaders, fed = self._state.loaders, {batch.loader for batch in self.kept}
-        now = self._other_positions(next(loader for name, loader in loaders.items() if name not in self._positions))
+        now = self._other_positions(
+            next(loader for name, loader in loaders.items() if name not in self._positions)
+        )
         strayed = [
             name for name in now if id(loaders[name]) not in fed and now[name] != self._positions[name]
         ]

@@ -131,8 +131,12 @@ class CollectiveLog:
         elif self._bytes > _BYTES_MAX:
             self.incomplete = f"of more than {_BYTES_MAX >> 20} MiB"
         else:
-            outputs = _map_tensors(args[:written], lambda tensor: _Output(tensor.shape, tensor.dtype, tensor.device))
-            self._to_resend.append(_Call(group, method, outputs + _map_tensors(args[written:], _fresh), kwargs))
+            outputs = _map_tensors(
+                args[:written], lambda tensor: _Output(tensor.shape, tensor.dtype, tensor.device)
+            )
+            self._to_resend.append(
+                _Call(group, method, outputs + _map_tensors(args[written:], _fresh), kwargs)
+            )
             return True
         return False
 

@@ -29,14 +29,23 @@ from gridagent.train.state.inventory import Entry, RankState, StateError, tree_e
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import replica_shift
-from gridagent.train.step.undo import BufferCopy, Buffers, SavedObject, changed_attributes, digest_of, save_trees
+from gridagent.train.step.undo import (
+    BufferCopy,
+    Buffers,
+    SavedObject,
+    changed_attributes,
+    digest_of,
+    save_trees,
+)
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
 #: Tells these messages from the script's own. The remainder of a long message uses the next tag.
 _TAG = 0x67726964
 _HEAD_BYTES = 8
-_INITIAL_CAPACITY_BYTES = 16 << 10  #: initial capacity of the first message; both ends grow it by the same rule
+_INITIAL_CAPACITY_BYTES = (
+    16 << 10
+)  #: initial capacity of the first message; both ends grow it by the same rule
 
 _NO_STEP_YET = "no step has finished since the rank started sending buddy state"
 
@@ -218,7 +227,11 @@ class Buddy:
     def probes(self, step: int) -> dict[str, Probe]:
         """Build probes of the peer's loaders from its last two buddy states before `step`."""
         before, last = self.peer_states.get(step - 1), self.peer_states.get(step)
-        if before is None or last is None or (before.buddy_state.unusable and not before.buddy_state.followed):
+        if (
+            before is None
+            or last is None
+            or (before.buddy_state.unusable and not before.buddy_state.followed)
+        ):
             return {}
         return {
             name: Probe(step - 1, before.buddy_state.loaders[name], fetched, last.buddy_state.trees)
@@ -261,7 +274,9 @@ class Buddy:
                 name for name, kept in ours.items() if state.trees.get(name) != packed(kept)
             )
             self.differing |= self.buffers.changed(copy, self._own.buffers, self.differing)
-        self.peer_states[step + 1] = PeerState(state, copy, frozenset(ours.keys() - self._rank_specific), ours)
+        self.peer_states[step + 1] = PeerState(
+            state, copy, frozenset(ours.keys() - self._rank_specific), ours
+        )
 
     def applied(self, step: int) -> None:
         """Drop the peer's states from before `step`, whose vote has succeeded."""
@@ -354,7 +369,10 @@ class BuddyExchange:
         self.shift = replica or shift(runtime.world_size)
         self.sharded = replica == 0  #: our parameters and optimizer state differ from the peer's
         self._group: weakref.ref[Any] | None = None  #: the group of the last exchange
-        self._capacity = [_INITIAL_CAPACITY_BYTES, _INITIAL_CAPACITY_BYTES]  #: capacity of the outgoing and of the incoming message
+        self._capacity = [
+            _INITIAL_CAPACITY_BYTES,
+            _INITIAL_CAPACITY_BYTES,
+        ]  #: capacity of the outgoing and of the incoming message
         self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
         self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
@@ -474,7 +492,10 @@ class BuddyExchange:
         self._send_and_receive(out, buddy, received, peer, _TAG)
         size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])
-        more = [max(0, total - capacity) for total, capacity in zip((len(payload), size), self._capacity, strict=True)]
+        more = [
+            max(0, total - capacity)
+            for total, capacity in zip((len(payload), size), self._capacity, strict=True)
+        ]
         if any(more):
             out, received = (torch.empty(count, dtype=torch.uint8) for count in more)
             memory_of(out)[:] = payload[self._capacity[0] :]

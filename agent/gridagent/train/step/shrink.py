@@ -88,7 +88,11 @@ class Shares:
     def _adopt(self, rank: int, boundary: int) -> _Adopted:
         """Open the dead peer's loader at its position at `boundary`."""
         state, buddy_exchange = self._runtime.state, self._buddy_exchange
-        peer = buddy_exchange.store.peer_states.get(boundary) if buddy_exchange.store and buddy_exchange.peer_rank == rank else None
+        peer = (
+            buddy_exchange.store.peer_states.get(boundary)
+            if buddy_exchange.store and buddy_exchange.peer_rank == rank
+            else None
+        )
         if peer is None or peer.buddy_state.unusable or self.loader_of is None:
             raise StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
         own = Rng.read(state.generators)

@@ -320,7 +320,9 @@ class Window:
         state = self._state
         self._rng = Rng.read(state.generators)
         self._copy = self.buffers.copy()
-        self._extra = [SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra]
+        self._extra = [
+            SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra
+        ]
         self._trees = save_trees(state)
         self._attributes = [attributes.read() for attributes in state.attributes.values()]
         self._optimizers = self._read_optimizers()

@@ -70,7 +70,9 @@ def receive(channel: Frames) -> Head:
         raise TransferError([f"the header of a partial state is damaged: {error}"]) from None
 
 
-def receive_entries(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None) -> dict[str, Entry]:
+def receive_entries(
+    channel: Frames, head: Head, places: Mapping[str, Entry] | None = None
+) -> dict[str, Entry]:
     """Receive the entries, into `places` where they fit, else into host memory. Raises like `receive`."""
     landings = [Destination(wanted, (places or {}).get(wanted.name)) for wanted in head.manifest]
     for pieces in chunks([wanted.nbytes for wanted in head.manifest]):

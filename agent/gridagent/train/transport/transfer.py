@@ -105,7 +105,9 @@ class _Hashes:
     context; leaving it ends the threads.
     """
 
-    def __init__(self, sizes: list[int], algorithm: Hash, done: Callable[[int], None] = lambda _index: None) -> None:
+    def __init__(
+        self, sizes: list[int], algorithm: Hash, done: Callable[[int], None] = lambda _index: None
+    ) -> None:
         self._sizes = sizes
         self._done = done
         self._hashes = [hasher(algorithm) for _ in sizes]
@@ -420,7 +422,10 @@ def _receive_all(channel: EncryptedSocket, destinations: list[Destination], algo
                     [f"the stream is truncated: received {size} of {wanted_bytes} bytes of {where}"]
                 )
             running.feed(
-                [(p, destinations[p.index].finish_piece(p, view)) for p, view in zip(pieces, views, strict=True)]
+                [
+                    (p, destinations[p.index].finish_piece(p, view))
+                    for p, view in zip(pieces, views, strict=True)
+                ]
             )
         hashes = running.results()
     _check_small(destinations)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, ChannelError, connect
+from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
 
 HANDOVER = "ho-1"
 

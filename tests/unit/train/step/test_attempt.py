@@ -15,7 +15,7 @@ from torch import nn
 
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
-from gridagent.train.replication.reconstruct import assemble, unpack_rng_entries, state_at_boundary
+from gridagent.train.replication.reconstruct import assemble, state_at_boundary, unpack_rng_entries
 from gridagent.train.state.inventory import Entry, RankState, StateError, digests
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Buddy, shift
