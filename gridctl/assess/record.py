@@ -183,7 +183,7 @@ def hindcast(
 ) -> Iterator[Outcome]:
     """Yield each day's forecast, made from the records up to its start, with its outcome.
 
-    Skips an unfinished last day and nodes that had already failed. `faults_between` supplies the ground truth;
+    Skips an unfinished last day and nodes that had already failed. `faults_between` gives the ground truth;
     without it, the journal's decisions count as the faults.
     """
     ordered = sorted(entries, key=lambda entry: entry.t_unix_s)

@@ -187,7 +187,8 @@ class NodeWatch:
             yield from self._report_once(suppressed(found, why, rule="held"))
             return
         if progressing_job and not self._decided:
-            why = f"{progressing_job} has a rank there and is still training: only the connection to the node is bad"
+            why = f"{progressing_job} has a rank there and is still training"
+            why += ": only the connection to the node is bad"
             yield from self._report_once(suppressed(found, why, rule="heartbeat.job-goes-on"))
             return
         known = self.findings.setdefault(_GONE, found)
@@ -352,7 +353,7 @@ class NodeWatch:
     def try_skip_normalized(
         self, body: Any, free_mib: Value, t_unix_s: float, now_unix_s: float, busy: int
     ) -> bool:
-        """Like `try_skip`, for the normalized body of a `calm` node's line. `busy`, `free_mib`: see `Shape`."""
+        """Like `try_skip`, for the normalized body of a `calm` node's line. `Shape` explains the rest."""
         still = self._still.get(body.device)
         if still is None or not still.equals(body):
             return False

@@ -98,7 +98,7 @@ class JournalState:
         return self._write(kind, data)
 
     def append_or_defer(self, audit: dict[str, Any]) -> None:
-        """Journal a freeze or its relay. If the write fails, apply the record anyway and add it to `unwritten`."""
+        """Journal a freeze or its relay. If the write fails, apply it anyway and add it to `unwritten`."""
         try:
             self.append("audit", audit)
         except Refused:

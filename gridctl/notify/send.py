@@ -61,7 +61,7 @@ def resolve(text: str) -> str:
 
 
 async def send(receiver: Receiver, message: Message) -> None:
-    """Send a message. Raises `DeliveryError`; a retry is then allowed, though the message may have arrived."""
+    """Send a message. Raises `DeliveryError`; a retry is allowed, though the message may have arrived."""
     url, secret = resolve(receiver.url), resolve(receiver.secret)
     if not url.startswith(schemes := allowed_schemes(receiver.kind)):
         raise DeliveryError(f"its url must begin with {' or '.join(schemes)}")

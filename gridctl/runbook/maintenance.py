@@ -158,7 +158,8 @@ def plan(
     if max(start_unix_s, fleet.now_unix_s) + terms.per_node_s > end_unix_s:
         raise Refused(
             "bad-request",
-            f"too little time left in the window: a node takes {terms.per_node_s / 60:g} min (--takes, --soak)",
+            f"too little time left in the window: a node takes {terms.per_node_s / 60:g} min"
+            " (--takes, --soak)",
         )
     sooner = pending(m for m in others if m.start_unix_s < end_unix_s)
     wanted = {node: entry for node, entry in deferred(fleet, terms).items() if node not in sooner}
@@ -290,7 +291,8 @@ def _kind(fleet: FleetView, name: str) -> Hashable:
 
 def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     if late := [v.node for v in maintenance.visits if not v.at_unix_s]:
-        yield f"{len(late)} of {plural(len(maintenance.visits), 'node')} unlikely to be serviced: {join_names(late)}"
+        nodes = plural(len(maintenance.visits), "node")
+        yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
     if any(v.jobs for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
     if any(v.work in POWERS_OFF and fleet.jobs_on[v.node] for v in maintenance.visits):

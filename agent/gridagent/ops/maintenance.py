@@ -91,7 +91,7 @@ class NodeMaintenance:
         return [word.replace("{seconds}", str(seconds)) for word in config.load or burn_in]
 
     async def _fresh_readings(self) -> dict[str, dict[str, float]]:
-        """Wait up to `READING_TIMEOUT_S` for fresh readings of all values; firmware values are polled rarely."""
+        """Wait up to `READING_TIMEOUT_S` for fresh readings of all values; firmware is polled rarely."""
         since_s = time.monotonic()
         while True:
             values = self._samples.since(since_s)

@@ -67,7 +67,7 @@ _FILESYSTEM = re.compile(
     r"(?:EXT4-fs|XFS|BTRFS|btrfs)(?: \S{1,20})? \((?:device )?(?P<drive>[\w-]{1,40})\)?.{0,200}?"
     r"(?:Remounting filesystem read-only|[Ss]hutting down filesystem|forced readonly)"
 )
-#: Every match of `_FILESYSTEM` contains one of these; the pattern is slow to reject an ordinary mount message.
+#: Every match of `_FILESYSTEM` contains one of these; the pattern is slow to reject ordinary mount messages.
 _FILESYSTEM_KEYWORDS = ("Remounting", "hutting down", "forced readonly")
 _RESET_REQUIRED = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_RESET_REQUIRED")
 _OUT_OF_SYNC = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_FABRIC_STATE_OUT_OF_SYNC")

@@ -417,7 +417,7 @@ class Session:
         bind_bucket_views(self.state)
         self.state.poison()
         CONTEXT.warm.set()
-        self.runtime.run_jobs()  # returns once this process has taken its rank over; otherwise the process exits
+        self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
 
     def _buckets_rebuilt(self) -> bool:
         """Return whether DDP reports the job's rebuilt buckets yet. A static graph needs one more step."""

@@ -92,7 +92,8 @@ def page(maintenance: Maintenance) -> Page:
         ("replaces", maintenance.replaces),
         (
             "window",
-            f"{terms.window}: {local_time(maintenance.start_unix_s)} to {local_time(maintenance.end_unix_s)}, {length}",
+            f"{terms.window}: {local_time(maintenance.start_unix_s)}"
+            f" to {local_time(maintenance.end_unix_s)}, {length}",
         ),
         ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} per rack"),
         ("per node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
@@ -112,7 +113,8 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
         )
         return
     print_notice(
-        f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {maintenance.id}"
+        "The maintenance continues after Ctrl-C."
+        f" To manage it: gridctl maintain show|pause|cancel {maintenance.id}"
     )
     reported = {(visit.node, visit.phase, visit.why) for visit in maintenance.visits}
     while maintenance.state in ("scheduled", "running", "ending"):

@@ -165,7 +165,8 @@ def silence(
     found = console.controller.silence(request)
     present(listing([found], SILENCES, ""), output)
     print_notice(
-        f"{found.id}: notifications for {format_matchers(match)} are silenced until {local_time(until_unix_s)}"
+        f"{found.id}: notifications for {format_matchers(match)} are silenced"
+        f" until {local_time(until_unix_s)}"
     )
 
 

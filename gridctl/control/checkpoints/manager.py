@@ -25,7 +25,7 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.trust.escrow import Escrow
 
 VERBS = ("ls", "show", "diff", "verify", "restore", "pin", "unpin", "gc", "rotate", "retire")
-#: Pause between two listings of a job: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
+#: Pause between a job's listings: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
 _PAUSE_S, _PAUSE_FACTOR = 2.0, 10
 _DROP_S = 600.0
 

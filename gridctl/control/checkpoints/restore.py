@@ -141,7 +141,8 @@ def _check_nothing_is_hidden(
     if len(hidden) > 1 or (hidden and hidden[0].id in fleet.state.marks.seen):
         raise Refused(
             "node-unreachable",
-            f"{hidden[0].id} may be complete, but {join_names(unreachable)}. Restore access, or name {candidates[0].id}"
+            f"{hidden[0].id} may be complete, but {join_names(unreachable)}."
+            f" Restore access, or name {candidates[0].id}"
             f" and lose {plural(hidden[0].step - candidates[0].step, 'step')}",
         )
 

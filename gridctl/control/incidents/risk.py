@@ -49,7 +49,7 @@ class Assessor:
         return [self._node_risk(view, name) for name in sorted(self._fleet.nodes)]
 
     def summaries(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
-        """Return each node's index, P(fault within 24 h) and its basis. Skips the costly choice of `all_risks`."""
+        """Return each node's index, P(fault within 24 h) and its basis, without the costly decision."""
         view = _FleetView(self._fleet, self._monitor, time.time())
         return {name: self._summary(view, name) for name in names}
 

@@ -48,7 +48,7 @@ class RunManager:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
-        """Make a plan, polling only the nodes in `poll_only` if given. Raises `Refused` with every blocker."""
+        """Make a plan, polling only the nodes of `poll_only` if given. Raises `Refused` with all blockers."""
         self._fleet.check_config_and_journal()
         if why := self._fleet.tls_identity.read_only_reason:
             raise Refused("forbidden", f"planning queries the ranks, which needs the operator role: {why}")

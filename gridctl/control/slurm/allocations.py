@@ -103,7 +103,8 @@ async def shrink(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets
                 await slurm.down(name, node.reason)
                 return
 
-    text = f"{name} permanently leaves {', '.join(map(_describe_job, node_jobs))}, whose other tasks on it are killed"
+    listed = ", ".join(map(_describe_job, node_jobs))
+    text = f"{name} permanently leaves {listed}, whose other tasks on it are killed"
     return f"{text}. If Slurm refuses to resize, the node is set DOWN, provided that ends no job", make
 
 

@@ -156,7 +156,8 @@ class Causes:
         if len(self._blamed) > _KEPT_MAX:
             del self._blamed[next(iter(self._blamed))]
         why = (
-            f"{len(driver_by_node)} nodes within a day, all with driver {facts.driver}, which {share:.0%} of the"
+            f"{len(driver_by_node)} nodes within a day, all with driver {facts.driver},"
+            f" which {share:.0%} of the"
             f" fleet runs ({', '.join(sorted(driver_by_node)[:16])})"
         )
         yield _shared(found, "rollback_driver", "driver", why, "shared-fate.driver", "node")

@@ -48,7 +48,8 @@ def _first_changed_record(
 def _first_changed_row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | None:
     """Return the first mismatch in table `name`, by digests: a year's rows do not fit in memory twice."""
     digest_sql = "SELECT coalesce(seq, 0) AS seq, sha256(to_json(its)) AS digest, {} AS n FROM ({}) its"
-    both = f"{digest_sql.format(1, f'FROM row_{name}')} UNION ALL {digest_sql.format(-1, over(RECORDS, rows()[name]))}"
+    stored = digest_sql.format(1, f"FROM row_{name}")
+    both = f"{stored} UNION ALL {digest_sql.format(-1, over(RECORDS, rows()[name]))}"
     ((seq,),) = database.execute(
         f"SELECT min(seq) FROM (SELECT seq FROM ({both}) GROUP BY seq, digest HAVING sum(n) <> 0)"
     ).fetchall()

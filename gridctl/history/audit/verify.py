@@ -60,7 +60,8 @@ def audit(
     notes = [*_notes(chain), *([plural(bad, "malformed signature line")] if bad else [])]
     if invalid:
         notes.append(
-            f"{plural(len(invalid), 'signature')} ignored: invalid or by another key (record {invalid[0].seq})"
+            f"{plural(len(invalid), 'signature')} ignored: invalid or by another key"
+            f" (record {invalid[0].seq})"
         )
     first, what = _contradiction(journal, chain, sound, catalog)
     if history is not None and chain.ok:

@@ -370,7 +370,8 @@ def _summary(
     for cutover in cutovers:
         digests = sum(map(len, cutover.digests.values()))
         yield (
-            f"handover before step {cutover.boundary_step}: {cutover.outcome}, {cutover.pause_s * 1000:.1f} ms pause,"
+            f"handover before step {cutover.boundary_step}: {cutover.outcome},"
+            f" {cutover.pause_s * 1000:.1f} ms pause,"
             f" {plural(digests, 'digest')} of the moved state"
         )
     if times.stood_s is not None:

@@ -166,7 +166,8 @@ def _around(history: History, node: str, begin: float, end: float) -> list[Recor
     predicate = f"{condition} AND recorded_unix_s <= {end + MARGIN_S!r}"
     found = rows(
         history,
-        f"SELECT seq FROM row_findings WHERE {predicate} UNION SELECT seq FROM row_decisions WHERE {predicate}"
+        f"SELECT seq FROM row_findings WHERE {predicate}"
+        f" UNION SELECT seq FROM row_decisions WHERE {predicate}"
         f" UNION SELECT seq FROM row_audit WHERE what = 'uncordon' AND {condition}",
     )
     return [record for record in _records_by_seq(history, found) if is_well_formed(record)]

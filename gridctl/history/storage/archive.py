@@ -209,7 +209,7 @@ class Archiver:
         self.catalog = catalog
 
     def forget(self, more: list[File]) -> None:
-        """Drop the journal's archive and `more`. Readers fall back to the journal, and `archive` starts over."""
+        """Drop the journal's archive and `more`. Readers fall back to the journal; `archive` starts over."""
         old = [file for file in self.catalog.files if file.table not in TELEMETRY]
         risen = self.catalog.risen and not any(file.table == "rises" for file in more)
         self.commit([], old + more, sealed_seq=0, sealed_hash=GENESIS, made_by={}, risen=risen)

@@ -32,7 +32,7 @@ _RESERVATION_FIELDS = {
 
 
 class Commands:
-    """Slurm's commands. Raises `SlurmUnreachable`, `Refused` if Slurm refuses, `ConfigError` if not installed."""
+    """Slurm's commands. Raises `SlurmUnreachable`, `Refused`, or `ConfigError` if Slurm is not installed."""
 
     def __init__(self, access: SlurmAccess) -> None:
         self.access, self.user_id = access, os.getuid()

@@ -20,7 +20,7 @@ _JWT = re.compile(r"(?:SLURM_JWT=)?([A-Za-z0-9_.=-]+)")
 
 
 class Rest:
-    """A slurmrestd client. Raises `SlurmUnreachable`. `mint` creates a token if no token file is configured."""
+    """A slurmrestd client. Raises `SlurmUnreachable`. `mint` creates a token if no token file is set."""
 
     def __init__(self, access: SlurmAccess, mint: Callable[[], Awaitable[str]]) -> None:
         self._access, self._mint, self._minted = access, mint, ""

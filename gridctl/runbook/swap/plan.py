@@ -207,7 +207,8 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
 
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
-        f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)}, and the other ranks"
+        f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)},"
+        " and the other ranks"
         " are stalled in the aborted step; parameters and optimizer come from donor replica rank"
         f" {selection.donor(move).rank}, and the loader position, random state and buffers"
         " from that rank's memory"

@@ -280,7 +280,8 @@ class Steps:
         )
         return Step(
             name="open",
-            text=f"rank {coordinator.rank} on {coordinator.node} coordinates and hosts the new generation's store",
+            text=f"rank {coordinator.rank} on {coordinator.node} coordinates"
+            " and hosts the new generation's store",
             calls=[self._call(coordinator, "handover.open", plain(order))],
             inverse=[
                 msgspec.structs.replace(

@@ -44,7 +44,7 @@ class Field:
 class Question:
     """The content of a confirmation dialog.
 
-    `lines` describes the action and the current state of its subjects, and `age` how old that is. `cli_command`
+    `lines` describes the action and the state of its subjects, and `age` how old that is. `cli_command`
     returns the equivalent command for the answers so far. `why_not` returns what blocks the action now, or
     "".
     """

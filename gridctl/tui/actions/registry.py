@@ -204,7 +204,8 @@ def _uncordon(client: "Client", name: str, entered: Answers) -> str:
 
 def _collect(client: "Client", name: str, entered: Answers) -> str:
     found = client.collect(EvidenceRequest(target=name, folder=entered.value, who=entered.who))
-    return f"{found.node}: evidence saved to {found.file}; {len(found.missing_items)} of {len(found.items)} missing"
+    missing = f"{len(found.missing_items)} of {len(found.items)} missing"
+    return f"{found.node}: evidence saved to {found.file}; {missing}"
 
 
 def _nothing(_: "Client", __: str, ___: Answers) -> str:

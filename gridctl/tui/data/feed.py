@@ -101,7 +101,7 @@ class Feed:
 def in_thread(
     app: App[None], call: Callable[[], T], then: Callable[[T], None], on_error: Callable[[GridctlError], None]
 ) -> None:
-    """Run `call` in a thread. If the app still runs, pass the result to `then` or the error to `on_error` there."""
+    """Run `call` in a thread. If the app still runs, it calls `then` with the result, or `on_error`."""
 
     def work() -> None:
         callback: Callable[[], None]

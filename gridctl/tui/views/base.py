@@ -169,5 +169,5 @@ class View(Vertical):
         then: Callable[[T], None],
         on_error: Callable[[GridctlError], None] | None = None,
     ) -> None:
-        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: the footer)."""
+        """Call the controller in a thread. `then` gets the result; `on_error` or the footer, an error."""
         self.console.ask(call, then, on_error)

@@ -79,7 +79,7 @@ class Stager(AsyncStager):
                 self._replicated.add(item.name)
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
-        """Start the copy. Return a future of the pieces that this rank stores; it may fail with `TornCopyError`."""
+        """Start the copy. Return a future of this rank's pieces, which may fail with `TornCopyError`."""
         entries, self._entries, deferred = self._entries, [], []
         for entry in entries:
             if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):

@@ -205,7 +205,8 @@ class Feeds:
             found.append(("loader-communicates", text, True))
         if self.unregistered_type:
             text = (
-                f"session.batches() reads an unregistered {self.unregistered_type}, so a new process would read"
+                f"session.batches() reads an unregistered {self.unregistered_type}, so a new process would"
+                " read"
                 " different data: pass the same loader to Session and batches(), and transform its batches"
                 " inside the loop or inside the loader"
             )
@@ -220,7 +221,7 @@ class Feeds:
         return found
 
     def rehearse(self) -> bool:
-        """Check that each open loader continues identically when reopened; record findings in `rehearsal_blockers`.
+        """Check that each open loader continues identically when reopened, and set `rehearsal_blockers`.
 
         For a warm spare only: it invalidates loader positions and random states. Returns False if a loader
         was exhausted instead, in which case a step later may show more.

@@ -68,7 +68,7 @@ class Channels:
     ) -> None:
         """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `ChannelError`.
 
-        `name` identifies the channel in `on_message`, `on_lost` and `send` if there are several to the coordinator.
+        `name` identifies one of several channels to the coordinator in `on_message`, `on_lost` and `send`.
         """
         pair = KeyPair()
         request = wire.MeetRequest(

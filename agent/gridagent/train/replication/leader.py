@@ -37,7 +37,7 @@ _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 100e6
 
 
 class Leader:
-    """Runs in the training thread. `settled` is set once the standby is hot, or dropped (see `drop_reason`)."""
+    """Runs in the training thread. `settled` is set once the standby is hot or dropped (`drop_reason`)."""
 
     def __init__(self, runtime: Runtime, channel: EncryptedSocket, broken: Callable[[], bool]) -> None:
         self.drop_reason = ""

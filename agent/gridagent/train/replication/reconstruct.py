@@ -127,7 +127,7 @@ def state_at_boundary(
 def assemble(
     state: RankState, window: Window, buddy: Buddy, peer: PeerState
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """Build `rebuild_peer_state`'s result from a replica at the same step; `window` has its last step's end."""
+    """Build `rebuild_peer_state`'s result from a replica at the same step, whose end `window` has."""
     buffers, entries = _peer_parts(state, window, buddy, peer)
     rng = unpack_rng_entries(peer.buddy_state.rng)
     return [*_replica(state, window, buffers), *entries, *rng], lambda: rng

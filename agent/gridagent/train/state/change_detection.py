@@ -73,7 +73,8 @@ class ValueDigest:
         return (self.digest, self.whole, len(self.identity_refs)) == (
             other.digest, other.whole, len(other.identity_refs)
         ) and all(
-            a() is not None and a() is b() for a, b in zip(self.identity_refs, other.identity_refs, strict=True)
+            a() is not None and a() is b()
+            for a, b in zip(self.identity_refs, other.identity_refs, strict=True)
         )  # fmt: skip
 
 

@@ -26,7 +26,7 @@ _ALLOWED_COLLECTIVES = frozenset(("allreduce", "allreduce_coalesced", "barrier",
 
 
 class ShrunkGroup:
-    """The world group's inner group, `survivors_group` the surviving ranks. `rank_map` maps each rank to one of it."""
+    """The world group's inner group, on the surviving ranks. `rank_map` maps each rank to one of them."""
 
     def __init__(self, survivors_group: Any, rank_map: dict[int, int]) -> None:
         self.survivors_group = survivors_group

@@ -63,7 +63,7 @@ def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
 
 
 def receive(channel: Frames) -> Head:
-    """Receive the next header; `receive_entries` receives its entries. Raises `TransferError` and channel errors."""
+    """Receive a header, whose entries `receive_entries` receives. Raises `TransferError`, channel errors."""
     try:
         return msgspec.msgpack.decode(channel.receive(), type=Head)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
