@@ -1,13 +1,13 @@
 """Load and validate `fleet.toml` and `policy.toml`."""
 
 import re
-import tomllib
 from collections import Counter
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 
+from gridctl import toml_file
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.policy import Policy, XidOverride
@@ -58,7 +58,7 @@ def load_policy(home: Home) -> Policy:
         return Policy()
     text, table = _read(path, "")
     overrides = table.pop("xid", {})
-    policy = _convert(path, table, Policy)
+    policy = toml_file.convert(path, table, Policy)
     if not isinstance(overrides, dict):
         raise ConfigError(f"{path}{_at(text, 'xid')}: xid must hold tables like [xid.79], not {overrides!r}")
     policy = msgspec.structs.replace(
@@ -102,21 +102,11 @@ def _at(text: str, table: str, field: str = "") -> str:
 
 
 def _load(path: Path, kind: type[T], hint: str) -> T:
-    return _convert(path, _read(path, hint)[1], kind)
+    return toml_file.convert(path, _read(path, hint)[1], kind)
 
 
 def _read(path: Path, hint: str) -> tuple[str, dict[str, Any]]:
     try:
-        text = path.read_text(encoding="utf-8")
-        return text, tomllib.loads(text)
+        return toml_file.read(path)
     except FileNotFoundError:
         raise ConfigError(f"{path} is missing: {hint}") from None
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise ConfigError(f"{path}: {error}") from None
-
-
-def _convert(path: Path, table: dict[str, Any], kind: type[T]) -> T:
-    try:
-        return msgspec.convert(table, kind)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"{path}: {error}") from None

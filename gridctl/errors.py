@@ -1,4 +1,14 @@
-"""The errors that the operator's side raises on purpose."""
+"""The errors that gridctl raises on purpose. Those of one package are defined there.
+
+GridctlError
+  ConfigError, Refused
+  UsageError: WhereError
+  NoResponse: ControllerTimeout, SlurmUnreachable
+  AgentError (ports): AgentUnreachable, AgentRefused
+  TrustError (trust): KeyringUnavailable, KeyringIsLocked, NotUsable, NotIssued, TokenRefused
+  history: HistoryError, ExportError, ArchiveError, StoreError, CatalogError
+  DeliveryError (notify), ArchiveMismatch (ports), OverrideError (rules), DemoError (demo)
+"""
 
 from gridagent.wire import Blocker
 

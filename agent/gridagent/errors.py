@@ -1,4 +1,16 @@
-"""The agent's exceptions. Messages say what happened, to what, and what to do next."""
+"""The errors that gridagent raises on purpose. Messages say what happened, to what, and what to do next.
+
+GridagentError
+  AgentError: ConfigError, IdentityError, LaunchError, Refused, OpFailed, SessionLost
+  JournalError: JournalLocked, JournalFull, JournalDamaged
+  CheckpointError: TornCopyError, HashMissing
+  WireError; telemetry: ChildGone, Unusable
+  train, for scripts: SessionError, GroupError (both also RuntimeErrors), StateError
+  train, internal: HandoverError, TransactionError, TransferError, ChannelError, LinkError, PackError,
+    AnalysisError, Opaque
+
+`StepAborted` is a BaseException instead, so that a script's `except Exception` does not swallow it.
+"""
 
 #: HTTP status of each refusal code. Clients rely on the code; the status is for generic HTTP tools.
 HTTP_STATUS = {
@@ -26,8 +38,12 @@ HTTP_STATUS = {
 }
 
 
-class AgentError(Exception):
-    """Base class of the errors that the daemon raises deliberately."""
+class GridagentError(Exception):
+    """Base class of all errors of gridagent."""
+
+
+class AgentError(GridagentError):
+    """An error of the daemon or of a command, which the command line prints as one line."""
 
 
 class ConfigError(AgentError):

@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.errors import GridagentError
 from gridagent.wire import WIRE_VERSION, FromSession, Message, ToSession
 
 #: Training state is never sent over this socket, so frames stay small.
@@ -14,7 +15,7 @@ _decode_from_session = msgspec.msgpack.Decoder(FromSession).decode
 _decode_to_session = msgspec.msgpack.Decoder(ToSession).decode
 
 
-class WireError(Exception):
+class WireError(GridagentError):
     """The peer sent an invalid message for this wire version. Close the connection."""
 
 

@@ -27,6 +27,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.errors import GridagentError
 from gridagent.folder import make_folder, sync_folder
 
 GENESIS = "0" * 64
@@ -39,7 +40,7 @@ _HASH_MEMBER_BYTES = 76
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
-class JournalError(Exception):
+class JournalError(GridagentError):
     """Base class of this module's errors."""
 
 

@@ -6,12 +6,11 @@ pays the same pause later. An item whose probability is only a base rate is mark
 """
 
 import math
-import pkgutil
-import tomllib
 
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.package_data import package_toml
 
 HOURS_PER_DAY = 24.0
 BASE_RATE = "base rate"
@@ -122,14 +121,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
 def priors() -> Priors:
     """Return the built-in priors."""
-    return msgspec.convert(tomllib.loads(read_data_file("priors.toml")), Priors)
-
-
-def read_data_file(name: str) -> str:
-    """Return the text of a data file in this package."""
-    content = pkgutil.get_data(__name__, name)
-    assert content is not None, f"{name} is a part of this package"
-    return content.decode()
+    return package_toml("assess/priors.toml", Priors)
 
 
 def base_rate(

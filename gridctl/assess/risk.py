@@ -5,15 +5,14 @@ not matter. It ranks what to inspect first; for the probability of a fault, use 
 """
 
 import math
-import tomllib
 from collections.abc import Iterable
 
 import msgspec
 
 from gridagent.plural import plural
-from gridctl.assess.costs import read_data_file
 from gridctl.assess.forecast import NOT_THE_NODE
 from gridctl.model.findings import Finding
+from gridctl.package_data import package_toml
 
 NODE = "node"
 _WEEK_H = 168.0
@@ -75,7 +74,7 @@ class Known(msgspec.Struct, frozen=True, kw_only=True):
 
 def weights() -> Weights:
     """Return the built-in weights."""
-    return msgspec.convert(tomllib.loads(read_data_file("risk.toml")), Weights)
+    return package_toml("assess/risk.toml", Weights)
 
 
 def indices(findings: Iterable[Finding], known: Known, by: Weights) -> list[Index]:

@@ -5,7 +5,6 @@ import os
 import select
 import shutil
 import sys
-import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TextIO
@@ -95,13 +94,11 @@ def escape(text: object) -> str:
 
 def display_width(text: str) -> int:
     """Return the width of `text` in terminal columns."""
-    return len(text) if text.isascii() else sum(map(_char_width, text))
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len  # late: most output is ASCII, and rich slows every command's start
 
-
-def _char_width(character: str) -> int:
-    if unicodedata.combining(character):
-        return 0
-    return 2 if unicodedata.east_asian_width(character) in "WF" else 1
+    return cell_len(text)
 
 
 def truncate(text: str, max_width: int) -> str:
@@ -115,7 +112,7 @@ def _head(text: str, max_width: int) -> str:
     """Return the longest prefix of `text` that fits in `room` columns."""
     used = 0
     for count, character in enumerate(text):
-        used += _char_width(character)
+        used += cells(character)
         if used > max_width:
             return text[:count]
     return text

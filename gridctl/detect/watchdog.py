@@ -151,7 +151,8 @@ class Watch:
         for name in sorted(names & self._nodes.keys()):
             node = self._nodes[name]
             if node.verdict in ("faulty", "blind") or node.holds:
-                return f"{name} is {'held' if node.holds else node.verdict}"
+                verdict = "unmonitored" if node.verdict == "blind" else node.verdict
+                return f"{name} is {'held' if node.holds else verdict}"
             if node.explained_unix_s >= since_unix_s:
                 return f"{name} reported an event that may have killed a process"
         return ""

@@ -15,7 +15,8 @@ from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import Row, rows_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 from gridctl.rules.tables import builtin, xid_row
 
 #: The kind of an error by its text; the first match wins.

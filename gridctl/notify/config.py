@@ -1,7 +1,6 @@
 """Load `notify.toml`: who is notified of what, and how."""
 
 import re
-import tomllib
 from fnmatch import fnmatchcase
 from math import inf
 from pathlib import Path
@@ -9,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from gridctl.errors import ConfigError
+from gridctl import toml_file
 from gridctl.model.findings import SEVERITIES
 
 #: The labels that routes, groups and silences may use.
@@ -145,8 +144,6 @@ def matches(patterns: dict[str, str], labels: Labels) -> bool:
 def load(path: Path) -> Config:
     """Load the configuration; without the file nobody is notified. Raises `ConfigError`."""
     try:
-        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Config)
+        return toml_file.load(path, Config)
     except FileNotFoundError:
         return Config()
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-        raise ConfigError(f"{path}: {error}") from None

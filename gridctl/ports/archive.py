@@ -15,13 +15,14 @@ from typing import IO, BinaryIO
 import msgspec
 
 from gridagent.wire import Evidence, StreamRecord
+from gridctl.errors import GridctlError
 
 #: The limit on an archive's packed and unpacked size, whatever size the node declares.
 BYTES_MAX = 1 << 30
 _CHUNK_BYTES = 1 << 20
 
 
-class ArchiveMismatch(Exception):
+class ArchiveMismatch(GridctlError):
     """An archive does not match its declared size, digests or contents."""
 
 

@@ -8,8 +8,8 @@ from gridagent.signals import nvlink
 from gridagent.signals.amd import AmdEvent
 from gridagent.signals.nvidia import Event, GpuLost, InitFailed, Silenced, Unreadable, Xid
 from gridctl.model.findings import SEVERITIES
-from gridctl.rules.hardware import Rule, hardware
-from gridctl.rules.tables import DetectPolicy, RecoveryRow, override_fields, site_source, xid_row
+from gridctl.rules.hardware import hardware
+from gridctl.rules.tables import DetectPolicy, RecoveryRow, Rule, override_fields, site_source, xid_row
 
 #: Classes of Xid 74 register bits, worst first; the worst one that is set decides.
 _CLASSES = ("internal", "possible_hw", "marginal", "watch", "secondary", "harmless")

@@ -1,20 +1,11 @@
 """Load the rules for hardware, drivers and tools: hardware.tsv, hardware.toml and the NVLink tables."""
 
-import tomllib
 from functools import cache
 
 import msgspec
 
-from gridctl.rules.tables import PolicyRow, parse_table, read_data_file
-
-
-class Rule(PolicyRow, frozen=True, kw_only=True):
-    """The conclusion of one rule. `meaning` describes it."""
-
-    rule: str
-    kind: str
-    meaning: str
-    fault: str
+from gridctl.package_data import package_text, package_toml
+from gridctl.rules.tables import Rule, parse_table
 
 
 class _RegisterRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -66,7 +57,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 def hardware() -> Hardware:
     """Return the hardware rules that ship with gridctl."""
     tables = {
-        name: read_data_file(name)
+        name: package_text(f"rules/{name}")
         for name in ("hardware.tsv", "nvlink_registers.tsv", "nvlink_faults.tsv", "sxid.tsv")
     }
     registers = {
@@ -77,9 +68,7 @@ def hardware() -> Hardware:
     switches = parse_table(tables["sxid.tsv"], _SwitchRow, "sxid.tsv")
     return Hardware(
         rules={row.rule: row for row in parse_table(tables["hardware.tsv"], Rule, "hardware.tsv")},
-        limits=msgspec.convert(
-            tomllib.loads(read_data_file("hardware.toml")), dict[str, dict[str, float | list[str]]]
-        ),
+        limits=package_toml("rules/hardware.toml", dict[str, dict[str, float | list[str]]]),
         registers=registers,
         faults=tuple(parse_table(tables["nvlink_faults.tsv"], _FaultRow, "nvlink_faults.tsv")),
         switches={row.sxid: row for row in switches},

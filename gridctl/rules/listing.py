@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.package_data import package_text
 from gridctl.rules.classify import EVENT_NUMBERS, NVLINK5
 from gridctl.rules.hardware import Rule, hardware
 from gridctl.rules.tables import (
@@ -14,7 +15,6 @@ from gridctl.rules.tables import (
     SourceRow,
     builtin,
     parse_table,
-    read_data_file,
     xid_row,
 )
 
@@ -56,7 +56,7 @@ def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
     policy = policy or builtin()
     yield from (xid_entry(policy, xid) for xid in sorted(policy.xids))
     for table in ("hardware.tsv", "cluster.tsv"):
-        for rule in parse_table(read_data_file(table), Rule, table):
+        for rule in parse_table(package_text(f"rules/{table}"), Rule, table):
             yield Entry(table=table, **msgspec.structs.asdict(rule))
     for value, advice in policy.recovery.items():
         meaning = f"the driver requests: {advice.name}"

@@ -10,6 +10,7 @@ from functools import cache
 
 import msgspec
 
+from gridctl.errors import GridctlError
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.policy import Caps, XidOverride
 from gridctl.rules.listing import all_rows
@@ -22,7 +23,7 @@ _MOVING = ("evacuate", "drain", "isolate", "quarantine", "hold_node", "keep_drai
 _XID_MAX = 99_999
 
 
-class OverrideError(Exception):
+class OverrideError(GridctlError):
     """An invalid override, with its Xid, its field ("" for the whole override) and the reason."""
 
     def __init__(self, xid: int, field: str, text: str) -> None:

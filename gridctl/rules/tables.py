@@ -4,8 +4,6 @@ The tables are stored next to this file, with the source of every row. An Xid wi
 `unknown_xid` and never moves a job.
 """
 
-import pkgutil
-import tomllib
 from typing import Any, TypeVar
 
 import msgspec
@@ -13,6 +11,7 @@ import msgspec
 from gridctl.errors import ConfigError
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.policy import XidOverride
+from gridctl.package_data import package_text, package_toml
 
 PREEMPT = ("yes", "no", "if-fatal")
 TESTS = ("at_least", "at_most", "mask", "below_max", "rises", "rate")
@@ -31,6 +30,15 @@ class PolicyRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES or self.preempt not in PREEMPT or self.when not in WHEN:
             raise ValueError(f"invalid severity, preempt or when in {self}")
+
+
+class Rule(PolicyRow, frozen=True, kw_only=True):
+    """The conclusion of one rule. `meaning` describes it."""
+
+    rule: str
+    kind: str
+    meaning: str
+    fault: str
 
 
 class XidRow(PolicyRow, frozen=True, kw_only=True):
@@ -344,16 +352,17 @@ def parse_table(text: str, row: type[_R], name: str) -> list[_R]:
 def builtin() -> DetectPolicy:
     """Return the policy that ships with gridctl."""
     return DetectPolicy(
-        xids={row.xid: row for row in parse_table(read_data_file("xid.tsv"), XidRow, "xid.tsv")},
+        xids={row.xid: row for row in parse_table(package_text("rules/xid.tsv"), XidRow, "xid.tsv")},
         recovery={
-            row.value: row for row in parse_table(read_data_file("recovery.tsv"), RecoveryRow, "recovery.tsv")
+            row.value: row
+            for row in parse_table(package_text("rules/recovery.tsv"), RecoveryRow, "recovery.tsv")
         },
         devices={
-            row.metric: row for row in parse_table(read_data_file("device.tsv"), DeviceRow, "device.tsv")
+            row.metric: row for row in parse_table(package_text("rules/device.tsv"), DeviceRow, "device.tsv")
         },
-        thresholds=msgspec.convert(tomllib.loads(read_data_file("thresholds.toml")), Thresholds),
-        sources=parse_table(read_data_file("sources.tsv"), SourceRow, "sources.tsv"),
-        levels=_levels(parse_table(read_data_file("levels.tsv"), LevelRow, "levels.tsv")),
+        thresholds=package_toml("rules/thresholds.toml", Thresholds),
+        sources=parse_table(package_text("rules/sources.tsv"), SourceRow, "sources.tsv"),
+        levels=_levels(parse_table(package_text("rules/levels.tsv"), LevelRow, "levels.tsv")),
     )
 
 
@@ -362,10 +371,3 @@ def _levels(rows: list[LevelRow]) -> dict[str, list[LevelRow]]:
     for row in rows:
         levels.setdefault(row.device, []).append(row)
     return levels
-
-
-def read_data_file(name: str) -> str:
-    """Return the text of a data file of this package."""
-    content = pkgutil.get_data(__name__, name)
-    assert content is not None, f"{name} is missing from this package"
-    return content.decode()

@@ -1,7 +1,9 @@
 """Errors of the trust package. Their messages state what the operator should do."""
 
+from gridctl.errors import GridctlError
 
-class TrustError(Exception):
+
+class TrustError(GridctlError):
     """Base class of all errors in this package."""
 
 

@@ -8,11 +8,13 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridagent.errors import GridagentError
+
 T = TypeVar("T")
 NICE = 10
 
 
-class CheckpointError(Exception):
+class CheckpointError(GridagentError):
     """A checkpoint cannot be written or read; the text says which part and why."""
 
 

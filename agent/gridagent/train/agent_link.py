@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent import framing, wire
+from gridagent.errors import GridagentError
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 
 _log = logging.getLogger("gridagent.train")
@@ -24,7 +25,7 @@ _SEND_S = 1.0
 _PENDING_STEPS_MAX = 100_000
 
 
-class LinkError(Exception):
+class LinkError(GridagentError):
     """The agent is unreachable or refused the request; a refusal carries the agent's message."""
 
 

@@ -77,6 +77,7 @@ class Session:
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
+        # Attributes that docs/training-scripts.md does not name are for the framework adapters.
         self.state = RankState(with_local_optimizers(objects))
         self._ddp = self.state.replicas
         self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation)
@@ -97,16 +98,16 @@ class Session:
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self.loops = Loops()
         self.script = ScriptWatch(self, self.state)
-        self.snapshots, self.saver, self.portioning = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
+        self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
-        self.shadows = Standbys(runtime, self.feeds, self.attempts)
+        self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange)
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(
             runtime,
             self.feeds,
             self.attempts,
-            self.shadows,
+            self.standbys,
             self.snapshots,
             self.saver,
             self.sharing,
@@ -139,10 +140,10 @@ class Session:
             self.runtime.link.handlers |= {
                 "describe": lambda _args: wire.plain(self.runtime.at_boundary(self._describe)),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
-                "shadow": self.shadows.begin,
+                "shadow": self.standbys.begin,
                 "startup": lambda args: startup_transfer.send(self.rank, args),
                 "replicate": self.snapshots.replicate,
-                "portions": self.portioning.request_counts,
+                "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
                 **self.handovers.handlers,
             }
@@ -275,7 +276,7 @@ class Session:
         Run forward and `(loss * weight).backward()` for each: the gradient is that of the mean over all,
         however `gridctl degrade shares` has distributed them. Raises `SessionError` without DDP.
         """
-        return self.portioning.portion(micro_batches)
+        return self.rebalancer.portion(micro_batches)
 
     @property
     def ranks(self) -> list[int]:
@@ -324,8 +325,8 @@ class Session:
 
     def _protect(self, loss: Any, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
-        if self.shadows.leader is not None:
-            self.shadows.step_ended()
+        if self.standbys.leader is not None:
+            self.standbys.step_ended()
         if self.snapshots.replication is not None:
             self.snapshots.step_ended()
         if self.saver.status is not None:
@@ -355,7 +356,7 @@ class Session:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
-        self.shadows.close()
+        self.standbys.close()
         self.snapshots.wait_for_copy()
         self.saver.close()
         if self.runtime.link is not None:
@@ -430,7 +431,7 @@ class Session:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.epoch = epoch
         if not self.runtime.is_owner:
-            self.runtime.is_owner, self.shadows.follower = True, None
+            self.runtime.is_owner, self.standbys.follower = True, None
             self.runtime.send_hello()
             print_notice(
                 f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
@@ -455,13 +456,13 @@ class Session:
 
     def hello(self) -> wire.Hello:
         """Return the first frame to the agent, also after a reconnect."""
-        return build_hello(self._parts, self.portioning.uneven)
+        return build_hello(self._parts, self.rebalancer.uneven)
 
     def report(self) -> wire.SessionReport:
         """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
         return describe(
             self._parts,
-            self.portioning,
+            self.rebalancer,
             buckets=self.buckets(),
             unverified=self.unverified(),
             step_times_s=self.step_times_s,

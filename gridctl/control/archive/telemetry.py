@@ -49,7 +49,10 @@ class TelemetryArchiver:
             if self.child.returncode is None:
                 return
             if self.child.returncode:
-                log.warning("history compaction failed (%s); the journal is not affected", self.child)
+                log.warning(
+                    "history compaction ended with status %s; the journal is not affected",
+                    self.child.returncode,
+                )
             self.child = None
         if self._clock() < self._due_s:
             return

@@ -28,7 +28,7 @@ from gridctl.errors import Refused
 from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
-from gridctl.rules.rulings import limits
+from gridctl.rules.cluster import limits
 from gridctl.runbook import checkpointing
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node, to_session

@@ -157,8 +157,7 @@ class Causes:
             del self._blamed[next(iter(self._blamed))]
         why = (
             f"{len(driver_by_node)} nodes within a day, all with driver {facts.driver},"
-            f" which {share:.0%} of the"
-            f" fleet runs ({', '.join(sorted(driver_by_node)[:16])})"
+            f" which {share:.0%} of the fleet runs ({', '.join(sorted(driver_by_node)[:16])})"
         )
         yield _shared(found, "rollback_driver", "driver", why, "shared-fate.driver", "node")
 

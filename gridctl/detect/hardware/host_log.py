@@ -18,7 +18,9 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.gpu_log import LogResult, suppressed
 from gridctl.model.findings import Finding, Suppressed, raw_lines
 from gridctl.rules.classify import GPU_DRIVERS, QUERIES, host_rule, switch_rule
-from gridctl.rules.hardware import Rule, hardware
+from gridctl.rules.hardware import hardware
+from gridctl.rules.pcie import ErrorSources, line_rule
+from gridctl.rules.tables import Rule
 
 #: Lines without any of these are skipped: this test is cheaper than unwrapping the line.
 _WORDS = (
@@ -63,7 +65,7 @@ class HostLog:
         self._window_s = window_s  #: an event this soon after another is its consequence
         self._units: dict[tuple[str, str], deque[tuple[float, int]]] = {}  #: unit -> time, error count
         self._hot: dict[tuple[str, str], None] = {}  #: (core or package, processor)
-        self._sources: dict[str, str] = {}  #: port -> the device whose error it last reported
+        self._sources = ErrorSources()
         self._links: dict[str, tuple[float, str]] = {}  #: address -> its last uncorrected error
 
     def feed(self, t_unix_s: float, line: str) -> Iterator[LogResult]:
@@ -141,12 +143,12 @@ class HostLog:
             yield Cleared(hardware().rules["cpu.hot"].kind, "node", _layer("cpu.hot"))
 
     def _pcie(self, t_unix_s: float, parsed: PcieLine, message: str) -> Iterator[LogResult]:
-        pci = self._source_device(parsed)
+        pci = self._sources.device_of(parsed)
         device = self._device_of(pci)
         gpu = parsed.driver in GPU_DRIVERS or device.startswith("gpu:")
         if parsed.severity in ("nonfatal", "fatal") and len(self._links) < _UNITS_MAX:
             self._links[pci] = (t_unix_s, raw_lines([message])[0])
-        if not (name := _pcie_rule(parsed, gpu)):
+        if not (name := line_rule(parsed, gpu=gpu)):
             return
         found = self._finding_for_rule(t_unix_s, name, message, device, pci)
         lost = [known for known in self._findings.values() if known.kind == "gpu_lost"]
@@ -155,16 +157,6 @@ class HostLog:
         ):
             found = suppressed(found, "a consequence of a GPU falling off the bus", rule="chain.gpu_lost")
         yield found
-
-    def _source_device(self, parsed: PcieLine) -> str:
-        """Return the device that a line is about; for a port's report or its outcome, the error's source."""
-        if parsed.says == "report":
-            if parsed.source != parsed.pci and len(self._sources) < _UNITS_MAX:
-                self._sources[parsed.pci] = parsed.source
-            return parsed.source
-        if parsed.says in ("failed", "recovered"):
-            return self._sources.get(parsed.pci, parsed.pci)
-        return parsed.pci
 
     def _finding_for_rule(
         self, t_unix_s: float, name: str, message: str, device: str, pci: str = ""
@@ -193,18 +185,3 @@ class HostLog:
 def _layer(name: str) -> str:
     begin = name.partition(".")[0]
     return _LAYERS.get(begin, begin)
-
-
-def _pcie_rule(parsed: PcieLine, gpu: bool) -> str:
-    """Return the rule for a line in isolation; "" if it only adds to another line."""
-    if parsed.severity == "corrected":
-        return "pcie.corrected"
-    if parsed.says in ("recovered", "detail"):
-        return ""
-    broken = parsed.says in ("failed", "unrecoverable")
-    if gpu and (broken or parsed.severity == "fatal"):
-        return "pcie.uncorrected_gpu"
-    if broken:
-        return "pcie.uncorrected_failed"
-    # Most devices recover from a lost transaction; a failed recovery is logged, and counters track the rest.
-    return "pcie.uncorrected" if gpu or parsed.severity == "fatal" else ""

@@ -14,7 +14,8 @@ from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
 from gridctl.diagnose.input.text import sought_form
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _POWER = (
     "power_w",

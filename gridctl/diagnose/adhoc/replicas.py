@@ -7,7 +7,7 @@ from gridagent.plural import plural
 from gridctl.diagnose.adhoc.resume import DIGESTS, LOADED, SAVED
 from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: What is equal on all replicas. RNG state and optimizer shards differ by rank.
 _REPLICATED = set("param params parameter parameters weight weights model master buffer buffers".split())

@@ -15,7 +15,8 @@ from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 SAVED = set(
     "saved save before source src expected checkpoint ckpt old sent captured reference ref original orig "

@@ -7,7 +7,7 @@ from typing import Any
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import field, key_of, objects_of, words_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _QUARANTINE = set(
     "quarantine quarantined blocklist blacklist denylist rma returned banned lemons excluded faulty "

@@ -5,8 +5,7 @@ from collections.abc import Iterator
 from gridagent.signals.amd import AmdEvent
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.classify import AMD_RULES
-from gridctl.rules.diagnosis import rule
-from gridctl.rules.rulings import clean
+from gridctl.rules.diagnosis import clean, rule
 
 _DEVICES_MAX = 1024
 _KNOWN_MAX = 65_536

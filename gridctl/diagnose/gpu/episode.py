@@ -11,9 +11,8 @@ from gridagent.signals.nvidia import Event, Silenced, Xid
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.findings import SEVERITIES
 from gridctl.rules.classify import NVLINK5, Meaning
-from gridctl.rules.diagnosis import address
+from gridctl.rules.diagnosis import address, clean
 from gridctl.rules.hardware import hardware
-from gridctl.rules.rulings import clean
 
 MEMORY_XIDS = frozenset((48, 63, 64, 94, 95, 140, 171, 172))
 #: Xids whose text names the affected part: each distinct text is a separate event.

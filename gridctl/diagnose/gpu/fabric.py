@@ -13,9 +13,8 @@ from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.prefilter import Test, containing, form_of, like
 from gridctl.model.diagnosis import Diagnosis
-from gridctl.rules.diagnosis import rule
+from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware
-from gridctl.rules.rulings import clean
 
 _FEW = 4
 _LINKS_MAX = 4096

@@ -6,9 +6,8 @@ from gridagent.signals.nvlink import SwitchError
 from gridctl.diagnose.input.timestamps import When, clusters
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.classify import switch_rule
-from gridctl.rules.diagnosis import rule
+from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware
-from gridctl.rules.rulings import clean
 
 _EVENTS_MAX = 1024
 _ALL_EVENTS_MAX = 65_536

@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping
 from gridagent.signals.nvidia import canonical_pci
 from gridctl.diagnose.input.prefilter import Test, containing, like
 from gridctl.model.diagnosis import Diagnosis
-from gridctl.rules.diagnosis import rule
-from gridctl.rules.rulings import clean
+from gridctl.rules.diagnosis import clean, rule
 
 _HANDLE = re.compile(
     r"Unable to determine the device handle for (?:GPU|gpu) ?"

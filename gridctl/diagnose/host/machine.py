@@ -7,8 +7,7 @@ from gridagent.signals.host import HostEvent
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.classify import QUERIES, host_rule
-from gridctl.rules.diagnosis import rule
-from gridctl.rules.rulings import clean
+from gridctl.rules.diagnosis import clean, rule
 
 _UNITS_MAX = 1024
 _KNOWN_MAX = 65_536

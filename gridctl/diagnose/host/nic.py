@@ -15,7 +15,8 @@ from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: Meaning of a counter -> its names without case and punctuation: sysfs, perfquery, ethtool, exporters.
 COUNTERS: dict[str, str] = {

@@ -10,9 +10,9 @@ from gridagent.signals.pcie import PcieLine
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.classify import GPU_DRIVERS
-from gridctl.rules.diagnosis import rule
+from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware
-from gridctl.rules.rulings import clean
+from gridctl.rules.pcie import ErrorSources, uncorrected_rule
 
 _DEVICES_MAX = 1024
 _KNOWN_MAX = 65_536
@@ -55,12 +55,12 @@ class Pcie:
         self._window_s = window_s
         self._devices: dict[str, dict[str, _Device]] = {}  #: node -> address -> device
         self._known = 0  #: devices of all nodes
-        self._sources: dict[tuple[str, str], str] = {}  #: port -> the device whose error it last reported
+        self._sources = ErrorSources()
         self.gpus: set[str] = set()  #: addresses that are known to be GPUs
 
     def take(self, host: str, when: When, line: PcieLine, message: str, after_loss: bool) -> None:
         """Process one line. `after_loss`: a GPU has just fallen off the bus, and this is a consequence."""
-        device = self._device(host, self._source_device(host, line))
+        device = self._device(host, self._sources.device_of(line, host))
         device.lines += 1
         if line.pci == device.pci and line.driver != "pcieport":
             device.driver = line.driver
@@ -122,12 +122,7 @@ class Pcie:
         gpu = device.gpu or device.pci[:-2] in self.gpus
         if device.explained or not (device.uncorrected or (gpu and device.outcome == "unrecoverable")):
             return
-        if device.outcome == "recovered":
-            yield "pcie.recovered"
-        elif gpu:
-            yield "pcie.uncorrected_gpu"
-        else:
-            yield "pcie.uncorrected_failed" if device.outcome else "pcie.uncorrected"
+        yield uncorrected_rule(gpu=gpu, outcome=device.outcome, serious=True)
 
     def _count(self, device: _Device, when: When, line: PcieLine) -> None:
         counters = device.reports if line.says == "report" else device.errors
@@ -139,16 +134,6 @@ class Pcie:
             if device.worst_at is not None and not when.within(self._window_s, device.worst_at):
                 device.explained = False  # a new error, not the one that was explained
             device.worst_at = when
-
-    def _source_device(self, host: str, line: PcieLine) -> str:
-        """Return the device that a line is about; for a port's report or its outcome, the error's source."""
-        if line.says == "report":
-            if len(self._sources) < _DEVICES_MAX:
-                self._sources[(host, line.pci)] = line.source
-            return line.source
-        if line.says in ("failed", "recovered"):
-            return self._sources.get((host, line.pci), line.pci)
-        return line.pci
 
     def _device(self, host: str, pci: str) -> _Device:
         if host not in self._devices and len(self._devices) >= _DEVICES_MAX:

@@ -10,7 +10,7 @@ from gridagent.signals.lines import unwrap
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: drivers/infiniband/hw/mlx5/cq.c, dump_cqe().
 _CQE = re.compile(

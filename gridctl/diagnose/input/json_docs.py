@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from gridagent.plural import plural
 from gridctl.diagnose.input.text import mentions, pieces_of, uncut_lines_of
 from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _JSON_BEGIN = re.compile(r"[\ufeff \t]*(?:\{\s*(?:[\"}]|$)|\[\s*(?:[{\[\"\]]|$))")
 _BETWEEN = re.compile("[ \t\r\n,\ufeff]*")

@@ -16,7 +16,8 @@ from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import bare, field, key_of, leaves, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, lines_with, sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _HEX_LINE = re.compile(
     r"\s*(?P<bytes>(?:0x)?[0-9a-fA-F]{2,4}(?:[ ,]{1,2}(?:0x)?[0-9a-fA-F]{2,4}){0,31})"

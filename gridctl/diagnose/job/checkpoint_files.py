@@ -15,7 +15,8 @@ from gridctl.diagnose.input.fields import field, objects_of, words_of
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.text import LISTED, all_lines
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _HEADING = re.compile(
     r"(?:#+ *|=+ *)?(?:(?P<host>[\w.-]{1,100}):)?(?P<path>[./~\w][^\s:]{0,400}?)/?:? *(?:=+)?"

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import clean, diagnosis_for_rule
+from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 
 _ERROR = re.compile(
     r"(?:(?:CUDA|Cuda|HIP)(?: runtime| driver| kernel)? (?:error|failure)|Error [0-9]{3}|CUDA_ERROR_\w{1,60})"

@@ -15,7 +15,7 @@ from gridctl.diagnose.input.fields import field, hosts_in, objects_of, ranks_in
 from gridctl.diagnose.input.text import LISTED, all_lines, contains_any, lines_with, sought
 from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _CULPRIT = re.compile(
     r"\s*(?:\[[0-9]+\] )?[Cc]ulprit ranks?:? ?(?P<ranks>[\[{(]?[0-9][0-9, .-]{0,400})[\]})]?[;,]? *"

@@ -17,7 +17,8 @@ from gridagent.plural import plural
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import SHOWN_CHARS_MAX, diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import SHOWN_CHARS_MAX, diagnosis_for_rule
 
 _PREFIX = re.compile(
     r"(?P<host>[\w.-]{1,255}):[0-9]{1,10}:[0-9]{1,10}(?: ?\[[^\[\]]{0,60}\]){1,3} "

@@ -13,7 +13,7 @@ import msgspec
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import all_lines, contains_any, sought
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import SHOWN_CHARS_MAX, diagnosis_for_rule
+from gridctl.rules.diagnosis import SHOWN_CHARS_MAX, diagnosis_for_rule
 
 _RANK_LABEL = re.compile(r"(?:^|\s)\[(?:rank|default)([0-9]{1,7})\]:")
 _HEAD = re.compile(

@@ -14,7 +14,8 @@ import msgspec
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, rows_in_order, words_of
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _VERBS: dict[str, set[str]] = {
     "fail": {"failed", "fail", "crash", "crashed", "segfault", "segv", "nodefail", "killed"},

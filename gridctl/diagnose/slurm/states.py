@@ -12,7 +12,8 @@ import msgspec
 
 from gridctl.diagnose.slurm.parse import CountChanged, Node, count_changes, read_nodes
 from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.rules.rulings import diagnosis_for_rule, limits
+from gridctl.rules.cluster import limits
+from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _GPU_COUNT = re.compile(
     r"gres/gpu\S{0,60} count (?:reported lower|repor\w*|too low)(?: than configured)? ?"

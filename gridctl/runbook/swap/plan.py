@@ -208,9 +208,8 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
         f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)},"
-        " and the other ranks"
-        " are stalled in the aborted step; parameters and optimizer come from donor replica rank"
-        f" {selection.donor(move).rank}, and the loader position, random state and buffers"
+        " and the other ranks are stalled in the aborted step; parameters and optimizer come from donor"
+        f" replica rank {selection.donor(move).rank}, and the loader position, random state and buffers"
         " from that rank's memory"
         for move in selection.moves
         if move.dead and not move.source.state_from

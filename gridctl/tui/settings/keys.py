@@ -7,7 +7,6 @@
 file, so that no key does something unexpected during an incident.
 """
 
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from textual.binding import Binding
 from textual.dom import DOMNode
 from textual.keys import Keys, _character_to_key, key_to_character
 
+from gridctl import toml_file
 from gridctl.errors import ConfigError
 
 #: Keys that may never reach the console: tmux (ctrl+b), screen (ctrl+a), suspend (ctrl+z), flow control
@@ -35,11 +35,9 @@ def bindings(kinds: Iterable[type[DOMNode]]) -> dict[str, Binding]:
 def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
     """Return the configured keys by binding id; empty if the file is missing. Raises `ConfigError`."""
     try:
-        overrides = tomllib.loads(file.read_text(encoding="utf-8"))
+        _, overrides = toml_file.read(file)
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"{file}: {error}") from None
     for name, keys in overrides.items():
         if name not in known:
             raise ConfigError(

@@ -1,11 +1,11 @@
 """Load themes from TOML: the built-in ones, and custom ones from the folder `themes` of the home."""
 
-import tomllib
 from pathlib import Path
 
 import msgspec
 from textual.theme import Theme
 
+from gridctl import toml_file
 from gridctl.errors import ConfigError
 
 DEFAULT = "dark"
@@ -53,7 +53,7 @@ def _theme(path: Path) -> Theme:
     from textual.color import Color, ColorParseError
 
     try:
-        file = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), _File)
+        file = toml_file.load(path, _File)
         states = msgspec.to_builtins(file.states)
         heat = states.pop("heat")
         if len(heat) != 8:
@@ -62,7 +62,7 @@ def _theme(path: Path) -> Theme:
         colours = msgspec.to_builtins(file.colours)
         for colour in (*colours.values(), *variables.values()):
             Color.parse(colour)
-    except (OSError, ValueError, ColorParseError) as error:  # TOML, text and msgspec raise ValueErrors
+    except (OSError, ValueError, ColorParseError) as error:
         raise ConfigError(f"{path}: {error}") from None
     return Theme(name=path.stem, dark=file.dark, variables=variables, **colours)
 

@@ -115,8 +115,10 @@ class ListView(View):
         descending = verb == "sort" and words[-1:] == ["desc"]
         names = words[:-1] if descending else words
         known = [column.key for column in self.shown]
-        if wrong := [name for name in names if name not in known] or (verb == "sort" and names[1:]):
+        if wrong := [name for name in names if name not in known]:
             raise UsageError(f"{verb}: invalid column {wrong[0][:40]!a}; choose from {' '.join(known)}")
+        if verb == "sort" and names[1:]:
+            raise UsageError("sort takes one column: sort COLUMN [desc]")
         if verb == "sort":
             self.table.sort_by(names[0] if names else "", descending)
         else:

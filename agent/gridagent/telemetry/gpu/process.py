@@ -8,12 +8,13 @@ from collections.abc import Sequence
 
 import msgspec
 
+from gridagent.errors import GridagentError
 from gridagent.telemetry.gpu.worker import Message
 
 _DECODER = msgspec.json.Decoder(Message)
 
 
-class ChildGone(Exception):
+class ChildGone(GridagentError):
     """The child has exited or sent an invalid message."""
 
 

@@ -15,6 +15,8 @@ from typing import Protocol
 
 import msgspec
 
+from gridagent.errors import GridagentError
+
 Value = int | float | None
 PR_SET_PDEATHSIG = 1
 
@@ -76,7 +78,7 @@ class Reader(Protocol):
         ...
 
 
-class Unusable(Exception):
+class Unusable(GridagentError):
     """The vendor's library cannot be used; the text says why."""
 
 

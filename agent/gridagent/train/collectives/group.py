@@ -26,6 +26,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 from torch.distributed import distributed_c10d as c10d
 
+from gridagent.errors import GridagentError
 from gridagent.train.collectives import sockets
 from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.collectives.no_compile import untraced
@@ -77,7 +78,7 @@ _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
 )
 
 
-class GroupError(RuntimeError):
+class GroupError(GridagentError, RuntimeError):
     """A process group cannot do what was asked of it; the message says what to do."""
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.errors import GridagentError
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
@@ -21,7 +22,7 @@ _SAMPLE_ELEMENTS = 4096
 Mark = tuple[Any, ...]
 
 
-class Opaque(Exception):
+class Opaque(GridagentError):
     """A batch holds a value that cannot be checked for changes."""
 
 

@@ -206,9 +206,8 @@ class Feeds:
         if self.unregistered_type:
             text = (
                 f"session.batches() reads an unregistered {self.unregistered_type}, so a new process would"
-                " read"
-                " different data: pass the same loader to Session and batches(), and transform its batches"
-                " inside the loop or inside the loader"
+                " read different data: pass the same loader to Session and batches(), and transform its"
+                " batches inside the loop or inside the loader"
             )
             found.append(("unregistered-loader", text, True))
         for name, loader in self._state.loaders.items():

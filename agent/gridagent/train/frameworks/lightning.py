@@ -303,7 +303,7 @@ class _FitRun(Run):
                 self._step.output = {} if result.loss is None else result.asdict()
             return loss
 
-        if self.session.shadows.follower is not None:
+        if self.session.standbys.follower is not None:
             return step(**kwargs)  # a standby applies its rank's gradients
         self._stepped = True
         kind = type(optimizer)

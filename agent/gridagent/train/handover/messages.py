@@ -9,6 +9,8 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any, Final, TypeAlias
 
+from gridagent.errors import GridagentError
+
 SURVIVOR: Final = "survivor"
 SOURCE: Final = "source"
 TARGET: Final = "target"
@@ -17,7 +19,7 @@ NO_EPOCH: Final = -1  #: a report's generation when training cannot continue
 Owners: TypeAlias = tuple[tuple[int, str], ...]  # (rank, party id) of every moved rank, by rank
 
 
-class TransactionError(Exception):
+class TransactionError(GridagentError):
     """An invalid plan, message or record, or a party that is not in the plan."""
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
+from gridagent.errors import GridagentError
+
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 Comprehension = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 Loop = ast.For | ast.While
@@ -21,7 +23,7 @@ _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _STDLIB = os.path.dirname(os.__file__) + os.sep
 
 
-class AnalysisError(Exception):
+class AnalysisError(GridagentError):
     """The script cannot be analysed; the message says why."""
 
 

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.errors import GridagentError
 from gridagent.plural import plural
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state.attributes import Attributes, derived, has_extra_state, unwrap
@@ -39,7 +40,7 @@ from gridagent.wire import Hash
 CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
 
 
-class StateError(Exception):
+class StateError(GridagentError):
     """The state cannot be captured or restored; the message says which part and why."""
 
 

@@ -17,6 +17,8 @@ import msgspec
 import torch
 from torch import nn
 
+from gridagent.errors import GridagentError
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -44,7 +46,7 @@ _DECODE_ERRORS = (
 )  # fmt: skip
 
 
-class PackError(Exception):
+class PackError(GridagentError):
     """A value of a type that is not moved between nodes; the message gives its path."""
 
 

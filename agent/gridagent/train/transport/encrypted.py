@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import GCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from gridagent.errors import GridagentError
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 
 Buffer = bytes | bytearray | memoryview
@@ -40,7 +41,7 @@ GATHER_BYTES = 64 << 10
 _Piece = TypeVar("_Piece", bound=Buffer)
 
 
-class ChannelError(Exception):
+class ChannelError(GridagentError):
     """The channel cannot be trusted or is gone; nothing received through it may be used."""
 
 

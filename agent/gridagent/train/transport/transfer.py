@@ -21,6 +21,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from gridagent.errors import GridagentError
 from gridagent.train.state.hashes import hasher, known_hashes
 from gridagent.train.state.inventory import Entry, RankState, category_digests, flat_bytes
 from gridagent.train.state.inventory import digests as state_digests
@@ -36,7 +37,7 @@ _WAITING = 4
 _SMALL_BYTES = 1 << 20
 
 
-class TransferError(Exception):
+class TransferError(GridagentError):
     """The transfer failed verification or broke off. `found` has one line per defect."""
 
     def __init__(self, found: list[str]) -> None:

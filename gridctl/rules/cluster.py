@@ -1,0 +1,31 @@
+"""Load the rules for jobs, networks, checkpoints and Slurm: cluster.tsv and cluster.toml."""
+
+from functools import cache
+
+import msgspec
+
+from gridctl.package_data import package_text, package_toml
+from gridctl.rules.tables import Rule, parse_table
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The contents of cluster.toml; each number is explained there."""
+
+    nic: dict[str, float]
+    fleet: dict[str, float]
+    hang: dict[str, float]
+    lemon: dict[str, float]
+    checkpoint: dict[str, float]
+    resume: dict[str, float]
+
+
+@cache
+def rules() -> dict[str, Rule]:
+    """Return all rules by id."""
+    return {row.rule: row for row in parse_table(package_text("rules/cluster.tsv"), Rule, "cluster.tsv")}
+
+
+@cache
+def limits() -> Limits:
+    """Return the limits that ship with gridctl."""
+    return package_toml("rules/cluster.toml", Limits)
