@@ -63,7 +63,7 @@ class Sessions:
     """All sessions of the node.
 
     Args:
-        on_ask: Handles a session's requests to the agent.
+        on_request: Handles a session's requests to the agent.
         successor: Whether an earlier agent used this home, whose sessions may reconnect.
     """
 

@@ -63,7 +63,7 @@ def advise(conditions: Conditions, now_s: float, uniform: Callable[[], float]) -
     never shorter than it.
 
     Args:
-        its: The job's conditions.
+        conditions: The job's conditions.
         now_s: The current interval, or 0 if there is none.
         uniform: Draws a random number from [0, 1).
     """

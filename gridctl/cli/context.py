@@ -50,7 +50,7 @@ class Console:
 
     @property
     def controller(self) -> "Client":
-        """The home's controller, started on demand. Raises `Unanswered` if it does not come up."""
+        """The home's controller, started on demand. Raises `NoResponse` if it does not come up."""
         if self._client is None:
             from gridctl.control import ensure
 

@@ -102,24 +102,24 @@ def display_width(text: str) -> int:
 
 
 def truncate(text: str, max_width: int) -> str:
-    """Truncate `text` to `room` columns, ending in an ellipsis if anything is dropped."""
+    """Truncate `text` to `max_width` columns, ending in an ellipsis if anything is dropped."""
     if display_width(text) <= max_width:
         return text
     return _head(text, max_width - 1) + ELLIPSIS
 
 
 def _head(text: str, max_width: int) -> str:
-    """Return the longest prefix of `text` that fits in `room` columns."""
+    """Return the longest prefix of `text` that fits in `max_width` columns."""
     used = 0
     for count, character in enumerate(text):
-        used += cells(character)
+        used += display_width(character)
         if used > max_width:
             return text[:count]
     return text
 
 
 def wrap(text: str, max_width: int) -> list[str]:
-    """Wrap `text` to `room` columns, breaking between words where possible."""
+    """Wrap `text` to `max_width` columns, breaking between words where possible."""
     lines, line = [], ""
     for word in text.split(" "):
         joined = f"{line} {word}" if line else word

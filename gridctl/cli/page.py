@@ -102,7 +102,7 @@ def listing(
     where: str = "",
     to_data: Callable[[Any], Any] = lambda item: item,
 ) -> Page:
-    """Return a page of the items that match `where`. `whole` maps an item to its JSON value.
+    """Return a page of the items that match `where`. `to_data` maps an item to its JSON value.
 
     Raises `WhereError`.
     """

@@ -82,8 +82,8 @@ class Client:
 
     Raises:
         Refused: the controller refused a call.
-        Unanswered: no controller is running.
-        Hangs: the controller did not answer in time.
+        ControllerUnavailable: no controller is running.
+        ControllerTimeout: the controller did not answer in time.
     """
 
     def __init__(self, home: Home) -> None:

@@ -20,7 +20,7 @@ def ensure_running(home: Home) -> Client:
     """Return a client of the controller, starting one if none is running.
 
     Raises:
-        Unanswered: the controller did not start.
+        ControllerUnavailable: the controller did not start.
         Hangs: a controller hangs; a second one could not get the lock.
         ConfigError: fleet.toml is invalid.
     """

@@ -22,7 +22,7 @@ def main(home: Home, *, read_only: bool = False, listen: str = "") -> None:
 def ensure(home: Home) -> "Client":
     """Return a client of the home's controller, starting a detached one if none is running.
 
-    Raises `Unanswered`, with the end of its log, if it does not start.
+    Raises `NoResponse`, with the end of its log, if it does not start.
     """
     from gridctl.client.spawn import ensure_running
 
@@ -30,7 +30,7 @@ def ensure(home: Home) -> "Client":
 
 
 def connect(home: Home) -> "Client":
-    """Return a client of the home's running controller. Raises `Unanswered` if there is none."""
+    """Return a client of the home's running controller. Raises `NoResponse` if there is none."""
     from gridctl.client.spawn import connect_running
 
     return connect_running(home)

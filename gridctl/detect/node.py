@@ -154,8 +154,8 @@ class NodeWatch:
         """Evaluate the node's silence, by the reader's clock.
 
         Args:
-            stands: A job on the node that has hung since the silence began.
-            goes_on: A job on the node that keeps making steps during the silence.
+            hung_job: A job on the node that has hung since the silence began.
+            progressing_job: A job on the node that keeps making steps during the silence.
         """
         silent_s = self.pulse.silent_s(now_unix_s)
         if not silent_s:

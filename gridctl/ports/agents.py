@@ -68,7 +68,7 @@ class Agents:
         context: The TLS context.
         check_peer: Checks the connection of every response. TLS has verified the chain and the address,
             but not the role, the name or later revocations.
-        flaw: Describes any problem with the client's own certificate; called when no response arrives.
+        certificate_problem: Describes a problem with our own certificate; called when no response arrives.
     """
 
     def __init__(

@@ -89,7 +89,7 @@ class RunEnd:
         """Accept any request."""
 
     async def run(self, request: OpRequest) -> Any:
-        """Do nothing: `Hold.see` reacts to the operation's completion."""
+        """Do nothing: `Hold.update` reacts to the operation's completion."""
         return {}
 
 

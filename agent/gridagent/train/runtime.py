@@ -21,7 +21,7 @@ class Runtime:
 
     Args:
         hello: returns the status that the agent gets whenever it changes.
-        own: called with a new generation's number once it has started with this process in it.
+        enter_generation: called with a new generation's number once it has started with this process in it.
     """
 
     def __init__(

@@ -66,7 +66,7 @@ class StalledJobs:
         """Process the current state of all jobs, and update what `outcome` and `findings` return.
 
         Args:
-            heard: Every node has reported, so a job that no node reports does not exist.
+            all_reported: Every node has reported, so a job that no node reports does not exist.
             covered: Jobs whose missing ranks all have standbys; for these, silence is enough to decide.
         """
         known = {job.name: job for job in jobs}

@@ -47,7 +47,7 @@ def build(
     """Return the digested plan.
 
     Args:
-        reports: the reports of `selection.speakers`.
+        reports: the reports of `selection.reporters`.
         launches: the launch specs of the ranks that go to parked spares.
         ids: the ids of plan, handover and incident.
         warnings: the plan's first notes.

@@ -53,7 +53,7 @@ def choose(
     """Choose a spare for each rank, preferring the rank's own standby.
 
     Args:
-        beside: also accept a spare on another device of the source node.
+        allow_same_node: also accept a spare on another device of the source node.
         known: what is known about nodes beyond their own status.
     """
     candidates = known or {}

@@ -338,7 +338,7 @@ class Heat(Sheet, inherit_bindings=False):
 
 
 def _runs(cells: tuple[Cell, ...], cell_width: int, letters: bool) -> tuple[Part, ...]:
-    """Return a node's cells at exactly `room` width, merging equal neighbours."""
+    """Return a node's cells at exactly `cell_width` width, merging equal neighbours."""
     parts: list[Part] = []
     for cell, run in groupby(cells[:cell_width]):
         level, letter, length = max(0, min(cell[0], 7)), fitted(cell[1], 1), len(list(run))

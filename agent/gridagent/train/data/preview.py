@@ -40,7 +40,7 @@ def rank_preview(feeds: Feeds) -> Preview:
 
 
 def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
-    """Run the source's side. Return new differences, which the next plan lists. Raises `SealedError`."""
+    """Run the source's side. Return new differences, which the next plan lists. Raises `ChannelError`."""
     channel.settimeout(SKIP_S)
     while True:
         channel.send(msgspec.msgpack.encode(preview()))
@@ -52,7 +52,7 @@ def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]
 
 
 def follow(channel: EncryptedSocket, check: Callable[[Preview], wire.Joined]) -> wire.Joined:
-    """Run the spare's side, and return the last result of `check`. Raises `SealedError`."""
+    """Run the spare's side, and return the last result of `check`. Raises `ChannelError`."""
     channel.settimeout(SKIP_S)
     rounds = 0
     while True:

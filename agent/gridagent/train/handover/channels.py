@@ -23,7 +23,7 @@ MEET_TIMEOUT_S = 60.0
 
 
 class Channels:
-    """Channels by party. `heard(party, body)` is called for each message, `lost(party)` when one breaks."""
+    """Channels by party. `on_message(party, body)` gets each message, `on_lost(party)` each break."""
 
     def __init__(
         self,

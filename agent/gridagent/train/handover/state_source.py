@@ -30,7 +30,7 @@ from gridagent.train.transport.transfer import TransferError, TransferReport, re
 class StateSource:
     """The state transfer of one handover in this process. Created at the join; runs in the training thread.
 
-    Raises `StateError`, `TransferError` and `SealedError`.
+    Raises `StateError`, `TransferError` and `ChannelError`.
     """
 
     def __init__(self, parts: Parts, order: wire.HandoverJoin, damage: Damage) -> None:

@@ -211,7 +211,7 @@ def send_state(
             "trailer" and the value that is about to be sent.
 
     Raises:
-        SealedError: the channel failed.
+        ChannelError: the channel failed.
     """
     started_s = time.perf_counter()
     entries = sorted(entries, key=lambda entry: entry.nbytes >= GATHER_BYTES)  # small ones side by side
@@ -324,7 +324,7 @@ def receive_state(
 
     Raises:
         TransferError: verification failed; lists every defect found.
-        SealedError: the channel failed.
+        ChannelError: the channel failed.
     """
     channel.send(msgspec.msgpack.encode(known_hashes()))
     live = {entry.name: entry for entry in state.inventory(loaders=False)}  # while waiting for the source
