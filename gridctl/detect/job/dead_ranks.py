@@ -230,7 +230,7 @@ def _swap_decision(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
         severity="critical",
         action=RECOVER,
         when="now",
-        why=[f"{job.name} is stalled at step {job.step}, waiting for rank {ranks}"],
+        why=[f"{job.name} is stalled at step {job.step}, waiting for rank{'s' * (',' in ranks)} {ranks}"],
         rule=RULE,
         decision="swap_now",
         rules=[RULE],
