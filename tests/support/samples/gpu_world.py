@@ -1,4 +1,4 @@
-"""A node with one GPU that tells something, under the watchdog."""
+"""A node with one GPU whose telemetry is fed to the watchdog."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from gridctl.rules.tables import builtin
 
 
 class GpuNode:
-    """Node n1; a record comes each second."""
+    """Node n1, which sends one record per second."""
 
     def __init__(self, device: str, pci: str) -> None:
         self.watch = Watch(builtin(), [WatchedNode(name="n1", gpus=2)])

@@ -93,7 +93,7 @@ numbers = st.one_of(st.sampled_from((0, 1, 13, 45, 48, 74, 79, 94, 95, 149, 154,
 
 @st.composite
 def lines(draw: st.DrawFn) -> str:
-    """A line of any kind that is read, in any wrapper, filled with what does and does not fit."""
+    """Draw a line of any supported kind, in any wrapper, filled with valid and invalid values."""
     words = {
         "n": draw(numbers),
         "pci": draw(st.sampled_from(PCI)),

@@ -1,4 +1,4 @@
-"""Journals made by hand, for tests of history: what History reads, without what makes the chain."""
+"""Synthetic journals for the history tests: the fields that History reads, without a hash chain."""
 
 import json
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ Told = tuple[float, str, dict[str, Any]]  #: seconds after T0, kind, data
 
 
 def written(folder: Path, told: Sequence[Told]) -> History:
-    """A History over these records, in this order."""
+    """Write these records in order and return a History over them."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "00000001.jsonl").open("w", encoding="utf-8") as file:
         for seq, (t, kind, data) in enumerate(told, 1):
@@ -26,7 +26,7 @@ def written(folder: Path, told: Sequence[Told]) -> History:
 
 
 def answer(history: History, name: str, policy: Policy | None = None, **asked: Any) -> list[dict[str, Any]]:
-    """The rows of a saved question; times are hours after T0."""
+    """Return the rows of a saved question; times are hours after T0."""
     times = {
         f"{word}_unix_s": T0 + asked.pop(f"{word}_h") * HOUR
         for word in ("since", "until")
@@ -40,7 +40,7 @@ def answer(history: History, name: str, policy: Policy | None = None, **asked: A
         policy or Policy(),
     )
     columns, rows = history.query(sql)
-    assert columns == list(question.columns), "the header says which columns there are"
+    assert columns == list(question.columns), "the columns must match the question's header"
     return [dict(zip(columns, row, strict=True)) for row in rows]
 
 
@@ -96,7 +96,7 @@ def uncordon(t: float, node: str) -> Told:
 
 
 def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any) -> list[Told]:
-    """A run of 120 s that begins at t: 4 ranks of 8 GPUs, of which one moves. Its cut ends 50 s after t."""
+    """Build a 120 s run from t that moves one of 4 ranks of 8 GPUs. Its cutover ends 50 s after t."""
     of = {
         "pause_ms": 1000.0,
         "outcome": "commit",
@@ -145,14 +145,14 @@ def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any)
 
 
 def story() -> list[Told]:
-    """100 hours of three nodes of which n1 fails again and again; of n4 nothing is known but a finding."""
+    """Build 100 hours of three nodes, of which n1 fails repeatedly; n4 appears only in one finding."""
     dead = {"device": "node", "action": "recover_rank"}
     watch = [{"action": "watch", "cost": {"gpu_h": 36.0}}, {"action": "swap_now", "cost": {"gpu_h": 0.1}}]
     return [
         facts(0, "n1", "r1", jobs={"lm": [0, 1]}),
         facts(0, "n2", "r1", jobs={"lm": [2, 3]}),
         facts(0, "n3", "r2", "560", spare=True),
-        # n1: a true fault, a swap of it
+        # n1: a true fault, then a swap
         opened(10 * HOUR, "i1", "n1"),
         finding(10 * HOUR, "i1", "n1", "ecc_uncorrectable_dram"),
         decision(10 * HOUR, "i1", "n1"),
@@ -173,7 +173,7 @@ def story() -> list[Told]:
         decision(60 * HOUR, "i4", "n2"),
         *swap(60 * HOUR + 60, "i4", "n2", "r2", "n3", pause_ms=900.0, deferred=6.0),
         closed(61 * HOUR, "i4", "n2", verdict="false_alarm", who="bob"),
-        # a rank died, and the job was brought on
+        # a rank died, and the job was recovered
         opened(70 * HOUR, "i5", "n2", "rank_died"),
         finding(70 * HOUR, "i5", "n2", "rank_died", **dead),
         decision(70 * HOUR, "i5", "n2", **dead),
@@ -184,12 +184,12 @@ def story() -> list[Told]:
         ),
         *swap(70 * HOUR + 60, "i5", "n2", "r3", "n3", pause_ms=20.0, standing=True, resumed_s=300.0),
         closed(70 * HOUR + 400, "i5", "n2"),
-        # a rank died, and no spare was there
+        # a rank died, and there was no spare
         opened(80 * HOUR, "i6", "n2", "rank_died"),
         finding(80 * HOUR, "i6", "n2", "rank_died", **dead),
         decision(80 * HOUR, "i6", "n2", **dead),
         (80 * HOUR, "note", {"incident": "i6", "code": "no-spare", "text": "no plan for n2"}),
-        # a swap that turned back
+        # an aborted swap
         opened(90 * HOUR, "i7", "n2"),
         decision(90 * HOUR, "i7", "n2"),
         *swap(90 * HOUR + 60, "i7", "n2", "r4", "n3", pause_ms=500.0, outcome="abort", state="aborted"),

@@ -1,4 +1,4 @@
-"""A made-up incident: what a journal says of a GPU that failed, a swap, and people who wrote about it."""
+"""The journal of a synthetic incident: a failed GPU, a swap, and operators' comments."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ NOW = 1_800_000_000.0
 INCIDENT = "i-11aa22bb"
 HOSTILE = "</pre><script>alert(1)</script> | `x` \x1b[2J\r\n# no heading <img src=x onerror=y> [/red] \u202e"
 LINE = "Double Bit ECC Error"
-#: As the kernel prints it: longer than what a reason quotes of it.
+#: The full kernel line, longer than the excerpt that a reason quotes.
 RAW = (
     f"[812345.678901] NVRM: Xid (PCI:0000:9b:00): 48, pid=4242, name=python, {LINE}: "
     + " ".join(f"{word:08x}" for word in range(40))
@@ -225,14 +225,14 @@ STORY: list[tuple[float, str, dict[str, Any]]] = [
     (65.0, "incident", {**_OPENED, "incident": "i-part", "state": "open"}),
     (66.0, "incident", {**_OPENED, "incident": "i-part", "state": "closed", "merged_into": INCIDENT, **_BY}),
 ]
-# The last one keeps its own name: `_BY` has the whole's.
+# The last record belongs to i-part, but `_BY` overwrote its ID with the main incident's.
 STORY[-1][2]["incident"] = "i-part"
 STORY[-1][2]["reason"] = "the same GPU"
 UNCORDON = {"what": "uncordon", "node": "n2", "who": "bob", "reason": "GPU replaced"}
 
 
 def write(folder: Path, *more: tuple[float, str, dict[str, Any]]) -> None:
-    """The journal of it, always the same to the byte."""
+    """Write the incident's journal, byte-identical on every call."""
     now = NOW
 
     with Journal(folder, lambda: now) as log:

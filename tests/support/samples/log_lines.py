@@ -28,7 +28,7 @@ NOISE = (
 
 
 def literals() -> list[str]:
-    """All lines that the tests of the layers write out: a real one of every kind that is read."""
+    """Collect the lines written out in the diagnose tests: a real one of every supported kind."""
     found: dict[str, None] = {}
     tests, here = Path(__file__).parents[2] / "unit/diagnose", Path(__file__).parent
     for path in sorted([*tests.glob("test_*.py"), *here.glob("*_lines.py"), here / "kernel_logs.py"]):
@@ -58,7 +58,7 @@ lines = st.one_of(log_lines, log_lines, json_lines, st.sampled_from(NOISE), st.t
 
 
 def in_pieces(text: str, cuts: set[int]) -> Callable[[], Iterator[str]]:
-    """The text, cut after the lines of these numbers."""
+    """Split the text after the given line numbers."""
     *before, last = text.split("\n")
     ended = [*(f"{line}\n" for line in before), last]
 

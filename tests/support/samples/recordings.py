@@ -1,4 +1,4 @@
-"""Small recordings of a fleet of 12 nodes in 3 racks, made here: sound, and with one thing that happens."""
+"""Small synthetic recordings of 12 nodes in 3 racks: a healthy fleet, and one event per scenario."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,7 +18,7 @@ def facts() -> list[WatchedNode]:
 
 
 def sound() -> Iterator[Line]:
-    """A beat each 5 s, a probe of two others and a sample each 10 s, a step each 4 s."""
+    """Yield a heartbeat every 5 s, probes of two peers and samples every 10 s, and a step every 4 s."""
     for second in range(END_S):
         for index, name in enumerate(NAMES):
             at_s = second + index / 100
@@ -55,7 +55,7 @@ def same(line: Line) -> Iterator[Line]:
 
 
 def gone(nodes: set[str], begin_s: float, end_s: float = END_S, boot: str = "") -> Change:
-    """These nodes say nothing and answer nobody; they come back with another boot, if one is given."""
+    """Make these nodes silent and unreachable; they return with a new boot ID if one is given."""
 
     def change(line: Line) -> Iterator[Line]:
         at_s, node, kind, v = line
@@ -72,7 +72,7 @@ def gone(nodes: set[str], begin_s: float, end_s: float = END_S, boot: str = "") 
 
 
 def dead(name: str, begin_s: float) -> Change:
-    """It is gone, and its job makes no step without it."""
+    """Take the node down and stall its job."""
     away, stands = gone({name}, begin_s), without({"progress"}, set(JOBS), begin_s)
     return lambda line: (left for heard in away(line) for left in stands(heard))
 
@@ -86,7 +86,7 @@ def ahead(name: str, by_s: float) -> Change:
 
 
 def without(kinds: set[str], nodes: set[str], begin_s: float) -> Change:
-    """A node's agent reads nothing any more, or a job makes no step."""
+    """Drop records of these kinds: an agent reads no values, or a job makes no progress."""
 
     def change(line: Line) -> Iterator[Line]:
         at_s, node, kind, v = line
@@ -107,7 +107,7 @@ CRASH = [
 ]
 FORGED = (120.0, "u3", "log", {"source": "kmsg", "line": "python3[5]: NVRM: Xid (PCI:0000:8a:00): 79, x"})
 
-#: name -> (what becomes of the sound fleet, what is added)
+#: name -> (change to the healthy fleet's records, extra records)
 SCENARIOS: dict[str, tuple[Change, list[Line]]] = {
     "sound": (same, [FORGED]),
     "clock-ahead": (ahead("v2", 7200.0), []),

@@ -1,4 +1,4 @@
-"""A fleet as plain data, and a world that carries out what the engine says, for the runbook's tests."""
+"""A fleet as plain data, and a fake that executes the engine's effects, for the runbook tests."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -147,12 +147,12 @@ def entries(count: int, loss: float | None = 2.0, grad_norm: float | None = 1.0)
 
 @dataclass
 class World:
-    """Answers effects by script and keeps what a real fleet would keep.
+    """Answer effects from a script and track the state that a real fleet would have.
 
-    `script`: operation id -> what its agent does: "ok", "fail" (the effect failed), "refuse" (at the
-    door), "gone" (its process has ended), "lost" (done, but nobody hears of it), "silent" (nothing happens),
-    "abort" and "returned" (a cut's outcomes). Operations without an entry are "ok". The first answer stays:
-    ids are idempotent.
+    `script` maps an operation ID to its agent's behaviour: "ok", "fail" (the effect failed), "refuse"
+    (before it began), "gone" (the process exited), "lost" (done, but the reply is lost), "silent" (nothing
+    happens), "abort" and "returned" (cutover outcomes). The default is "ok". Operations are idempotent: a
+    repeated ID gets the first answer.
     """
 
     plan: Plan
@@ -164,9 +164,9 @@ class World:
     returned: bool = False
     released: bool = False
     cordoned: bool = False
-    crash_after: int = 10**9  #: so many records, then the driver is gone
+    crash_after: int = 10**9  #: the driver crashes after this many records
     losses_after: float | None = 2.0
-    lost_after: list[int] = field(default_factory=list)  #: ranks that end while the swap is watched
+    lost_after: list[int] = field(default_factory=list)  #: ranks that exit during the watch after the swap
     facts: dict[str, str] = field(default_factory=dict)  #: of the warm spare, where they differ
     late: list[Blocker] = field(default_factory=list)  #: of the warm spare
     joined: Any = field(default_factory=dict)  #: every member's reply to the join
@@ -232,14 +232,14 @@ class World:
         return {}
 
     def progress(self) -> Progress:
-        """What the journal says: all that survives a crash."""
+        """Rebuild the progress from the journal, which is all that survives a crash."""
         progress = Progress()
         for kind, data in self.journal:
             progress = fold(progress, kind, data, NOW)
         return progress
 
     def drive(self, first: Event, late: Event | None = None, late_at: int = 0) -> RunState | None:
-        """One driver's life. None: it was killed. `late` is an event that arrives after so many others."""
+        """Run one driver; return None if it crashed. The event `late` arrives after `late_at` others."""
         state = RunState(checks=CHECKS, run="r1", plan=self.plan, progress=self.progress())
         events: deque[Event] = deque([first])
         token = ""
@@ -263,7 +263,7 @@ class World:
         raise AssertionError("the run does not end")
 
     def _answer(self, effect: Effect, *, late: bool) -> list[Event]:
-        """What follows from an effect. `late`: looking again brings nothing new, so that deadlines pass."""
+        """Return the events that an effect causes. With `late`, polls return nothing, so deadlines pass."""
         match effect:
             case Drop():
                 return []
@@ -278,7 +278,7 @@ class World:
         raise AssertionError(f"unknown effect {effect}")
 
     def _was_announced(self, op: str) -> None:
-        """No effect without its record before it."""
+        """Assert that the effect was journaled before it was executed."""
         step, *rest = op.removeprefix("r1.").split(".")
         state = "undoing" if rest[0].startswith("undo") else "started"
         assert any(
@@ -286,7 +286,7 @@ class World:
         ), op
 
     def to_the_end(self) -> str:
-        """Drives, and lets an operator resume or roll back what was killed or is held."""
+        """Drive the run to its end; an operator resumes or rolls back a crashed or held run."""
         for _ in range(8):
             if self.progress().ended:
                 break

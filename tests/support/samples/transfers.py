@@ -16,7 +16,7 @@ OTHER = bytes(range(1, 40))
 
 
 def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, Any]:
-    """Transfers over a socket pair; (what the source returned or raised, what the target did)."""
+    """Transfer over a socket pair; return the result or exception of the source and of the target."""
     ends = socket.socketpair(socket.AF_UNIX)
     near, far = (
         EncryptedSocket(_tcp(ends[0]), KEY, OTHER, "ho"),
@@ -47,7 +47,7 @@ def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, A
 
 
 def _tcp(sock: socket.socket) -> Any:
-    """A socket pair is no TCP: the one option that is set does not exist there."""
+    """Wrap one end of a socket pair so that it ignores the TCP option, which it does not support."""
 
     class Quiet:
         def setsockopt(self, *_: Any) -> None: ...
