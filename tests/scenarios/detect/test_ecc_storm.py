@@ -1,4 +1,4 @@
-"""The demo's recording through the watchdog: the whole trace, compared with a text that people can read."""
+"""Run the demo recording through the watchdog and compare the trace with a golden file."""
 
 import gzip
 import importlib.util
@@ -43,7 +43,7 @@ def trace(path: Path) -> list[Output]:
 
 
 def as_text(out: Output) -> str:
-    """One output as a few lines."""
+    """Format one output as a few lines."""
     kind = f"{out.decision}: {out.kind}" if isinstance(out, Decision) else out.kind
     head = f"{out.t_unix_s:7.4f}  {out.node}  {out.device:5}  {type(out).__name__.lower()}: {kind}"
     if isinstance(out, Finding | Decision):
@@ -64,7 +64,7 @@ def test_the_whole_trace(outputs: list[Output]) -> None:
     assert "\n".join(map(as_text, outputs)) + "\n" == GOLDEN.read_text()
 
 
-def test_one_node_is_to_be_swapped_and_nothing_else(outputs: list[Output]) -> None:
+def test_only_the_faulty_node_is_swapped(outputs: list[Output]) -> None:
     truth = json.loads((RECORDINGS / "ecc-storm.truth.json").read_text())
     (fault,) = truth["faults"]
     (decision,) = [out for out in outputs if isinstance(out, Decision)]
@@ -84,17 +84,17 @@ def test_one_node_is_to_be_swapped_and_nothing_else(outputs: list[Output]) -> No
     assert last == {"n1": "healthy", "n2": "faulty", "n3": "healthy", "n4": "healthy"}
 
 
-def test_time_of_the_trace_never_goes_back(outputs: list[Output]) -> None:
+def test_trace_timestamps_never_decrease(outputs: list[Output]) -> None:
     times = [out.t_unix_s for out in outputs]
     assert times == sorted(times)
 
 
-def test_twice_the_same_to_the_byte(outputs: list[Output]) -> None:
+def test_two_runs_are_byte_identical(outputs: list[Output]) -> None:
     again = trace(RECORDINGS / "ecc-storm.jsonl.gz")
     assert msgspec.json.encode(again) == msgspec.json.encode(outputs)
 
 
-def test_the_script_makes_these_very_bytes(tmp_path: Path) -> None:
+def test_the_generator_script_reproduces_the_recording(tmp_path: Path) -> None:
     spec = importlib.util.spec_from_file_location("make_ecc_storm", RECORDINGS / "make_ecc_storm.py")
     assert spec is not None
     assert spec.loader is not None
@@ -109,7 +109,7 @@ def test_the_script_makes_these_very_bytes(tmp_path: Path) -> None:
 
 
 def test_order_between_nodes_changes_nothing(outputs: list[Output]) -> None:
-    """All of one node first, then all of the next: the same outputs for every node."""
+    """Feeding the records node by node gives the same outputs as feeding them in time order."""
     path = RECORDINGS / "ecc-storm.jsonl.gz"
     watchdog = watch(path)
     ordered = sorted(records(path), key=lambda record: (record.node, record.seq))

@@ -1,4 +1,4 @@
-"""Small recordings through the engine of `gridctl replay`: the whole trace of each, for people to read."""
+"""Run small recordings through the `gridctl replay` engine and compare the traces with golden files."""
 
 from pathlib import Path
 from typing import Any
@@ -26,7 +26,7 @@ def as_text(line: dict[str, Any]) -> str:
 
 
 def trace(name: str) -> str:
-    """All that was said, but for the verdict "healthy" that everybody begins with."""
+    """Return all output except each node's initial "healthy" verdict."""
     told = [line for line in lines(name) if line["t"] % 7200 >= 1 or line["kind"] != "healthy"]
     return "\n".join(map(as_text, told)) + "\n" * bool(told)
 
@@ -57,6 +57,6 @@ def test_every_trace_belongs_to_a_scenario() -> None:
         ("mass-fault", {"u1", "u2", "v1", "v2"}),
     ],
 )
-def test_who_is_preempted(name: str, preempted: set[str]) -> None:
+def test_which_nodes_are_preempted(name: str, preempted: set[str]) -> None:
     decided = {x["node"] for x in lines(name) if x["type"] == "decision" and x["preempt_job"]}
     assert decided == preempted

@@ -1,4 +1,4 @@
-"""64 nodes for a day, with sixty times the usual faults and noise: all that is decisive is found in time."""
+"""Simulate 64 nodes for a day at 60 times the usual fault and noise rates, and check detection delays."""
 
 from functools import cache
 
@@ -26,7 +26,7 @@ def day() -> Score:
     return judge.score("day", NODES, HOURS * 3600.0)
 
 
-def test_nobody_is_moved_for_nothing() -> None:
+def test_no_node_is_preempted_unnecessarily() -> None:
     score = day()
     assert score.preemptions >= 5
     assert (score.unnecessary, score.false_nodes, score.premature_nodes) == ([], [], [])

@@ -1,4 +1,4 @@
-"""Fourteen public incidents, generated, replayed and compared: whole traces, and what must hold of each."""
+"""Generate and replay fourteen public incidents; check their golden traces and scores."""
 
 import os
 from collections import Counter
@@ -36,7 +36,7 @@ def replayed(name: str) -> tuple[list[dict[str, Any]], Score]:
 
 
 def trace(lines: list[dict[str, Any]]) -> Iterator[str]:
-    """What was said but for the verdict that everybody begins with; of what was suppressed, how often."""
+    """Yield all output except the initial "healthy" verdicts, then counts of suppressed events."""
     for line in lines:
         if line["type"] == "suppressed" or (line["t"] < 1 and line["kind"] == "healthy"):
             continue
@@ -64,7 +64,7 @@ def test_every_trace_belongs_to_an_incident() -> None:
 
 
 @pytest.mark.parametrize("name", INCIDENTS)
-def test_nothing_is_missed_and_nobody_is_moved_for_nothing(name: str) -> None:
+def test_no_fault_is_missed_and_no_node_is_preempted_unnecessarily(name: str) -> None:
     score = replayed(name)[1]
     assert score.missed() == []
     assert (score.false_nodes, score.premature_nodes, score.unnecessary) == ([], [], [])
@@ -92,7 +92,7 @@ def test_nothing_is_missed_and_nobody_is_moved_for_nothing(name: str) -> None:
         ("off-the-bus", 1, 1),
     ],
 )
-def test_how_many_are_moved(name: str, evicted: int, incidents_max: int) -> None:
+def test_eviction_and_incident_counts(name: str, evicted: int, incidents_max: int) -> None:
     score = replayed(name)[1]
     assert (score.evicted, score.preemptions) == (evicted, evicted)
     assert score.incidents <= incidents_max
@@ -103,11 +103,11 @@ def test_the_power_brake_is_seen_on_nine_nodes_and_the_cap_on_none() -> None:
     assert len({line["node"] for line in lines if line["kind"] == "hw_power_brake" and line["node"]}) == 9
 
 
-def test_a_node_that_gives_no_values_is_called_so_while_its_memory_fails() -> None:
+def test_failing_memory_and_missing_telemetry_are_both_reported() -> None:
     kinds = {line["kind"] for line in replayed("slow-death")[0] if line["type"] == "finding"}
     assert kinds == {"ecc_corrected_rate", "missing_data"}
 
 
-def test_a_person_s_drain_is_respected() -> None:
+def test_an_operator_drain_is_respected() -> None:
     rules = {line["rule"] for line in replayed("human-drain")[0] if line["type"] == "suppressed"}
     assert "held" in rules

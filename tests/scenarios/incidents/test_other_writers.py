@@ -1,4 +1,4 @@
-"""Recordings as others write them: other rates and orders, gaps, fields left out. The same answers."""
+"""Third-party recordings (other rates and orders, gaps, missing fields) give the same results."""
 
 import json
 from collections.abc import Callable
@@ -76,7 +76,7 @@ class Written:
 
 
 @pytest.mark.parametrize("beat_s", [0, 1, 5, 15])
-def test_a_dead_host_is_given_up_within_30_s_at_any_rate_of_beats(tmp_path: Path, beat_s: int) -> None:
+def test_a_dead_host_is_detected_within_30_s_at_any_heartbeat_rate(tmp_path: Path, beat_s: int) -> None:
     written = Written(tmp_path, beat_s=beat_s, until_s=400)
     written.dead(300)
     (decision,) = written.told("decision")
@@ -84,7 +84,7 @@ def test_a_dead_host_is_given_up_within_30_s_at_any_rate_of_beats(tmp_path: Path
 
 
 @pytest.mark.parametrize("batch_s", [20, 60, 10**6])
-def test_node_after_node_says_what_the_order_of_time_says(tmp_path: Path, batch_s: int) -> None:
+def test_records_batched_by_node_give_the_same_result_as_time_order(tmp_path: Path, batch_s: int) -> None:
     written = Written(tmp_path)
     written.dead(300)
     batched = written.told("incident", lambda line: (line["t"] // batch_s, line["node"]))
@@ -93,7 +93,7 @@ def test_node_after_node_says_what_the_order_of_time_says(tmp_path: Path, batch_
 
 
 @pytest.mark.parametrize("gap_s", [(0, 400), (100, 140), (60, 420)])
-def test_time_passes_while_nobody_tells_anything(tmp_path: Path, gap_s: tuple[int, int]) -> None:
+def test_time_advances_during_a_gap_in_the_recording(tmp_path: Path, gap_s: tuple[int, int]) -> None:
     written = Written(tmp_path)
     written.drop(*gap_s)
     written.dead(500)
@@ -102,7 +102,7 @@ def test_time_passes_while_nobody_tells_anything(tmp_path: Path, gap_s: tuple[in
     assert [line["node"] for line in written.told("incident")] == ["n1"]
 
 
-def test_a_node_that_nobody_reaches_stays_while_its_job_makes_steps(tmp_path: Path) -> None:
+def test_an_unreachable_node_is_kept_while_its_job_makes_progress(tmp_path: Path) -> None:
     written = Written(tmp_path)
     written.cut_off(100)
     assert written.told("decision") == []
@@ -112,7 +112,7 @@ def test_a_node_that_nobody_reaches_stays_while_its_job_makes_steps(tmp_path: Pa
     assert [200 < line["t"] <= 230 for line in written.told("decision")] == [True]
 
 
-def test_misses_of_an_earlier_silence_are_no_witnesses(tmp_path: Path) -> None:
+def test_failed_probes_from_an_earlier_outage_do_not_count(tmp_path: Path) -> None:
     written = Written(tmp_path)
     written.cut_off(100, 140)
     written.drop(140, kind="probe")
@@ -120,7 +120,7 @@ def test_misses_of_an_earlier_silence_are_no_witnesses(tmp_path: Path) -> None:
     assert written.told("decision") == []
 
 
-def test_a_node_that_was_well_again_is_decided_on_again(tmp_path: Path) -> None:
+def test_a_recovered_node_gets_a_new_decision_when_it_fails_again(tmp_path: Path) -> None:
     written = Written(tmp_path)
     written.values(100, 200, recovery_action=1)
     written.kmsg(500, LOST)
@@ -134,18 +134,20 @@ def test_noise_explains_no_hang(tmp_path: Path) -> None:
     assert [line["kind"] for line in written.told("finding")] == ["silent_hang"]
 
 
-def test_two_layers_meet_where_samples_name_no_address(tmp_path: Path) -> None:
+def test_two_layers_correlate_when_samples_have_no_pci_address(tmp_path: Path) -> None:
     written = Written(tmp_path)
     written.kmsg(300, "NVRM: Xid (PCI:0000:1a:00): 109, pid=1, name=a, errorString CTX SWITCH TIMEOUT")
     written.values(300, ecc_dbe_total=3)
     assert [line["rule"] for line in written.told("decision")] == ["two-layers"]
     for line in written.of(0, kind="sample"):
         line["pci"] = "0000:2b:00.0"
-    assert written.told("decision") == [], "it is known to be another GPU"
+    assert written.told("decision") == [], "the PCI address shows that it is another GPU"
 
 
 @pytest.mark.parametrize("lost_s", [199.5, 300.5])
-def test_a_planned_reboot_excuses_no_fault_under_a_rank(tmp_path: Path, lost_s: float) -> None:
+def test_a_planned_reboot_does_not_excuse_a_fault_on_a_node_with_a_rank(
+    tmp_path: Path, lost_s: float
+) -> None:
     written = Written(tmp_path)
     written.add(99, "n1", "note", action="reboot")
     written.dead(100, 200)
@@ -153,7 +155,7 @@ def test_a_planned_reboot_excuses_no_fault_under_a_rank(tmp_path: Path, lost_s: 
     assert [line["t"] - lost_s <= 1 for line in written.told("decision")] == [True]
 
 
-def test_a_planned_reboot_that_never_ends_is_told(tmp_path: Path) -> None:
+def test_a_planned_reboot_that_never_ends_is_reported(tmp_path: Path) -> None:
     written = Written(tmp_path, beat_s=20, every_s=200, until_s=4000)
     written.add(199, "n1", "note", action="reboot")
     written.dead(200)
@@ -165,14 +167,14 @@ def test_a_planned_reboot_that_never_ends_is_told(tmp_path: Path) -> None:
     ("stamp", "moves"),
     [("[100.0]", 0), ("[90004.0]", 1), ("Oct 12 17:00:00 n1 kernel:", 0), ("Oct 31 20:12:05 n1 kernel:", 1)],
 )
-def test_an_old_line_moves_nobody(tmp_path: Path, stamp: str, moves: int) -> None:
+def test_an_old_log_line_causes_no_decision(tmp_path: Path, stamp: str, moves: int) -> None:
     written = Written(tmp_path, until_s=20)
     written.kmsg(1, "[90000.0] usb 1-1: new device")
     written.kmsg(5, f"{stamp} {LOST}")
     assert (len(written.told("finding")), len(written.told("decision"))) == (1, moves)
 
 
-def test_any_ranks_loss_counts_but_none_that_is_told_now_and_then(tmp_path: Path) -> None:
+def test_a_missing_loss_counts_only_on_ranks_that_report_it_every_step(tmp_path: Path) -> None:
     written = Written(tmp_path)
     for line in written.of(0, kind="progress"):
         line["loss"] = 2.0 if line["rank"] == 7 or line["step"] % 10 == 0 else None
@@ -183,7 +185,7 @@ def test_any_ranks_loss_counts_but_none_that_is_told_now_and_then(tmp_path: Path
 
 
 @pytest.mark.parametrize("value", [-1, 2**32 - 1])
-def test_no_value_is_no_fault(tmp_path: Path, value: int) -> None:
+def test_sentinel_values_are_not_faults(tmp_path: Path, value: int) -> None:
     written = Written(tmp_path, until_s=60)
     written.values(20, 30, remap_failed=value, ecc_dbe_total=value)
     assert written.told("finding") == []

@@ -1,4 +1,4 @@
-"""What the agent's source `amdsmi` and the kernel tell of an AMD GPU, as the watchdog takes it."""
+"""How the watchdog interprets `amdsmi` telemetry and kernel messages about AMD GPUs."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ def test_a_gpu_that_has_left_the_bus_is_decisive() -> None:
     assert (found(outputs), decided(outputs)) == ([("gpu_lost", "gpu:0", True)], ["gpu_lost"])
 
 
-def test_a_gpu_that_is_listed_no_more_is_unknown() -> None:
+def test_a_gpu_that_is_no_longer_listed_is_unknown() -> None:
     node = Node()
     node.sample()
     outputs = [out for _ in range(20) for out in node.sample(**dict.fromkeys(VALUES))]
@@ -48,7 +48,7 @@ def test_a_gpu_that_is_listed_no_more_is_unknown() -> None:
 
 def test_uncorrectable_errors_that_rise_wait_for_a_second_layer() -> None:
     node = Node()
-    node.sample(ecc_dbe_total=7)  # of before: no news
+    node.sample(ecc_dbe_total=7)  # a pre-existing count is not a finding
     assert found(node.sample(ecc_dbe_total=None)) == []
     assert found(node.sample(ecc_dbe_total=7)) == []
     outputs = node.sample(ecc_dbe_total=8)
@@ -74,7 +74,7 @@ def test_uncorrectable_errors_that_rise_wait_for_a_second_layer() -> None:
         ),
     ],
 )
-def test_what_the_kernel_says_of_an_amd_gpu(line: str, finding: tuple[str, str, bool]) -> None:
+def test_amdgpu_kernel_errors_become_findings(line: str, finding: tuple[str, str, bool]) -> None:
     node = Node()
     node.sample()
     assert found(node.kernel(line)) == [finding]
@@ -83,7 +83,7 @@ def test_what_the_kernel_says_of_an_amd_gpu(line: str, finding: tuple[str, str, 
     assert found(Node().kernel(f"python[77]: {line}")) == []
 
 
-def test_what_the_kernel_says_in_passing_is_no_finding() -> None:
+def test_routine_amdgpu_messages_are_not_findings() -> None:
     node = Node()
     node.sample()
     for line in (

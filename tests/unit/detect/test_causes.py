@@ -1,4 +1,4 @@
-"""What many have in common is its cause: cooling, power, a switch, a driver; main memory by its trend."""
+"""Common causes (cooling, power, a switch, a driver) and host memory trends."""
 
 from typing import Any
 
@@ -61,7 +61,7 @@ class Fleet:
         return [(out.node, out.device, out.rule) for out in findings]
 
 
-def test_heat_of_one_gpu_alone_is_its_own_after_a_while() -> None:
+def test_a_single_hot_gpu_is_eventually_blamed_on_the_device() -> None:
     fleet = Fleet().run(120).run(300, {("n05", 2): HOT})
     assert fleet.told("level.") == [("n05", "gpu:2", "level.thermal")]
     assert fleet.told("cause.") == []
@@ -72,7 +72,7 @@ def test_heat_of_one_gpu_alone_is_its_own_after_a_while() -> None:
     assert fleet.watch.verdict("n05") == "healthy"
 
 
-def test_heat_of_most_gpus_of_a_node_is_the_nodes_air() -> None:
+def test_several_hot_gpus_on_a_node_are_blamed_on_the_node() -> None:
     fleet = Fleet().run(120).run(900, {("n05", gpu): HOT for gpu in (1, 2)})
     assert fleet.told("cause.") == [("n05", "node", "cause.node")]
     fleet.run(200)
@@ -80,7 +80,7 @@ def test_heat_of_most_gpus_of_a_node_is_the_nodes_air() -> None:
 
 
 @pytest.mark.parametrize(("values", "kind"), [(HOT, "thermal_throttle"), (BRAKE, "hw_power_brake")])
-def test_nodes_of_a_place_together_are_the_place(values: dict[str, int], kind: str) -> None:
+def test_nodes_throttled_together_are_blamed_on_their_location(values: dict[str, int], kind: str) -> None:
     names = ("n04", "n05", "n06", "n07") if kind == "thermal_throttle" else ("n04", "n05")
     fleet = Fleet().run(120).run(900, {(name, 2): values for name in names})
     told = [out for out in fleet.outputs if isinstance(out, Finding) and out.rule == "cause.place"]
@@ -91,12 +91,12 @@ def test_nodes_of_a_place_together_are_the_place(values: dict[str, int], kind: s
     assert not any(out.rule == "cause.device" for out in fleet.outputs)
 
 
-def test_heat_here_and_there_has_no_common_cause() -> None:
+def test_scattered_hot_gpus_have_no_common_cause() -> None:
     fleet = Fleet().run(120).run(900, {(name, 2): HOT for name in ("n00", "n04", "n08")})
     assert fleet.told("cause.") == [(name, "gpu:2", "cause.device") for name in ("n00", "n04", "n08")]
 
 
-def test_the_same_port_of_several_nodes_is_their_switch() -> None:
+def test_the_same_port_down_on_several_nodes_is_blamed_on_the_switch() -> None:
     fleet = Fleet().run(20)
     fleet.ports(fleet.names, 1)
     for _ in range(4):
@@ -107,11 +107,11 @@ def test_the_same_port_of_several_nodes_is_their_switch() -> None:
         fleet.feed(name, "sample", device="node", v={"edac_ue_total": 0})
         fleet.feed(name, "sample", device="node", v={"edac_ue_total": 1})
     held = [out for out in fleet.outputs if isinstance(out, Suppressed) and out.rule == "shared-fate"]
-    assert {out.node for out in held} == {"n00", "n04"}, "a second layer does not make it the node's"
+    assert {out.node for out in held} == {"n00", "n04"}, "a second layer does not shift the blame to the node"
     assert fleet.told("nothing") == []
 
 
-def test_different_ports_are_no_switch() -> None:
+def test_different_ports_down_are_not_blamed_on_a_switch() -> None:
     fleet = Fleet().run(20)
     for port, name in (("mlx5_0/1", "n00"), ("mlx5_1/1", "n04"), ("mlx5_2/1", "n08")):
         fleet.ports([name], 1, port)
@@ -128,7 +128,7 @@ def log_of(fleet: Fleet, names: list[str], xid: int) -> list[Output]:
     return [out for out in fleet.outputs if out.rule == "shared-fate.driver"]
 
 
-def test_what_only_one_driver_version_has_is_the_drivers() -> None:
+def test_an_error_on_only_one_driver_version_is_blamed_on_the_driver() -> None:
     fleet = Fleet(("570.1", "570.1", "580.2"))
     newer = [f"n{number:02d}" for number in (2, 5, 8, 11)]
     assert log_of(fleet, newer[:3], 120) == []
@@ -137,10 +137,10 @@ def test_what_only_one_driver_version_has_is_the_drivers() -> None:
     assert len(log_of(fleet, newer, 120)) == 1
 
 
-def test_what_all_versions_or_a_fleet_of_one_version_have_is_not() -> None:
+def test_the_driver_is_not_blamed_without_a_difference_between_versions() -> None:
     assert log_of(Fleet(("570.1", "580.2")), ["n00", "n01", "n02", "n04", "n06", "n08"], 120) == []
     assert log_of(Fleet(), [f"n{number:02d}" for number in range(8)], 120) == []
-    assert log_of(Fleet(("570.1", "570.1", "580.2")), ["n02"] * 9, 120) == [], "one node again and again"
+    assert log_of(Fleet(("570.1", "570.1", "580.2")), ["n02"] * 9, 120) == [], "repeats on one node"
 
 
 def memory(*free_mib: float | None, every_s: float = 30.0, **more: float) -> list[str]:
@@ -162,21 +162,21 @@ def memory(*free_mib: float | None, every_s: float = 30.0, **more: float) -> lis
     return rules
 
 
-def test_memory_that_runs_out_is_told_before_it_is_gone() -> None:
+def test_a_memory_leak_is_reported_before_memory_runs_out() -> None:
     leak = [1_000_000.0 - 20_000 * turn for turn in range(46)]
     assert memory(*leak) == ["memory.trend"]
     assert memory(*leak, *[500_000.0] * 12) == ["memory.trend", "none left"]
     assert memory(*[m for m in leak for _ in range(6)], every_s=5.0) == ["memory.trend"]
 
 
-def test_memory_that_is_low_or_falls_without_running_out_is_nothing() -> None:
+def test_low_or_slowly_falling_memory_is_not_reported() -> None:
     assert memory(*[900_000.0 - 1_000 * turn for turn in range(200)]) == ["none left"], "much is left"
-    assert memory(900_000.0, *[50_000.0] * 100) == ["none left"], "low, and stays so"
-    assert memory(900_000.0, *[50_000.0 - turn for turn in range(100)]) == ["none left"], "in weeks"
+    assert memory(900_000.0, *[50_000.0] * 100) == ["none left"], "low but stable"
+    assert memory(900_000.0, *[50_000.0 - turn for turn in range(100)]) == ["none left"], "would take weeks"
     assert memory(*[None] * 100) == ["none left"]
 
 
-def test_a_process_that_the_kernel_killed_is_told_and_the_total_since_boot_is_not() -> None:
+def test_a_new_oom_kill_is_reported_but_the_total_since_boot_is_not() -> None:
     assert memory(9e5, 9e5, 9e5, oom_kill_total=7) == ["none left"]
     watch = Watch(POLICY, [WatchedNode(name="n1")])
     rules = []
@@ -206,5 +206,5 @@ def test_the_order_of_nodes_changes_nothing(order: list[str], data: st.DataObjec
 
     for fleet in (usual, other):
         fleet.run(120).run(800, changes).run(300)
-        assert all(fleet.watch.verdict(name) == "healthy" for name in order), "all has an end"
+        assert all(fleet.watch.verdict(name) == "healthy" for name in order), "all findings clear"
     assert told(usual) == told(other)

@@ -1,4 +1,4 @@
-"""A job that stands is told of once, with what to do about it."""
+"""A stalled job is reported once, with advice on what to do."""
 
 from collections.abc import Set
 from typing import Any
@@ -13,7 +13,7 @@ from gridctl.model.fleet import Job, Rank, jobs
 from support.samples.runbook_world import fleet, rank
 
 
-def test_a_death_is_told_once_and_the_next_one_again() -> None:
+def test_each_rank_death_is_reported_once() -> None:
     standing = {
         name: {"ranks": [rank(i, state="standing", ward=(i - 1) % 3)]} for name, i in (("n1", 0), ("n3", 2))
     }
@@ -22,7 +22,7 @@ def test_a_death_is_told_once_and_the_next_one_again() -> None:
     found, decided = look(jobs(dead.values()), 1.0)
     assert (decided.node, decided.decision) == ("n2", "swap_now")
     assert (found.node, found.kind, found.severity) == ("n2", "rank_died", "critical")
-    assert "ranks 0, 2 stand in step 50" in found.why[0]
+    assert "stalled at step 50: ranks 0, 2" in found.why[0]
     assert "gridctl swap plan n2" in found.why[1]
     assert not list(look(jobs(dead.values()), 2.0))
     later = {name: {"ranks": [rank(i, state="standing", step=70)]} for name, i in (("n1", 0), ("n3", 2))}
@@ -30,7 +30,7 @@ def test_a_death_is_told_once_and_the_next_one_again() -> None:
     assert len(list(look(jobs(fleet(**later, n2=new).values()), 3.0))) == 2
 
 
-def test_a_step_that_kills_twice_is_the_jobs_own_matter() -> None:
+def test_a_second_death_at_the_same_step_is_blamed_on_the_application() -> None:
     look = StalledJobs().update
     for epoch, told in ((0, 2), (1, 1)):
         others = {
@@ -40,16 +40,16 @@ def test_a_step_that_kills_twice_is_the_jobs_own_matter() -> None:
         outputs = list(look(jobs(dead.values()), 1.0 + epoch))
         assert len(outputs) == told
     assert outputs[0].fault == "app"
-    assert "has killed a process before" in outputs[0].why[2]
+    assert "a process already died at step" in outputs[0].why[2]
 
 
-def test_a_job_that_trains_or_is_not_known_is_not_told_of() -> None:
+def test_a_training_or_unknown_job_is_not_reported() -> None:
     assert not list(StalledJobs().update(jobs(fleet().values()), 1.0))
     assert not list(StalledJobs().update(jobs(fleet(n2={"ranks": [rank(1, state="lost")]}).values()), 1.0))
 
 
 def job(state: str, step: int = 9, dead: Set[int] = frozenset(), run: str = "a", **more: Any) -> Job:
-    """Four ranks on n0..n3; a rank that was replaced has its epoch in the name of its session."""
+    """Build a job with four ranks on n0..n3. A replaced rank has its generation in its session name."""
     epoch, moved = more.pop("epoch", 0), more.pop("moved", {})
     ranks = [
         Rank(
@@ -74,7 +74,7 @@ def told(outputs: list[Finding | Decision]) -> list[tuple[str, str, str]]:
 DIED_1 = [("Finding", "n1", "lm"), ("Decision", "n1", "lm")]
 
 
-def test_the_next_run_of_a_name_that_dies_in_the_same_step_is_told_of() -> None:
+def test_a_rerun_with_the_same_name_that_dies_at_the_same_step_is_reported() -> None:
     for between in ([], [job("training", 3)], [job("training", 3, run="b")]):
         standing = StalledJobs()
         assert told(standing.update([job("standing", dead={1})], 1.0)) == DIED_1
@@ -84,10 +84,10 @@ def test_the_next_run_of_a_name_that_dies_in_the_same_step_is_told_of() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
     assert told(standing.update([job("standing", dead={1}, run="b")], 2.0)) == DIED_1
-    assert standing.outcome("lm", "n1") == ENDED, "of the run before"
+    assert standing.outcome("lm", "n1") == ENDED, "the outcome of the previous run"
 
 
-def test_a_second_rank_that_dies_while_the_first_is_replaced_is_told_of() -> None:
+def test_a_second_death_during_a_replacement_is_reported() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
     assert told(standing.update([job("standing", dead={1, 3})], 2.0)) == [
@@ -101,7 +101,7 @@ def test_a_second_rank_that_dies_while_the_first_is_replaced_is_told_of() -> Non
     assert [standing.outcome("lm", node) for node in ("n1", "n3")] == [REPLACED, ""]
 
 
-def test_whoever_dies_in_the_step_that_killed_twice_is_for_a_person() -> None:
+def test_further_deaths_at_a_repeatedly_fatal_step_are_left_to_the_operator() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
     standing.update([job("training", epoch=1, moved={1: 1})], 2.0)
@@ -110,7 +110,7 @@ def test_whoever_dies_in_the_step_that_killed_twice_is_for_a_person() -> None:
         *standing.update([job("standing", dead={1, 2}, epoch=1, moved={1: 1})], 4.0),
     ]
     assert [(type(out), out.node) for out in both] == [(Finding, "n1"), (Finding, "n2")]
-    assert all("has killed a process before" in out.why[-1] for out in both)
+    assert all("a process already died at step" in out.why[-1] for out in both)
     assert standing.warnings("lm") == [both[0].why[-1]]
     assert standing.warnings("other") == []
     standing.update([job("training", 12, epoch=2, moved={1: 2, 2: 2})], 5.0)
@@ -118,7 +118,7 @@ def test_whoever_dies_in_the_step_that_killed_twice_is_for_a_person() -> None:
     assert standing.warnings("lm") == []
 
 
-def test_two_jobs_on_one_node_are_told_apart() -> None:
+def test_two_jobs_on_one_node_are_tracked_separately() -> None:
     standing = StalledJobs()
     other = job("standing", dead={1}, run="x", name="other")
     decisions = [
@@ -130,7 +130,7 @@ def test_two_jobs_on_one_node_are_told_apart() -> None:
     assert (standing.outcome("lm", "n1"), standing.outcome("other", "n1")) == (RESUMED, "")
 
 
-def test_what_becomes_of_a_job_that_stood() -> None:
+def test_outcomes_of_a_stalled_job() -> None:
     for now, fate in (
         ([job("standing", dead={1})], ""),
         ([job("unknown", dead={1})], ""),
@@ -142,15 +142,15 @@ def test_what_becomes_of_a_job_that_stood() -> None:
     ):
         standing = StalledJobs()
         standing.update([job("standing", dead={1})], 1.0)
-        standing.update(now, 2.0, all_reported=False)  # a node that never answers is in nobody's way
+        standing.update(now, 2.0, all_reported=False)  # an unresponsive node blocks nothing
         assert standing.outcome("lm", "n1") == fate, now
     for now in ([], [job("lost", dead={1})]):
         standing = StalledJobs()
         standing.update(now, 1.0, all_reported=False)
-        assert standing.outcome("lm", "n1") == "", "a controller that has just begun does not know yet"
+        assert standing.outcome("lm", "n1") == "", "a newly started controller does not know yet"
 
 
-def test_a_process_that_was_given_up_and_is_back_can_die_again() -> None:
+def test_a_process_that_was_presumed_dead_and_returned_can_die_again() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
     standing.update([job("standing")], 2.0)
@@ -158,8 +158,8 @@ def test_a_process_that_was_given_up_and_is_back_can_die_again() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["dies", "back", "ends"]), st.integers(0, 3)), max_size=20))
-def test_no_death_is_missed_and_none_is_told_twice(moves: list[tuple[str, int]]) -> None:
-    """Against a twin that counts: whoever dies is told of once, as long as somebody of the run lives."""
+def test_no_death_is_missed_or_reported_twice(moves: list[tuple[str, int]]) -> None:
+    """Compare with a model: each death is reported once, as long as a rank of the run survives."""
     standing, dead, holders, run, epoch, step = StalledJobs(), set[int](), dict[int, int](), 0, 0, 1
     for what, number in moves:
         fresh: set[int] = set()
@@ -178,7 +178,7 @@ def test_no_death_is_missed_and_none_is_told_twice(moves: list[tuple[str, int]])
         }
 
 
-def test_a_rank_whose_node_is_silent_is_told_of_and_nothing_is_decided() -> None:
+def test_a_rank_on_a_silent_node_is_reported_without_a_decision() -> None:
     def silent(state: str) -> Job:
         found = job("standing")
         ranks = [msgspec.structs.replace(r, state=state) if r.rank == 1 else r for r in found.ranks]
@@ -193,7 +193,7 @@ def test_a_rank_whose_node_is_silent_is_told_of_and_nothing_is_decided() -> None
     assert standing.findings("n1") == [found]
     died = standing.update([silent("lost")], 3.0)
     assert [(type(out), out.kind) for out in died] == [(Finding, "rank_died"), (Decision, "rank_died")]
-    assert standing.update([silent("unknown")], 4.0) == [], "its agent begins anew"
+    assert standing.update([silent("unknown")], 4.0) == [], "its agent restarts"
     assert [its.kind for its in standing.findings("n1")] == ["rank_silent"]
     assert standing.update([silent("lost")], 5.0) == []
     assert [its.kind for its in standing.findings("n1")] == ["rank_died"]

@@ -16,7 +16,7 @@ PCI = "0000:5d:00"
 
 
 class Node:
-    """A node under watch; `at` is its clock, and the reader's."""
+    """A monitored node. `at` is both its clock and the controller's."""
 
     def __init__(self, **facts: Any) -> None:
         self.watch = Watch(POLICY, [WatchedNode(name="n1", gpus=8, **facts)])
@@ -60,7 +60,7 @@ def test_the_policy_has_every_known_number_once_and_with_its_source() -> None:
     assert xid_row(POLICY, 9999).kind == "unknown_xid"
 
 
-def test_a_wrong_table_is_refused_with_its_line() -> None:
+def test_an_invalid_table_is_rejected_with_its_line_number() -> None:
     heading = "xid\tkind\tmeaning\tfault\tseverity\taction\tpreempt\twhen\tsource\n"
     good = "1\tnone\tm\tnode\tinfo\tnone\tno\tnone\ts\n"
     assert parse_table(heading + good, XidRow, "x")[0].xid == 1
@@ -79,7 +79,7 @@ def test_a_decisive_xid_asks_for_a_swap_once(xid: int) -> None:
 
 
 @pytest.mark.parametrize("xid", [x for x, row in POLICY.xids.items() if row.preempt == "no"] + [999, 65535])
-def test_no_other_xid_moves_anybody_however_often_it_comes(xid: int) -> None:
+def test_other_xids_never_preempt_however_often_they_repeat(xid: int) -> None:
     node = Node()
     for index in range(60):
         outputs = node.xid(xid, text=f"Ch {index}", after_s=7.0)
@@ -87,7 +87,7 @@ def test_no_other_xid_moves_anybody_however_often_it_comes(xid: int) -> None:
         assert not any(out.preempt_job for out in outputs)
 
 
-def test_app_faults_are_told_as_suppressed_with_their_rule() -> None:
+def test_app_faults_are_reported_as_suppressed_with_their_rule() -> None:
     for xid in (13, 31, 43, 45, 68):
         node = Node()
         (out,) = node.xid(xid)
@@ -96,14 +96,14 @@ def test_app_faults_are_told_as_suppressed_with_their_rule() -> None:
         assert node.verdict == "healthy"
 
 
-def test_a_teardown_that_names_its_cause_counts_as_that() -> None:
+def test_a_teardown_that_names_its_cause_counts_as_that_cause() -> None:
     (finding, decision) = Node().xid(45, "Ch 00000001 caused by previous Xid 79")
     assert isinstance(finding, Finding)
     assert (finding.kind, finding.xid, finding.rule) == ("gpu_lost", 79, "xid.79.caused_by")
     assert isinstance(decision, Decision)
 
 
-def test_first_cause_wins_and_the_driver_advises() -> None:
+def test_the_first_cause_sets_the_kind_and_the_driver_sets_the_action() -> None:
     node = Node()
     outputs = [
         *node.xid(62),
@@ -121,7 +121,7 @@ def test_first_cause_wins_and_the_driver_advises() -> None:
     assert [out.rule for out in outputs if isinstance(out, Suppressed)] == ["xid.45", "chain.xid.62"]
 
 
-def test_a_worse_event_is_no_consequence() -> None:
+def test_a_more_severe_event_is_not_treated_as_a_consequence() -> None:
     node = Node()
     assert decisions(node.xid(63)) == []
     (decision,) = decisions(node.xid(79))
@@ -145,13 +145,13 @@ def test_advice_makes_an_undecided_fault_decisive_but_never_lowers_one() -> None
     assert node.xid(154, advice.format(0, "None")) == []
 
 
-def test_nvlink_5_is_decided_by_the_word_in_the_line() -> None:
+def test_nvlink_5_errors_are_decided_by_the_fatal_flag() -> None:
     line = "NETIR_LINK_EVT  {}   XC0 i0 Link 15 (0x0000000d 0x00000000)"
     assert decisions(Node().xid(149, line.format("Nonfatal"))) == []
     assert len(decisions(Node().xid(149, line.format("Fatal")))) == 1
 
 
-def test_off_the_bus_without_a_number_is_what_79_is() -> None:
+def test_off_the_bus_without_an_xid_is_treated_like_xid_79() -> None:
     node = Node()
     node.log("NVRM: The NVIDIA GPU 0000:5d:00.0")
     node.log("NVRM: (PCI ID: 10de:2330) installed in this system has")
@@ -189,7 +189,7 @@ def rates(
     return outputs
 
 
-def test_corrected_errors_under_load_are_watched_then_grave_and_never_alone_a_swap() -> None:
+def test_corrected_errors_under_load_escalate_but_never_cause_a_swap_alone() -> None:
     node = Node()
     (finding,) = rates(node, 500, 5)
     assert (finding.kind, finding.severity, finding.action) == ("ecc_corrected_rate", "warning", "observe")
@@ -206,10 +206,10 @@ def test_corrected_errors_under_load_are_watched_then_grave_and_never_alone_a_sw
     assert node.verdict == "healthy"
 
 
-def test_corrected_errors_that_do_not_last_or_are_idle_count_for_nothing() -> None:
+def test_brief_or_idle_corrected_errors_are_ignored() -> None:
     assert rates(Node(), 50, 50) == []
     assert rates(Node(), 9000, 50, util_pct=0) == []
-    assert rates(Node(), 9000, 50, util_pct=None), "a load that is not told is not idleness"
+    assert rates(Node(), 9000, 50, util_pct=None), "unknown load does not count as idle"
     node = Node()
     assert [
         out for total in (0, 9000, 9000, 9000, 9000, 9000) for out in rates(node, 0, 1, start=total)
@@ -246,7 +246,9 @@ def test_two_independent_layers_are_as_good_as_a_decisive_signal() -> None:
         node.sample(ecc_dbe_total=1, device=change.get("device", "gpu:3"))
         assert decisions(node.xid(175, after_s=change.get("after_s", 1.0))) == []
         node.sample(ecc_dbe_total=1, device="gpu:3")
-    assert len(decisions(node.sample(ecc_dbe_total=2, device="gpu:3"))) == 1, "seen again, near this time"
+    assert len(decisions(node.sample(ecc_dbe_total=2, device="gpu:3"))) == 1, (
+        "seen again, this time within the window"
+    )
 
 
 def test_two_warnings_of_one_layer_or_two_are_no_fault() -> None:
@@ -262,7 +264,7 @@ def test_two_warnings_of_one_layer_or_two_are_no_fault() -> None:
     assert node.verdict == "suspect"
 
 
-def test_silence_is_blind_and_not_faulty() -> None:
+def test_a_silent_node_is_unmonitored_not_faulty() -> None:
     node = Node()
     assert node.verdict == "blind"
     node.feed("beat", boot="b1", seq=1)
@@ -284,7 +286,7 @@ def test_a_node_whose_clock_runs_ahead_is_not_silent() -> None:
     assert len(node.watch.tick(111.0)) == 1
 
 
-def test_a_reboot_forgets_and_what_is_told_late_is_not_acted_on() -> None:
+def test_a_reboot_clears_findings_and_late_records_of_the_old_boot_are_ignored() -> None:
     node = Node()
     assert len(decisions(node.xid(79))) == 1
     node.boot = "b2"
@@ -297,7 +299,7 @@ def test_a_reboot_forgets_and_what_is_told_late_is_not_acted_on() -> None:
     assert len(decisions(node.xid(79))) == 1
 
 
-def test_a_held_node_is_not_decided_on() -> None:
+def test_a_held_node_gets_no_decision() -> None:
     node = Node()
     node.feed("note", action="drain", text="admin")
     outputs = node.xid(79)
@@ -305,9 +307,9 @@ def test_a_held_node_is_not_decided_on() -> None:
     assert [out.rule for out in outputs if isinstance(out, Suppressed)] == ["held"]
     assert node.verdict == "faulty"
     assert not any(out.preempt_job for out in outputs)
-    assert decisions(node.feed("note", action="undrain")) == []  # whoever ends a drain says that it is sound
+    assert decisions(node.feed("note", action="undrain")) == []  # undraining declares the node healthy
     assert node.verdict == "healthy"
-    assert [d.decision for d in decisions(node.xid(79))] == ["swap_now"]  # and it is not
+    assert [d.decision for d in decisions(node.xid(79))] == ["swap_now"]  # but it fails again
     node = Node()
     node.watch.hold("n1", "swapped before")
     assert decisions(node.sample(recovery_action=4)) == []
@@ -323,7 +325,7 @@ def test_a_spare_is_quarantined_and_swapped_only_with_a_rank() -> None:
     assert [d.decision for d in decisions(node.feed("beat"))] == ["swap_now"]
 
 
-def test_lost_records_are_told_and_other_logs_are_not_read() -> None:
+def test_lost_records_are_reported_and_xids_in_other_logs_are_ignored() -> None:
     node = Node()
     (gap,) = node.feed("gap", first=1, last=9, records=9)
     assert (gap.kind, gap.rule) == ("missing_data", "stream.gap")

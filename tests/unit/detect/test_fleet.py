@@ -1,4 +1,4 @@
-"""What several nodes tell together: silence, shared fate, people, blindness and the breaker."""
+"""Fleet-level detection: silence, shared fate, operator holds, missing telemetry and the breaker."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ LOST = "NVRM: Xid (PCI:0000:4e:00): 79, pid=3, name=a, GPU has fallen off the bu
 
 
 class Fleet:
-    """Nodes that beat each 5 s and look after their two neighbours each 10 s."""
+    """Nodes that send a heartbeat every 5 s and probe two neighbours every 10 s."""
 
     def __init__(self, count: int, racks: int = 4, spread: int = 0) -> None:
         self.names = [f"n{number:02d}" for number in range(count)]
@@ -26,7 +26,7 @@ class Fleet:
         self.watch = Watch(POLICY, facts, jobs)
         self.at_s = 1000.0
         self.dead: set[str] = set()
-        self.mute: set[str] = set()  #: no beats, but steps and answers to probes
+        self.mute: set[str] = set()  #: no heartbeats, but still sends and answers probes
         self.outputs: list[Output] = []
 
     def feed(self, node: str, kind: str, boot: str = "b1", **v: Any) -> list[Output]:
@@ -76,7 +76,7 @@ def test_silence_alone_or_one_observer_alone_is_no_failure() -> None:
     fleet.run(100)
     fleet.mute = {"n05"}
     fleet.run(300)
-    assert fleet.watch.verdict("n05") == "healthy", "it still looks after its neighbours"
+    assert fleet.watch.verdict("n05") == "healthy", "it still probes its neighbours"
     for _ in range(40):
         fleet.feed("n04", "probe", target="n05", rtt_us=None)
         fleet.feed("n04", "probe", target="n06", rtt_us=None)
@@ -84,7 +84,7 @@ def test_silence_alone_or_one_observer_alone_is_no_failure() -> None:
     assert fleet.of(Decision, Finding) == []
 
 
-def test_a_whole_rack_that_falls_silent_is_not_given_up_node_by_node() -> None:
+def test_a_silent_rack_is_not_evicted_node_by_node() -> None:
     fleet = Fleet(24, racks=6)
     fleet.run(100)
     fleet.dead = {name for name in fleet.names if int(name[1:]) % 6 == 2}
@@ -97,7 +97,7 @@ def test_a_whole_rack_that_falls_silent_is_not_given_up_node_by_node() -> None:
     assert all(fleet.watch.verdict(name) == "healthy" for name in fleet.names)
 
 
-def test_a_rack_that_goes_down_within_seconds_is_not_given_up_node_by_node() -> None:
+def test_a_rack_that_goes_down_within_seconds_is_not_evicted_node_by_node() -> None:
     fleet = Fleet(16)
     fleet.run(100)
     for name in fleet.names[::4]:  # the capacitors of one supply last longer than those of another
@@ -108,7 +108,7 @@ def test_a_rack_that_goes_down_within_seconds_is_not_given_up_node_by_node() -> 
     assert {out.rule for out in fleet.of(Suppressed)} == {"shared-fate.silent"}
 
 
-def test_the_last_of_a_rack_to_come_back_is_not_given_up_because_the_others_are_back() -> None:
+def test_the_last_node_of_a_rack_to_return_gets_a_grace_period() -> None:
     fleet = Fleet(24, racks=6)
     fleet.run(100)
     rack = sorted(name for name in fleet.names if int(name[1:]) % 6 == 2)
@@ -120,12 +120,12 @@ def test_the_last_of_a_rack_to_come_back_is_not_given_up_because_the_others_are_
     assert any("may follow" in out.why[-1] for out in fleet.of(Suppressed))
     fleet.run(200)
     (decision,) = fleet.of(Decision)
-    assert (decision.node, decision.rule) == (rack[-1], "heartbeat.two-observers"), "it does not follow"
+    assert (decision.node, decision.rule) == (rack[-1], "heartbeat.two-observers"), "it never came back"
 
 
 @pytest.mark.parametrize("beats", [True, False])
-def test_whoever_has_just_said_something_is_not_gone(beats: bool) -> None:
-    """A simulated month: the first word of a rack that was cut off was a sample, and moved its node."""
+def test_a_node_that_just_sent_a_record_is_not_declared_dead(beats: bool) -> None:
+    """Regression: a reconnected rack's first record was a sample, which got its node evicted."""
     fleet = Fleet(24, racks=6)
     fleet.mute = set() if beats else set(fleet.names)
     fleet.run(100)
@@ -137,14 +137,14 @@ def test_whoever_has_just_said_something_is_not_gone(beats: bool) -> None:
     fleet.feed(name, "log", source="kmsg", line="something usual")
     assert fleet.of(Decision) == []
     if beats:
-        assert fleet.watch.verdict(name) == "blind", "its heart is not back yet"
+        assert fleet.watch.verdict(name) == "blind", "no heartbeat yet"
         fleet.feed(name, "beat")
     assert fleet.watch.verdict(name) == "healthy"
     assert fleet.of(Decision) == []
 
 
 @pytest.mark.parametrize(("begin", "end"), [("drain", "undrain"), ("maintenance_begin", "maintenance_end")])
-def test_people_at_work_are_not_disturbed(begin: str, end: str) -> None:
+def test_a_node_held_by_an_operator_gets_no_decision(begin: str, end: str) -> None:
     fleet = Fleet(12)
     fleet.run(100)
     fleet.feed("n05", "note", action=begin, text="by hand")
@@ -155,7 +155,7 @@ def test_people_at_work_are_not_disturbed(begin: str, end: str) -> None:
     fleet.dead = set()
     fleet.feed("n05", "note", action="undrain" if end != "undrain" else "maintenance_end")
     fleet.run(10)
-    assert fleet.of(Decision) == [], "nobody ends the hold of another"
+    assert fleet.of(Decision) == [], "ending one kind of hold does not end another"
     fleet.feed("n05", "note", action=end)
     fleet.run(10)
     assert (fleet.of(Decision), fleet.watch.verdict("n05")) == ([], "healthy")
@@ -176,7 +176,7 @@ def test_a_planned_reboot_is_excused_until_it_has_settled_and_a_later_fault_is_n
     assert [out.node for out in fleet.of(Decision)] == ["n05"]
 
 
-def test_a_planned_reboot_that_never_comes_excuses_nothing_for_ever() -> None:
+def test_the_hold_of_a_planned_reboot_expires() -> None:
     fleet = Fleet(12)
     fleet.feed("n05", "note", action="reboot", text="new kernel, tonight perhaps")
     fleet.at_s += LIMITS.boot.planned_s - 10
@@ -187,14 +187,14 @@ def test_a_planned_reboot_that_never_comes_excuses_nothing_for_ever() -> None:
     fleet.feed("n06", "note", action="drain", text="a new board")
     fleet.at_s += 2 * LIMITS.boot.planned_s
     fleet.kmsg("n06")
-    assert len(fleet.of(Decision)) == 1, "people at work are not timed"
+    assert len(fleet.of(Decision)) == 1, "operator holds do not expire"
 
 
 def gpu(fleet: Fleet, device: str, value: float | None) -> list[Output]:
     return fleet.feed("n01", "sample", device=device, v={"temp_c": value, "power_w": value})
 
 
-def test_gpus_that_give_no_values_any_more_are_unknown_and_nobody_moves() -> None:
+def test_gpus_that_stop_reporting_values_are_unknown_and_cause_no_preemption() -> None:
     fleet = Fleet(4)
     for value in (50.0, None, None, None, 51.0):
         fleet.at_s += 1.0
@@ -220,11 +220,11 @@ def test_one_gpu_without_values_is_named() -> None:
     assert {device: one.rule for device, one in found.items()} == dict.fromkeys(
         ("gpu:1", "gpu:2"), "blind.device"
     )
-    assert "since its agent began" in found["gpu:2"].why[0]
-    assert "since its agent began" not in found["gpu:1"].why[0]
+    assert "since its agent started" in found["gpu:2"].why[0]
+    assert "since its agent started" not in found["gpu:1"].why[0]
 
 
-def test_a_mass_fault_trips_the_breaker_which_stays_until_a_person_comes() -> None:
+def test_a_mass_fault_trips_the_breaker_and_it_stays_tripped() -> None:
     fleet = Fleet(40, racks=40)
     fleet.run(20)
     for name in fleet.names[:16]:
@@ -234,18 +234,18 @@ def test_a_mass_fault_trips_the_breaker_which_stays_until_a_person_comes() -> No
     assert {out.rule for out in fleet.of(Suppressed)} == {"cap.fleet"}
     fleet.at_s += LIMITS.breaker.fleet_window_s + 1.0
     fleet.run(20)
-    assert len(fleet.of(Decision)) == limit, "so many at once have one cause"
+    assert len(fleet.of(Decision)) == limit, "so many faults at once have a common cause"
 
 
 def test_the_breaker_counts_nodes_and_frees_them_with_time() -> None:
     breaker = Breaker(LIMITS.breaker)
     rack = [WatchedNode(name=f"n{number}", rack="r1") for number in range(4)]
     assert [breaker.check_eviction(10.0, node, 100) is None for node in rack] == [True, True, False, False]
-    assert breaker.check_eviction(20.0, rack[0], 100) is None, "the same node again is no further one"
+    assert breaker.check_eviction(20.0, rack[0], 100) is None, "the same node is not counted twice"
     assert breaker.check_eviction(10.0 + LIMITS.breaker.group_window_s + 11.0, rack[2], 100) is None
 
 
-def test_phi_follows_the_rhythm_of_the_node() -> None:
+def test_phi_adapts_to_the_heartbeat_interval() -> None:
     limits = LIMITS.heartbeat
     slow, fast = PhiAccrualDetector(), PhiAccrualDetector()
     for number in range(50):
@@ -257,10 +257,10 @@ def test_phi_follows_the_rhythm_of_the_node() -> None:
     phis = [slow.phi(float(silent_s), limits) for silent_s in range(0, 200, 5)]
     assert phis == sorted(phis)
     slow.beat(50 * 20.0 + 400.0, limits)
-    assert slow.silent(100.0, limits), "a long silence is not a new rhythm"
+    assert slow.silent(100.0, limits), "one long gap does not change the interval"
 
 
-def test_one_answer_ends_all_doubt() -> None:
+def test_one_successful_probe_clears_all_failures() -> None:
     observers = Observers()
     for _ in range(3):
         observers.probe("b", False, 1.0)
@@ -280,7 +280,7 @@ STAMPS = {
 
 
 @pytest.mark.parametrize("form", STAMPS)
-def test_a_line_told_again_after_a_repair_is_not_acted_on_twice_and_a_new_one_is(form: str) -> None:
+def test_a_replayed_line_is_ignored_after_a_repair_but_a_new_one_is_not(form: str) -> None:
     fleet = Fleet(4)
     fleet.kmsg("n01", STAMPS[form](fleet.at_s) + LOST)
     old = STAMPS[form](fleet.at_s) + LOST
@@ -296,7 +296,7 @@ def test_a_line_told_again_after_a_repair_is_not_acted_on_twice_and_a_new_one_is
     assert len(fleet.of(Decision)) == 2
 
 
-def test_a_line_of_an_earlier_boot_is_known_by_its_stamp() -> None:
+def test_a_line_from_an_earlier_boot_is_recognised_by_its_timestamp() -> None:
     fleet = Fleet(4)
     fleet.run(10)
     old = f"[5000000.1] {LOST}"
@@ -309,7 +309,7 @@ def test_a_line_of_an_earlier_boot_is_known_by_its_stamp() -> None:
     assert len(fleet.of(Decision)) == 2, "lost again, early in the new boot"
 
 
-def test_a_clock_that_goes_on_over_a_boot_dates_its_lines() -> None:
+def test_lines_are_dated_by_a_clock_that_continues_across_boots() -> None:
     fleet = Fleet(4)
     fleet.run(10)
     ahead_s = 5_000_000.0

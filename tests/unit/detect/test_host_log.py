@@ -1,4 +1,4 @@
-"""What the kernel says of what is around the GPUs, in the watchdog: the same rules as in diagnose."""
+"""The watchdog applies the same rules as diagnose to kernel messages about host hardware."""
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +23,7 @@ def record(t_unix_s: float, kind: str, v: dict[str, object]) -> StreamRecord:
 
 
 def told(*lines: str, samples: tuple[tuple[str, dict[str, object]], ...] = ()) -> list[Output]:
-    """One node at work says these lines, one a second, and then these samples."""
+    """Feed one node's log lines, one per second, and then the samples."""
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     records: list[tuple[str, dict[str, object]]] = [("beat", {})]
     records += [
@@ -41,7 +41,7 @@ def decisions(outputs: list[Output]) -> list[Decision]:
     return [out for out in outputs if isinstance(out, Decision)]
 
 
-def test_the_fabric_manager_is_heard_where_the_kernel_is_not() -> None:
+def test_fabric_manager_errors_are_detected_without_a_kernel_message() -> None:
     head = "[Jul 23 2025 07:53:55] [ERROR] [tid 841] detected NVSwitch"
     rest = "on fid 0 on NVSwitch pci bus id 00000000:86:00.0 physical id 3 port 33"
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
@@ -52,7 +52,7 @@ def test_the_fabric_manager_is_heard_where_the_kernel_is_not() -> None:
     assert (decision.kind, decision.preempt_job) == ("nvswitch_fatal", True)
 
 
-def test_a_file_server_that_is_away_is_told_until_it_answers() -> None:
+def test_an_unresponsive_file_server_is_reported_until_it_recovers() -> None:
     away, back = "nfs: server filer-3 not responding, still trying", "nfs: server filer-3 OK"
     assert [found.kind for found in findings(told(away))] == ["storage_lost"]
     assert [out.kind for out in told(away, back) if isinstance(out, Verdict)] == [
@@ -62,11 +62,11 @@ def test_a_file_server_that_is_away_is_told_until_it_answers() -> None:
     ]
 
 
-def test_an_echo_is_one_also_after_a_silence() -> None:
+def test_a_follow_up_error_is_suppressed_also_after_a_silence() -> None:
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     lines = [_LOST, f"nvidia 0000:2a:00.0: PCIe Bus Error: {_FATAL}"]
     watch.feed(record(0.0, "beat", {}))
-    assert findings(watch.tick(400.0)), "nobody has heard of it"
+    assert findings(watch.tick(400.0)), "the node is reported as silent"
     watch.feed(record(500.0, "beat", {}))
     told = [
         out
@@ -76,7 +76,7 @@ def test_an_echo_is_one_also_after_a_silence() -> None:
     assert [found.kind for found in findings(told)] == ["gpu_lost"]
 
 
-def test_one_word_of_a_port_is_left_to_its_samples() -> None:
+def test_a_single_link_down_message_is_not_a_finding() -> None:
     assert not findings(told("mlx5_core 0000:0d:00.0 ens3: Link down"))
 
 
@@ -99,7 +99,7 @@ def test_one_word_of_a_port_is_left_to_its_samples() -> None:
         ),
     ],
 )
-def test_what_is_decisive_around_the_gpus_is_decided_with_its_line(line: str, kind: str, action: str) -> None:
+def test_decisive_host_errors_are_decided_immediately(line: str, kind: str, action: str) -> None:
     (made,) = decisions(told(line))
     assert (made.t_unix_s, made.kind, made.action, made.preempt_job) == (1.0, kind, action, True)
 
@@ -122,7 +122,7 @@ def test_what_is_decisive_around_the_gpus_is_decided_with_its_line(line: str, ki
         (_SWITCH + "20012, Non-fatal, Link 3 x", "nvswitch_nonfatal", "warning"),
     ],
 )
-def test_what_can_wait_is_told_and_moves_nobody(line: str, kind: str, severity: str) -> None:
+def test_non_urgent_errors_are_reported_without_preemption(line: str, kind: str, severity: str) -> None:
     outputs = told(line)
     (found,) = findings(outputs)
     assert (found.kind, found.severity, found.preempt_job) == (kind, severity, False)
@@ -140,7 +140,7 @@ def test_what_can_wait_is_told_and_moves_nobody(line: str, kind: str, severity: 
         "pcieport 0000:15:01.0: PCIe Bus Error: severity=Corrected, type=Data Link Layer, (Receiver ID)",
     ],
 )
-def test_what_has_no_weight_is_recorded_with_its_rule(line: str) -> None:
+def test_insignificant_events_are_recorded_as_suppressed_with_their_rule(line: str) -> None:
     (out,) = [out for out in told(line) if not isinstance(out, Verdict)]
     assert isinstance(out, Suppressed)
     assert out.rule
@@ -158,11 +158,11 @@ def test_what_has_no_weight_is_recorded_with_its_rule(line: str) -> None:
         "nvme nvme0: 64/0/0 default/read/poll queues",
     ],
 )
-def test_other_lines_with_the_same_words_say_nothing(line: str) -> None:
+def test_harmless_lines_with_similar_words_are_ignored(line: str) -> None:
     assert [out for out in told(line) if not isinstance(out, Verdict)] == []
 
 
-def test_an_error_of_a_gpus_link_that_is_not_fatal_waits_for_a_second_word() -> None:
+def test_a_non_fatal_gpu_link_error_needs_a_second_message() -> None:
     line = "nvidia 0000:2a:00.0: PCIe Bus Error: severity=Uncorrected (Non-Fatal), type=Transaction Layer, x"
     assert not decisions(told(line))
     assert decisions(told(line, "nvidia 0000:2a:00.0: AER: can't recover (no error_detected callback)"))
@@ -175,7 +175,7 @@ def test_an_error_of_a_gpus_link_that_is_not_fatal_waits_for_a_second_word() -> 
         ("nvme nvme0: controller is down; will reset: CSTS=0xffffffff, PCI_STATUS=0xffff", "aer_fatal_total"),
     ],
 )
-def test_a_line_and_a_counter_of_the_same_event_are_no_two_layers(line: str, counter: str) -> None:
+def test_a_line_and_a_counter_for_the_same_event_are_not_two_layers(line: str, counter: str) -> None:
     outputs = told(line, samples=(("node", {counter: 0}), ("node", {counter: 1})))
     assert findings(outputs)
     assert not decisions(outputs)
@@ -187,7 +187,7 @@ def test_corrected_errors_of_one_module_are_added_up() -> None:
     assert [found.rule for found in findings(told(*[line] * 4))] == ["edac.corrected_many"]
 
 
-def test_heat_of_a_processor_ends_when_every_core_says_so() -> None:
+def test_cpu_overheating_clears_when_every_core_has_recovered() -> None:
     hot = "mce: CPU{}: Core temperature above threshold, cpu clock throttled (total events = 9)"
     cool = "mce: CPU{}: Core temperature/speed normal"
     warm = told(hot.format(1), hot.format(2), cool.format(1))
@@ -196,7 +196,7 @@ def test_heat_of_a_processor_ends_when_every_core_says_so() -> None:
     assert [out.kind for out in over if isinstance(out, Verdict)] == ["healthy", "suspect", "healthy"]
 
 
-def test_a_link_that_fails_before_its_gpu_is_lost_is_the_cause_and_after_it_an_echo() -> None:
+def test_a_link_error_is_the_cause_before_a_gpu_loss_and_a_consequence_after_it() -> None:
     link = "pcieport 0000:29:01.0: AER: Uncorrected (Fatal) error received: 0000:2a:00.0"
     before = decisions(told(link, _LOST))[-1]
     assert (before.kind, before.action) == ("gpu_lost", "evacuate_and_inspect_pcie")
@@ -206,7 +206,7 @@ def test_a_link_that_fails_before_its_gpu_is_lost_is_the_cause_and_after_it_an_e
     assert "chain.gpu_lost" in [out.rule for out in after if isinstance(out, Suppressed)]
 
 
-def test_a_process_cannot_speak_for_the_kernel() -> None:
+def test_a_process_cannot_forge_a_kernel_message() -> None:
     forged = f"12,1,1000000,-;{_SWITCH}20034, Fatal, Link 30 LTSSM Fault Up"
     watch = Watch(builtin(), [WatchedNode(name="n1")])
     assert not findings(watch.feed(record(1.0, "log", {"source": "kmsg", "line": forged})))
@@ -231,7 +231,7 @@ _UNKILLABLE = (
         (_UNKILLABLE, Finding),
     ],
 )
-def test_a_programs_line_means_what_diagnose_says_and_is_no_second_layer(line: str, said: type) -> None:
+def test_a_job_log_line_matches_diagnose_and_is_not_a_second_layer(line: str, said: type) -> None:
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     assert findings(watch.feed(record(1.0, "log", {"source": "kmsg", "line": f"[900.0] {_UE}"})))
     (out,) = watch.feed(record(2.0, "log", {"source": "torch", "line": line}))

@@ -1,4 +1,4 @@
-"""Lines of a stream: to pass over what changes nothing decides nothing else than to take in all of it."""
+"""The ingest fast path skips redundant records and gives the same results as feeding all of them."""
 
 from typing import Any
 
@@ -53,7 +53,7 @@ def record(after_s: float, kind: str, told: dict[str, Any], boot: str = "b1") ->
 
 @st.composite
 def streams(draw: st.DrawFn) -> list[StreamRecord]:
-    """Long rows of equal samples, with something odd in between."""
+    """Generate long runs of equal samples with occasional anomalies."""
     made: list[StreamRecord] = []
     at_s, boot, gpu, errors = 0.0, 1, dict(GPU), 0
     for _ in range(draw(st.integers(1, 12))):
@@ -118,7 +118,7 @@ def state(watch: Watch) -> Any:
 
 @settings(max_examples=200, deadline=None)
 @given(streams(), st.lists(st.integers(1, 40), min_size=1))
-def test_lines_decide_what_records_decide(records: list[StreamRecord], cuts: list[int]) -> None:
+def test_the_fast_path_matches_feeding_every_record(records: list[StreamRecord], cuts: list[int]) -> None:
     slow, fast = (Watch(POLICY, [WatchedNode(name="n1")]) for _ in range(2))
     ingest = Ingest(POLICY, fast)
     turn = 0
@@ -132,7 +132,7 @@ def test_lines_decide_what_records_decide(records: list[StreamRecord], cuts: lis
         assert fast.tick(now_s) == slow.tick(now_s)
 
 
-def test_a_line_that_is_no_record_costs_no_other_line() -> None:
+def test_a_malformed_line_does_not_affect_other_lines() -> None:
     ingest = Ingest(POLICY, Watch(POLICY, [WatchedNode(name="n1")]))
     good = msgspec.json.encode(record(0.0, "log", {"source": "kmsg", "line": LOST}))
     for bad in (b"{", b"[]", b'{"seq":1}', b"\xff", b'{"a":' * 5000, good + good):
@@ -143,13 +143,13 @@ def test_a_line_that_is_no_record_costs_no_other_line() -> None:
     assert [out.kind for out in ingest._watch.findings("n1")] == ["gpu_lost"]
 
 
-def test_the_connection_says_who_speaks() -> None:
+def test_the_connection_determines_the_node_not_the_record() -> None:
     ingest = Ingest(POLICY, Watch(POLICY, [WatchedNode(name="n1"), WatchedNode(name="n2")]))
     line = msgspec.json.encode(record(0.0, "log", {"source": "kmsg", "line": LOST}))
     assert {out.node for out in ingest.feed("n2", line) if isinstance(out, Finding)} == {"n2"}
 
 
-def test_equal_samples_are_passed_over_and_time_goes_on() -> None:
+def test_equal_samples_are_skipped_but_time_advances() -> None:
     watch = Watch(POLICY, [WatchedNode(name="n1")])
     ingest, full = Ingest(POLICY, watch), []
     feed = watch.feed
@@ -162,8 +162,8 @@ def test_equal_samples_are_passed_over_and_time_goes_on() -> None:
     assert watch.node("n1").pulse.busy_unix_s == START_S + 59
 
 
-def test_what_was_passed_over_counts_for_the_time_of_the_next_rate() -> None:
-    """Three seconds of 150 errors, eight of 1,500 pauses: just enough, if the first second counts as one."""
+def test_skipped_samples_count_towards_the_next_rate_interval() -> None:
+    """150 errors/s for 3 s and 1,500 pauses/s for 8 s only just suffice: the first interval must be 1 s."""
     ingest = Ingest(POLICY, Watch(POLICY, [WatchedNode(name="n1")]))
     told: list[Output] = []
     for second in range(90):

@@ -1,4 +1,4 @@
-"""GPUs of which no sample tells though their node speaks: unknown, and nobody moves."""
+"""GPUs without samples on a live node are reported as unknown and cause no preemption."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from gridctl.rules.tables import builtin
 
 
 class Node:
-    """One node that beats each 5 s and samples its GPUs each `every_s`."""
+    """One node that sends a heartbeat every 5 s and samples its GPUs every `every_s`."""
 
     def __init__(self, gpus: int, every_s: float = 60.0) -> None:
         self.watch = Watch(builtin(), [WatchedNode(name="n1", gpus=gpus)])
@@ -39,7 +39,7 @@ class Node:
         return [(out.device, out.kind, out.rule) for out in self.outputs if isinstance(out, Finding)]
 
 
-def test_a_gpu_that_is_not_sampled_any_more_is_unknown_until_it_is_again() -> None:
+def test_a_gpu_is_unknown_while_its_samples_are_missing() -> None:
     node = Node(4)
     node.run(600)
     node.gpus = {0, 1, 3}
@@ -60,14 +60,14 @@ def test_a_node_whose_gpus_are_all_absent_is_not_called_healthy() -> None:
     assert node.watch.verdict("n1") == "suspect"
 
 
-def test_a_gpu_that_was_never_told_of_is_missed() -> None:
+def test_a_gpu_that_was_never_sampled_is_a_count_mismatch() -> None:
     node = Node(4)
     node.gpus = {0, 1, 2}
     node.run(900)
     assert node.told() == [("node", "gpu_count_mismatch", "blind.count")]
 
 
-def test_samples_that_come_seldom_are_no_absence() -> None:
+def test_infrequent_samples_do_not_count_as_missing() -> None:
     node = Node(4, every_s=240.0)
     node.run(3600)
     node.every_s = 600.0
@@ -75,10 +75,10 @@ def test_samples_that_come_seldom_are_no_absence() -> None:
     assert node.told() == []
 
 
-def test_that_a_silent_node_samples_nothing_is_no_news() -> None:
+def test_missing_samples_of_a_silent_node_are_not_reported_separately() -> None:
     node = Node(4)
     node.run(600)
     node.run(1200, beats=False)
     node.run(100)
-    assert node.told() == [("node", "missing_data", "heartbeat.unheard")], "its silence, and no more"
+    assert node.told() == [("node", "missing_data", "heartbeat.unheard")], "only the silence is reported"
     assert [out.kind for out in node.outputs if isinstance(out, Verdict)] == ["healthy", "blind", "healthy"]

@@ -1,4 +1,4 @@
-"""A month in which quiet nodes are passed over says what it says record by record."""
+"""Skipping quiet nodes in a simulated month gives the same output as feeding every record."""
 
 import importlib.util
 from collections import Counter
@@ -28,7 +28,7 @@ def months() -> ModuleType:
 
 
 def told(months: ModuleType, who: Fleet, hours: float, times: float, *, whole: bool) -> tuple[list[str], Any]:
-    """What the watchdog says, and what it knows of all nodes at the end."""
+    """Return the watchdog's output and its final state for every node."""
     month = months.Month(life(who, hours, times))
     lines = [str(line) for line in month.lines(hours, whole=whole)]
     nodes = [month.watch.node(node.name) for node in who.nodes]
@@ -54,18 +54,18 @@ def told(months: ModuleType, who: Fleet, hours: float, times: float, *, whole: b
     ],
     ids=lambda value: f"{value:g}",
 )
-def test_what_is_passed_over_changes_no_word_of_the_watchdog(
+def test_skipping_records_does_not_change_the_watchdog_output(
     months: ModuleType, nodes: int, hours: float, times: float, seed: int
 ) -> None:
-    """Many events within hours, and fewer within a day: then nodes are quiet for long."""
+    """Cover many events within hours, and fewer within a day, which leaves long quiet periods."""
     who = fleet(nodes, str(seed), gpus=2)
     passed = told(months, who, hours, times, whole=False)
     assert passed == told(months, who, hours, times, whole=True)
     assert times < 800.0 or any("'preempt_job': True" in line for line in passed[0])
 
 
-def test_most_records_are_passed_over() -> None:
-    """Those of nodes that are looked at each second, and of nodes with a fault that stays, too."""
+def test_most_records_are_skipped() -> None:
+    """This includes nodes that are sampled every second and nodes with a persistent fault."""
     story = life(fleet(24, "6", gpus=2), 20.0, 60.0)
     offered: list[Quiet] = []
 
@@ -80,7 +80,7 @@ def test_most_records_are_passed_over() -> None:
     assert any(len(quiet.seconds) > 30 and quiet.seconds.step > 1 for quiet in offered)
 
 
-def test_a_row_of_beats_leaves_the_rhythm_that_single_ones_leave() -> None:
+def test_batched_heartbeats_give_the_same_detector_state_as_single_ones() -> None:
     limits = builtin().thresholds.heartbeat
     for lag_s in (0.5, 0.0703, 0.1406):
         single, row = PhiAccrualDetector(), PhiAccrualDetector()

@@ -1,4 +1,4 @@
-"""What the agent's source `nvml` tells means what the same thing means from elsewhere."""
+"""Events from the agent's `nvml` source are treated like the same events from other sources."""
 
 from gridctl.model.findings import Decision, Finding, Output
 from support.samples.gpu_world import GpuNode
@@ -34,9 +34,9 @@ def test_a_driver_that_does_not_answer_is_unknown_and_not_lost() -> None:
     assert found(outputs) == [("driver_unresponsive", "gpu:1", False), ("missing_data", "gpu:1", False)]
 
 
-def test_an_xid_told_by_nvml_is_one_of_the_kernels() -> None:
+def test_an_xid_from_nvml_is_treated_like_a_kernel_xid() -> None:
     node = Node()
     node.sample(**VALUES, lost=0)
-    line = "NVRM: Xid (PCI:0000:2a:00): 79, told by NVML without the kernel's words"
+    line = "NVRM: Xid (PCI:0000:2a:00): 79, reported by NVML without the kernel's text"
     assert found(node.feed("log", source="nvml", line=line)) == [("gpu_lost", "gpu:1", True)]
     assert found(Node().feed("log", source="torch", line=line)) == []

@@ -1,4 +1,4 @@
-"""What holds for whatever the nodes tell: order, determinism, and that evidence only ever adds."""
+"""Properties for any input: order independence, determinism and monotonicity in the evidence."""
 
 import json
 from pathlib import Path
@@ -51,7 +51,7 @@ def timed(events: list[tuple[float, int, int, str]]) -> list[tuple[float, int, i
 
 
 def worst(events: list[tuple[float, int, int, str]]) -> tuple[bool, int, int]:
-    """What is known at the end: is there a decision, a decisive finding, and how bad is the worst."""
+    """Return whether there is a decision, whether a finding is decisive, and the highest severity."""
     watch = Watch(POLICY, [WatchedNode(name="n0")])
     decided = False
     for at_s, xid, gpu, text in events:
@@ -82,7 +82,7 @@ def test_no_event_hides_another_one() -> None:
 
 
 def story(draw: st.DrawFn) -> dict[str, list[StreamRecord]]:
-    """A few nodes with beats, probes of each other and now and then a line of the kernel."""
+    """Generate a few nodes with heartbeats, mutual probes and occasional kernel lines."""
     streams: dict[str, list[StreamRecord]] = {}
     for index, name in enumerate(NAMES):
         dies_s = draw(st.sampled_from([60, 1000, 1000, 1000]))
@@ -122,7 +122,7 @@ def test_the_order_of_nodes_in_the_header_changes_no_byte(data: st.DataObject) -
 
 
 def own(outputs: list[Output]) -> list[str]:
-    """What is said of the nodes themselves: that depends on nobody else's order."""
+    """Return the per-node outputs, which do not depend on the order of other nodes' records."""
     return sorted(
         msgspec.json.encode(out).decode() for out in outputs if type(out).__name__ in ("Finding", "Verdict")
     )
@@ -152,7 +152,7 @@ def test_order_between_nodes_changes_no_finding(events: list[Any], chance: Any) 
     assert own(outputs(in_time)) == own(outputs(mixed))
 
 
-def test_a_recording_twice_is_the_same_to_the_byte_and_names_stand_for_nothing(tmp_path: Path) -> None:
+def test_replay_is_deterministic_and_independent_of_node_names(tmp_path: Path) -> None:
     path = Path(__file__).parents[3] / "recordings" / "ecc-storm.jsonl.gz"
 
     def replayed(rename: dict[str, str]) -> bytes:
@@ -180,14 +180,14 @@ ACTION = st.sampled_from(ACTIONS) | st.text(max_size=3)
 
 
 @given(ACTION, ACTION, ACTION)
-def test_the_ladder_of_actions_is_a_total_order(a: str, b: str, c: str) -> None:
+def test_action_strength_is_a_total_order(a: str, b: str, c: str) -> None:
     assert stronger(a, b) in (a, b)
-    assert stronger(a, b) == stronger(b, a), "of any two, one is the stronger, whoever comes first"
+    assert stronger(a, b) == stronger(b, a), "the order of the arguments does not matter"
     assert stronger(stronger(a, b), c) == stronger(a, stronger(b, c))
-    assert strength(stronger(a, b)) == max(strength(a), strength(b)), "more never asks for less"
+    assert strength(stronger(a, b)) == max(strength(a), strength(b)), "combining never weakens an action"
 
 
-def test_every_action_of_the_policy_has_a_rung() -> None:
+def test_every_action_of_the_policy_has_a_strength() -> None:
     rows = [*POLICY.xids.values(), *POLICY.recovery.values(), *POLICY.devices.values()]
     rows += [*hardware().rules.values()]
     actions = {row.action for row in rows} | {row.action for rows in POLICY.levels.values() for row in rows}
@@ -210,7 +210,7 @@ SIGNAL = st.one_of(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(SIGNAL, min_size=1, max_size=6), st.data())
 def test_a_second_layer_never_lowers_anything(signals: list[Any], data: st.DataObject) -> None:
-    """What one signal said goes on while the next comes: a sample without it would say that it has ended."""
+    """Earlier signals stay set in later samples, since a sample without them would clear them."""
     kept = data.draw(st.lists(st.booleans(), min_size=len(signals), max_size=len(signals)))
 
     def known(keep: list[bool]) -> tuple[int, int, int]:

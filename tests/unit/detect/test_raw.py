@@ -1,4 +1,4 @@
-"""The lines that findings rest on stay as they came, whatever a reason quotes of them."""
+"""Findings keep their raw log lines, however much of them the reason quotes."""
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ LINK = f"[ 811.000000] nvidia 0000:2a:00.0: PCIe Bus Error: severity=Uncorrected
 
 
 def told(*lines: str, source: str = "kmsg") -> list[Finding | Suppressed]:
-    """What a node's watch says of these lines, one a second."""
+    """Return the watchdog's output for these lines, fed one per second."""
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     records = [("beat", {}), *(("log", {"source": source, "line": line}) for line in lines)]
     outputs = [
@@ -41,23 +41,23 @@ def told(*lines: str, source: str = "kmsg") -> list[Finding | Suppressed]:
         (f"driver unresponsive: gpu:1 did not answer within 5 s {DUMP}", "nvml"),
     ],
 )
-def test_a_line_reaches_what_was_found_in_it_in_full(line: str, source: str) -> None:
+def test_a_finding_keeps_its_full_raw_line(line: str, source: str) -> None:
     (found,) = told(line, source=source)
     assert found.raw == [line]
-    assert all(len(reason) < len(line) for reason in found.why), "a reason is for people to read"
-    assert "raw" not in as_line(found), "what `gridctl replay` prints is as it was"
+    assert all(len(reason) < len(line) for reason in found.why), "reasons are kept short"
+    assert "raw" not in as_line(found), "the output of `gridctl replay` is unchanged"
 
 
-def test_what_is_too_long_ends_in_an_ellipsis() -> None:
+def test_an_overlong_line_ends_in_an_ellipsis() -> None:
     (found,) = told(f"{XID}48, pid=1, name=python, Double Bit ECC Error {LONG}")
     (kept,) = found.raw
     assert len(kept) == RAW_CHARS_MAX
     assert kept.endswith("z…")
-    assert raw_lines([kept]) == [kept], "cut once"
+    assert raw_lines([kept]) == [kept], "truncated only once"
     assert len(raw_lines([LONG] * 100)) == RAW_LINES_MAX
 
 
-def test_more_words_on_a_cause_bring_their_lines() -> None:
+def test_follow_up_messages_add_their_raw_lines() -> None:
     first, advice = f"{XID}48, pid=1, name=python, Double Bit ECC Error {DUMP}", f"{XID}{ADVICE}"
     assert [found.raw for found in told(first, advice)] == [[first], [first, advice]]
     lost = f"{XID}79, pid=1, name=python, GPU has fallen off the bus."
@@ -66,7 +66,7 @@ def test_more_words_on_a_cause_bring_their_lines() -> None:
     assert after.raw == [LINK.partition("] ")[2], lost]
 
 
-def test_what_is_held_back_keeps_its_lines() -> None:
+def test_a_suppressed_event_keeps_its_raw_lines() -> None:
     cause, echo = f"{XID}48, pid=1, name=python, Double Bit ECC Error", f"{XID}63, pid=1, row {DUMP}"
     held = [found for found in told(cause, echo) if isinstance(found, Suppressed)]
     assert [found.raw for found in held] == [[echo]]

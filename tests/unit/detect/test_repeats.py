@@ -1,4 +1,4 @@
-"""What simulated fleets taught: an event that comes again, and a job that starts again."""
+"""Regressions from simulated fleets: repeated events and restarted jobs."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ CONTAINED = "NVRM: Xid (PCI:0000:9a:00): 94, pid=7, name=python3, Contained: SM 
 
 
 class Node:
-    """One node under watch, told of second by second."""
+    """One monitored node, fed second by second."""
 
     def __init__(self) -> None:
         self.watch = Watch(builtin(), [WatchedNode(name="a", gpus=1)], {"a": {"job"}})
@@ -41,7 +41,7 @@ def test_the_same_line_after_a_quiet_hour_is_another_event() -> None:
 
 
 def hangs(node: Node, begin_s: int, end_s: int, busy: bool) -> list[float]:
-    """Lets time pass without a step; returns when a hang was told."""
+    """Advance time without a step, and return the times at which a hang was reported."""
     told = []
     for t_s in range(begin_s, end_s):
         node.beat(t_s)
@@ -60,18 +60,18 @@ def stepping() -> Node:
     return node
 
 
-def test_a_job_that_stands_with_busy_gpus_hangs() -> None:
+def test_a_job_with_busy_gpus_and_no_progress_is_hung() -> None:
     (told_s,) = hangs(stepping(), 100, 400, busy=True)
     assert told_s < 200
 
 
-def test_a_job_that_was_stopped_does_not_hang_in_the_moment_it_starts_again() -> None:
+def test_a_stopped_job_is_not_reported_as_hung_when_it_restarts() -> None:
     node = stepping()
     assert hangs(node, 100, 1600, busy=False) == []
-    assert hangs(node, 1600, 2400, busy=True) == []  # it loads and warms up: half of the pause is granted
+    assert hangs(node, 1600, 2400, busy=True) == []  # start-up grace: half the length of the pause
 
 
-def test_a_job_that_never_makes_a_step_after_its_restart_hangs_in_the_end() -> None:
+def test_a_job_that_never_steps_after_a_restart_is_eventually_hung() -> None:
     node = stepping()
     hangs(node, 100, 400, busy=False)
     assert len(hangs(node, 400, 1200, busy=True)) == 1

@@ -1,4 +1,4 @@
-"""What sources say of their own reading: a stuck driver, a read that hangs, late lines, silence at first."""
+"""Problems of the telemetry sources themselves: a stuck driver, a hung read, late lines, no values."""
 
 from typing import Any
 
@@ -73,7 +73,7 @@ def test_single_misses_far_apart_stay_a_warning_and_a_value_ends_them() -> None:
     assert node.kinds == []
 
 
-def test_a_driver_that_does_not_start_is_of_the_node_until_any_gpu_answers() -> None:
+def test_a_driver_that_does_not_start_is_a_node_finding_until_any_gpu_responds() -> None:
     node = Node()
     for _ in range(3):
         node.log("driver unresponsive: NVML has not started within 30 s", step_s=31)
@@ -82,7 +82,7 @@ def test_a_driver_that_does_not_start_is_of_the_node_until_any_gpu_answers() -> 
     assert node.kinds == []
 
 
-def test_a_stuck_driver_alone_moves_nobody_and_is_a_layer_of_its_own() -> None:
+def test_a_stuck_driver_does_not_preempt_alone_but_counts_as_a_layer() -> None:
     node = Node()
     node.sample(**VALUES, ecc_dbe_total=0)
     outputs = [out for _ in range(9) for out in node.log(SILENT, step_s=6)]
@@ -96,7 +96,7 @@ def test_a_stuck_driver_alone_moves_nobody_and_is_a_layer_of_its_own() -> None:
     ]
 
 
-def test_only_the_source_itself_says_so() -> None:
+def test_driver_unresponsive_lines_from_other_sources_are_ignored() -> None:
     node = Node()
     for source in ("torch", "kmsg", "slurm"):
         for _ in range(4):
@@ -104,7 +104,7 @@ def test_only_the_source_itself_says_so() -> None:
     assert node.kinds == []
 
 
-def test_while_a_node_comes_up_nothing_is_concluded() -> None:
+def test_findings_are_suppressed_while_a_node_boots() -> None:
     node = Node()
     node.feed("beat", boot="a", seq=1)
     node.feed("beat", boot="c", seq=1)
@@ -113,7 +113,7 @@ def test_while_a_node_comes_up_nothing_is_concluded() -> None:
     assert ("driver_unresponsive", "gpu:1", "boot.grace") in told(outputs, Suppressed)
 
 
-def test_a_read_that_hangs_is_blind_until_it_answers() -> None:
+def test_a_hung_read_is_missing_data_until_it_returns() -> None:
     node = Node()
     text = "infiniband: reading /sys/x has not returned after 5 s; all its values are unknown"
     assert told(node.note("infiniband", "hang", text)) == [("missing_data", "node", "source.read-hangs")]
@@ -125,22 +125,22 @@ def test_a_read_that_hangs_is_blind_until_it_answers() -> None:
     assert node.watch.verdict("n1") == "healthy"
 
 
-def test_lost_messages_are_told_and_conclude_nothing() -> None:
+def test_lost_messages_are_reported_as_suppressed() -> None:
     node = Node()
-    outputs = node.note("kmsg", "lost", "kmsg: 40 kernel messages before number 7 are lost")
+    outputs = node.note("kmsg", "lost", "kmsg: lost 40 kernel messages before number 7: ring buffer overrun")
     assert told(outputs, Suppressed) == [("missing_data", "node", "source.messages-lost")]
     assert "40 kernel messages" in outputs[0].why[0]
     assert node.kinds == []
 
 
-def test_a_line_told_a_little_late_says_so_and_decides() -> None:
+def test_a_slightly_late_line_is_marked_late_and_still_decisive() -> None:
     node = Node()
     outputs = node.log(LOST, "kmsg", late_s=42.5)
     assert [out.kind for out in outputs if isinstance(out, Decision)] == ["gpu_lost"]
-    assert "told 42 s after it was printed" in outputs[0].why
+    assert "reported 42 s after it was logged" in outputs[0].why
 
 
-def test_a_line_told_too_late_is_evidence_and_decides_nothing_alone() -> None:
+def test_a_very_late_line_is_evidence_but_not_decisive_alone() -> None:
     node = Node()
     node.sample(**VALUES)
     outputs = node.log(LOST, "kmsg", late_s=7200.0)
@@ -153,11 +153,11 @@ def test_a_line_told_too_late_is_evidence_and_decides_nothing_alone() -> None:
     )
     assert "too late to act on it alone" in found.why[-1]
     assert not [out for out in outputs if isinstance(out, Decision)]
-    outputs = node.log(LOST, "kmsg")  # and it hides nothing that is said now
+    outputs = node.log(LOST, "kmsg")  # and it does not mask a fresh line
     assert [out.kind for out in outputs if isinstance(out, Decision)] == ["gpu_lost"]
 
 
-def test_what_still_holds_confirms_a_late_line() -> None:
+def test_a_current_sample_confirms_a_late_line() -> None:
     node = Node()
     node.sample(**VALUES, lost=0)
     node.log(LOST, "kmsg", late_s=7200.0)
@@ -167,19 +167,19 @@ def test_what_still_holds_confirms_a_late_line() -> None:
     ]
 
 
-def test_a_gpu_that_is_silent_since_its_agent_began_is_unknown() -> None:
+def test_a_gpu_without_values_since_agent_start_is_unknown() -> None:
     node = Node()
     outputs: list[Output] = []
     for _ in range(5):
         node.sample("gpu:0", **VALUES)
         outputs += node.sample("gpu:1", lost=None)
     assert told(outputs) == [("missing_data", "gpu:1", "blind.device")]
-    assert "nor any before since its agent began" in node.watch.findings("n1")[0].why[0]
+    assert "and none since its agent started" in node.watch.findings("n1")[0].why[0]
     node.sample("gpu:1", **VALUES)
     assert node.kinds == []
 
 
-def test_a_sample_without_any_metric_is_no_silence() -> None:
+def test_a_sample_without_metrics_is_not_missing_data() -> None:
     node = Node()
     for _ in range(9):
         node.sample("gpu:1")
@@ -198,7 +198,7 @@ def test_a_sample_without_any_metric_is_no_silence() -> None:
         max_size=40,
     )
 )
-def test_nothing_that_a_source_says_of_itself_moves_a_job(records: list[tuple[Any, ...]]) -> None:
+def test_source_status_messages_never_move_a_job(records: list[tuple[Any, ...]]) -> None:
     node = Node()
     for kind, text, source, state, late_s in records:
         outputs = node.feed(kind, source=source, state=state, text=text, line=text, late_s=late_s)

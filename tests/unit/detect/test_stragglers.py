@@ -1,4 +1,4 @@
-"""A rank that lags, and a loss that leaves its band: the true case, near misses, what does not count."""
+"""Stragglers and loss spikes: true positives, near misses and ignored periods."""
 
 import random
 from collections.abc import Callable
@@ -20,7 +20,7 @@ Took = Callable[[int, int], float | None]  #: step, rank -> seconds
 
 
 class Job:
-    """Sixteen ranks on eight nodes, with some noise that is the same every time."""
+    """Sixteen ranks on eight nodes, with seeded noise."""
 
     def __init__(self, seed: int = 0, ranks: int = RANKS) -> None:
         self.watch = Watch(
@@ -59,7 +59,7 @@ def slow(which: int, factor: float = 1.5) -> Took:
     return lambda step, rank: 10.0 * factor if rank == which else 10.0
 
 
-def test_a_rank_that_is_slower_than_the_others_is_told_once_and_ends() -> None:
+def test_a_slow_rank_is_reported_once_and_the_finding_clears() -> None:
     job = Job().run(40).run(30, slow(5))
     assert job.told() == [("n5", "straggler")]
     assert job.watch.verdict("n5") == "suspect"
@@ -77,8 +77,10 @@ def test_two_ranks_of_a_node_are_one_finding() -> None:
     [
         lambda step, rank: 10.0,
         lambda step, rank: 10.1 if rank == 5 else 10.0,
-        lambda step, rank: 10.0 + 5.0 * (1, -1, 0)[step % 3] * (rank == 5),  # late now and then, and made up
-        lambda step, rank: 60.0 if step % 10 == 0 else 10.0,  # an evaluation of all
+        lambda step, rank: (
+            10.0 + 5.0 * (1, -1, 0)[step % 3] * (rank == 5)
+        ),  # occasionally late, then catches up
+        lambda step, rank: 60.0 if step % 10 == 0 else 10.0,  # evaluation on all ranks
         lambda step, rank: 60.0 if step % 10 == (rank > 0) else 10.0,  # rank 0 checkpoints, then all wait
         lambda step, rank: 15.0 if rank % 2 else 10.0,  # half of them
         lambda step, rank: None if rank == 5 else 10.0,
@@ -89,7 +91,7 @@ def test_near_misses(took: Took) -> None:
     assert Job().run(40).run(60, took).told() == []
 
 
-def test_the_beginning_and_the_time_after_a_hand_over_do_not_count() -> None:
+def test_steps_after_the_start_or_a_handover_are_ignored() -> None:
     assert Job().run(20, slow(5)).run(40).told() == []
     job = Job().run(40)
     job.feed("n5", "phase", job="j", rank=5, handover="h", phase="cut")
@@ -98,27 +100,29 @@ def test_the_beginning_and_the_time_after_a_hand_over_do_not_count() -> None:
     assert job.run(18, slow(5)).run(40).told() == []
 
 
-def test_a_finding_ends_with_the_membership_that_it_was_about() -> None:
+def test_a_finding_clears_with_a_new_generation() -> None:
     job = Job().run(40).run(30, slow(5))
     job.epoch = 1
     job.run(2)
     assert job.watch.verdict("n5") == "healthy"
 
 
-def test_a_rank_that_gets_later_and_later_is_told_by_what_adds_up() -> None:
+def test_a_slightly_slow_rank_is_detected_by_its_cumulative_lag() -> None:
     assert Job().run(40).run(60, slow(5, 1.05)).told() == [("n5", "straggler")]
 
 
-def test_few_ranks_say_nothing_of_each_other() -> None:
+def test_too_few_ranks_are_not_compared() -> None:
     assert Job(ranks=3).run(40).run(60, slow(1)).told() == []
 
 
-def test_a_loss_that_stays_above_its_band_is_told_once_and_a_single_spike_is_not() -> None:
+def test_a_sustained_loss_spike_is_reported_once_and_a_brief_one_is_not() -> None:
     job = Job().run(60).run(1, loss=9.0).run(20).run(2, loss=9.0).run(20)
     assert job.told() == []
     job.run(10, loss=4.0)
     assert job.told() == [("", "loss_spike")]
-    assert job.run(30).run(10, loss=4.0).told() == [("", "loss_spike")] * 2, "a second one is another one"
+    assert job.run(30).run(10, loss=4.0).told() == [("", "loss_spike")] * 2, (
+        "a second spike is reported again"
+    )
 
 
 def test_a_loss_that_falls_or_is_not_known_is_no_spike() -> None:
@@ -128,7 +132,7 @@ def test_a_loss_that_falls_or_is_not_known_is_no_spike() -> None:
     assert job.told() == []
 
 
-def test_a_job_that_goes_back_to_a_checkpoint_has_the_loss_of_then() -> None:
+def test_a_rollback_to_a_checkpoint_is_not_a_loss_spike() -> None:
     job = Job()
     for step in range(200):
         job.run(1, loss=6.0 - step / 50)

@@ -1,4 +1,4 @@
-"""Values that must stay to count, and jobs that do not get on: the true case, the near miss, the unknown."""
+"""Sustained thresholds and jobs without progress: true positives, near misses and unknown values."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def kinds(outputs: list[Finding | Cleared]) -> list[str]:
     return [out.rule if isinstance(out, Finding) else f"end of {out.kind}" for out in outputs]
 
 
-def test_every_row_has_a_source_and_moves_nobody_by_itself() -> None:
+def test_every_row_has_a_source_and_none_is_fatal() -> None:
     assert len({row.rule for row in ROWS}) == len(ROWS) >= 12
     for row in ROWS:
         assert len(row.source) > 20
@@ -34,14 +34,14 @@ def test_every_row_has_a_source_and_moves_nobody_by_itself() -> None:
 
 
 @pytest.mark.parametrize("cell", ["maybe", "at_most\tx"])
-def test_a_wrong_row_is_refused(cell: str) -> None:
+def test_an_invalid_row_is_rejected(cell: str) -> None:
     heading = "\t".join(LevelRow.__struct_fields__)
     row = f"r\tgpu\tm\t{cell}\t1\t0\t1\t1\t0\tk\tl\tm\tnode\twarning\tnone\tnone\ts"
     with pytest.raises(ConfigError):
         parse_table(f"{heading}\n{row}\n", LevelRow, "x")
 
 
-def test_a_power_brake_that_stays_is_told_once_and_ends_when_it_is_gone() -> None:
+def test_a_sustained_power_brake_is_reported_once_and_clears() -> None:
     held = [{"throttle": 0x84}] * 20
     assert kinds(played("gpu", *held)) == ["level.power-brake"]
     assert kinds(played("gpu", *held, *[{"throttle": 4}] * 6)) == [
@@ -51,11 +51,11 @@ def test_a_power_brake_that_stays_is_told_once_and_ends_when_it_is_gone() -> Non
 
 
 @pytest.mark.parametrize("throttle", [0, 1, 4, 4 | 1, None, "ERR!"])
-def test_the_everyday_power_cap_is_nothing(throttle: object) -> None:
+def test_a_normal_power_cap_is_ignored(throttle: object) -> None:
     assert played("gpu", *[{"throttle": throttle}] * 50) == []
 
 
-def test_heat_that_comes_and_goes_is_nothing() -> None:
+def test_intermittent_thermal_throttling_is_ignored() -> None:
     assert played("gpu", *[{"throttle": 0x40}, {"throttle": 0}, {"throttle": 0}] * 30) == []
 
 
@@ -120,10 +120,10 @@ def test_a_job_that_is_busy_and_makes_no_step_hangs() -> None:
     assert not any(isinstance(out, Decision) or out.preempt_job for out in job.outputs)
     job.run(20)
     job.run(120, steps=False)
-    assert len(job.told()) == 2, "a second hang is another one"
+    assert len(job.told()) == 2, "a second hang is reported again"
 
 
-def test_a_job_that_makes_pauses_is_told_of_until_they_are_known() -> None:
+def test_regular_pauses_are_reported_until_they_are_learned() -> None:
     job = Training()
     for _ in range(5):
         job.run(300)
@@ -134,7 +134,7 @@ def test_a_job_that_makes_pauses_is_told_of_until_they_are_known() -> None:
     assert len(job.told()) == 3, "this one is longer than any before"
 
 
-def test_a_node_whose_job_hangs_since_it_fell_silent_is_gone_though_nobody_looked_after_it() -> None:
+def test_a_silent_node_whose_job_hangs_is_declared_dead_without_probes() -> None:
     job = Training()
     job.run(100)
     job.silent = {"n2"}
@@ -150,8 +150,8 @@ def test_a_node_whose_job_hangs_since_it_fell_silent_is_gone_though_nobody_looke
 @pytest.mark.parametrize(
     ("steps", "util", "before_s"), [(True, 99.0, 0), (False, 0.0, 0), (False, 99.0, 200)]
 )
-def test_a_node_that_is_only_silent_is_told_and_not_moved(steps: bool, util: float, before_s: int) -> None:
-    """Its job goes on, has ended, or hung before."""
+def test_a_merely_silent_node_is_reported_but_not_swapped(steps: bool, util: float, before_s: int) -> None:
+    """Its job continues, has ended, or was already hung."""
     job = Training()
     job.run(100)
     job.run(before_s, steps=False)
@@ -171,7 +171,7 @@ def test_a_job_that_has_ended_does_not_hang() -> None:
     assert job.told() == []
 
 
-def test_a_job_one_of_whose_processes_crashed_has_its_reason() -> None:
+def test_a_crashed_process_explains_a_hang() -> None:
     job = Training()
     job.run(100)
     job.feed("n2", "log", source="kmsg", line="NVRM: Xid (PCI:0000:4e:00): 43, pid=3, name=a, Ch 00000010")
@@ -180,7 +180,7 @@ def test_a_job_one_of_whose_processes_crashed_has_its_reason() -> None:
     assert not any(isinstance(out, Finding) for out in job.outputs)
 
 
-def test_a_loss_that_is_no_number_any_more_is_told_once_a_single_one_is_not() -> None:
+def test_a_persistent_nan_loss_is_reported_once_and_a_brief_one_is_not() -> None:
     job = Training()
     job.run(40, loss=None)  # never reported
     job.run(40)
@@ -197,21 +197,21 @@ def counted(metric: str, per_s: float, *, turns: int = 30, every_s: float = 10.0
     return kinds([out for at_s, values in samples for out in levels.feed(at_s, values)])
 
 
-def test_pauses_count_by_their_rate_and_only_if_they_stay() -> None:
+def test_pause_frames_count_by_sustained_rate() -> None:
     assert counted("rx_pause_total", 2000) == ["level.pause-received"]
     assert counted("tx_pause_total", 2000) == ["level.pause-sent"]
     assert counted("rx_pause_total", 500) == counted("rx_pause_total", 2000, turns=7) == []
-    assert counted("rx_pause_total", 200, every_s=1.0) == [], "by the second and not by the reading"
+    assert counted("rx_pause_total", 200, every_s=1.0) == [], "the rate is per second, not per sample"
 
 
-def test_of_congestion_only_what_a_port_does_to_others_weighs() -> None:
+def test_only_sent_pause_frames_are_a_warning() -> None:
     by_rule = {row.rule: row for row in ROWS}
     assert by_rule["pause-received"].severity == by_rule["out-of-sequence"].severity == "info"
     assert (by_rule["pause-sent"].severity, by_rule["pause-sent"].fault) == ("warning", "node")
 
 
 def outlasting(row: LevelRow) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """Samples that fulfil a row's condition, and such that do not."""
+    """Return samples that meet a row's condition and samples that do not."""
     more = {"util_pct": 99.0} if row.load_pct else {}
     if row.test in ("rises", "rate"):
         step = 10 * max(row.value, 1.0)
@@ -227,7 +227,7 @@ def outlasting(row: LevelRow) -> tuple[list[dict[str, Any]], list[dict[str, Any]
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.rule)
-def test_every_row_waits_for_the_boot_to_settle_is_told_once_and_ends(row: LevelRow) -> None:
+def test_every_row_waits_for_the_boot_to_settle_is_reported_once_and_clears(row: LevelRow) -> None:
     hits, misses = outlasting(row)
     name, grace_s = f"{row.device}:0" if row.device != "node" else "node", POLICY.thresholds.boot.grace_s
     watch = Watch(POLICY, [WatchedNode(name="n1")])
@@ -242,9 +242,9 @@ def test_every_row_waits_for_the_boot_to_settle_is_told_once_and_ends(row: Level
         return [out.rule for out in told if isinstance(out, Finding)]
 
     fed(misses[:2], 0.0, "b1")
-    assert fed(misses[:2] + hits, 1000.0, "b2") == [], "within the grace of its boot"
+    assert fed(misses[:2] + hits, 1000.0, "b2") == [], "within the boot grace period"
     assert fed(misses[:1] + hits, 1000.0 + grace_s, "b2") == [f"level.{row.rule}"]
-    assert fed([misses[-1], hits[-1]] * 2, 1100.0 + grace_s, "b2") == [], "it neither ends nor begins anew"
+    assert fed([misses[-1], hits[-1]] * 2, 1100.0 + grace_s, "b2") == [], "it neither clears nor fires again"
     for turn in (1, 2):
         assert fed(misses, 1200.0 + grace_s + turn * (row.window_s + 100.0), "b2") == []
     assert watch.verdict("n1") == "healthy"
@@ -265,7 +265,7 @@ def test_every_row_waits_for_the_boot_to_settle_is_told_once_and_ends(row: Level
         ("nic", "xmit_discards_total", "congestion"),
     ],
 )
-def test_errors_that_come_all_the_time_are_told_and_single_ones_are_everyday(
+def test_constant_errors_are_reported_and_occasional_ones_are_not(
     device: str, metric: str, kind: str
 ) -> None:
     def said(totals: list[int]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Checkpoints by their files and by what is known of them; resumed runs and replicas by digests."""
+"""Diagnose checkpoints from listings and metadata, and resumed runs and replicas from digests."""
 
 import json
 import struct
@@ -108,7 +108,7 @@ def test_the_newest_is_rejected_as_a_whole(form: Any, change: dict[str, int | No
 
 
 @FORMS
-def test_a_complete_newest_one_is_well_whatever_the_older_ones_are(form: Any) -> None:
+def test_a_complete_newest_checkpoint_is_healthy_regardless_of_older_ones(form: Any) -> None:
     assert brief(of(checkpoint_files, form({"iter_0000100": {"a.pt": 0}, "iter_0001000": {"a.pt": 50}}))) == [
         WELL
     ]
@@ -118,14 +118,14 @@ def test_a_complete_newest_one_is_well_whatever_the_older_ones_are(form: Any) ->
     ]
 
 
-def test_numbers_and_not_the_order_say_which_is_newest() -> None:
+def test_the_newest_checkpoint_is_chosen_by_step_not_listing_order() -> None:
     bad = {**GOOD, "model_01.safetensors": 0}
     for files in ({"step_1000": bad, "step_900": GOOD}, {"step_900": GOOD, "step_1000": bad}):
         found = of(checkpoint_files, with_headings(files))
         assert found[0].events[0]["latest_valid"] == "step_900"
 
 
-def test_shards_that_are_numbered_of_so_many_and_an_index_that_is_missing() -> None:
+def test_a_missing_numbered_shard_or_index_is_detected() -> None:
     files = {f"model-{n:05}-of-00004.safetensors": 10 for n in (1, 2, 4)}
     assert brief(of(checkpoint_files, with_headings({"checkpoint-7": files}))) == [NONE_LEFT]
     distcp = {f"__{n}_0.distcp": 10 for n in range(4)}
@@ -180,7 +180,7 @@ def test_shards_on_local_disks_are_gathered_first(document: Any) -> None:
     assert found[0].events[0]["missing"] == {"n1": 2, "n2": 3}
 
 
-def test_shards_that_all_see_and_shards_that_nobody_has() -> None:
+def test_shards_visible_on_all_hosts_and_shards_missing_everywhere() -> None:
     every = [".metadata", *shards(0, 1, 2, 3)]
     assert brief(of(checkpoint_files, {"hosts": {"n1": every, "n2": every}})) == [WELL]
     assert brief(of(checkpoint_files, {"hosts": {"n1": every, "n2": shards(2)}, "shared_fs": True})) == [WELL]
@@ -214,7 +214,7 @@ def pairs(data: bytes) -> str:
 
 
 @pytest.mark.parametrize("form", [xxd, hexdump, pairs, lambda data: data.hex(" ").upper().replace(" ", ", ")])
-def test_a_zip_without_its_end_was_cut_off(form: Any) -> None:
+def test_a_zip_without_its_end_record_is_truncated(form: Any) -> None:
     data = ZIP[:30] if form is not xxd and form is not hexdump else ZIP
     assert brief(of(checkpoint_facts, form(data))) == [TRUNCATED]
     if form is not pairs:
@@ -239,12 +239,12 @@ def test_other_files_by_their_bytes() -> None:
         "safetensors_rust.SafetensorError: Error while deserializing header: MetadataIncompleteBuffer",
     ],
 )
-def test_what_readers_print_of_a_cut_file(line: str) -> None:
+def test_loader_errors_for_a_truncated_file(line: str) -> None:
     assert brief(of(checkpoint_facts, f"Traceback (most recent call last):\n{line}\n")) == [TRUNCATED]
     assert of(checkpoint_facts, f"the user's text says {line}\n") == []
 
 
-def test_the_ends_of_a_file() -> None:
+def test_head_and_tail_bytes_of_a_file() -> None:
     head = {"file": "a.pt", "head_hex": "50 4b 03 04 14 00"}
     assert brief(of(checkpoint_facts, {**head, "tail_hex": "00 00 00 00"})) == [TRUNCATED]
     assert of(checkpoint_facts, {**head, "tail_hex": "50 4b 05 06 00 00"}) == []
@@ -268,7 +268,7 @@ def test_sizes_against_what_was_expected() -> None:
         {"stats": {"w": {"std": 0.01, "has_nan": True}}},
     ],
 )
-def test_weights_that_load_and_are_useless(document: Any) -> None:
+def test_loadable_but_corrupt_weights_are_tainted(document: Any) -> None:
     found = of(checkpoint_facts, document)
     assert brief(found) == [TAINTED]
     assert found[0].events == [{"tensor": "w"}]
@@ -280,7 +280,7 @@ def test_small_weights_and_unknown_ones_are_no_damage() -> None:
     assert of(checkpoint_facts, {"tensors": {"w": {"shape": [3], "abs_mean": None, "nan": None}}}) == []
 
 
-def test_parts_of_one_step() -> None:
+def test_all_parts_must_come_from_the_same_step() -> None:
     assert brief(of(checkpoint_facts, {"requested_step": 5, "metadata_step": 9, "payload_step": 5})) == [
         MIXED
     ]
@@ -342,7 +342,7 @@ def test_what_was_loaded_is_compared_with_what_was_saved(records: Any, suspect: 
     assert (found[0].events[0]["suspect"], found[0].events[0]["ranks_bad"]) == ([suspect], ranks)
 
 
-def test_equal_sides_are_well_and_a_missing_side_is_not_equal() -> None:
+def test_equal_values_pass_and_a_missing_value_is_unknown() -> None:
     same = [{"rank": n, "rng_digest_saved": f"0xA{n}", "rng_digest_loaded": f"a{n}"} for n in range(4)]
     assert brief(rows(resume, *same)) == [WELL]
     assert brief(rows(resume, *same, {"rank": 4, "rng_digest_saved": "a", "rng_digest_loaded": None})) == [
@@ -376,7 +376,7 @@ def digests(*values: Any, key: str = "param_digest", rank: str = "dp_rank", **mo
     return rows(replicas, *({"step": 7, rank: n, key: value, **more} for n, value in enumerate(values)))
 
 
-def test_the_replica_that_is_other_than_most() -> None:
+def test_the_minority_replica_is_identified() -> None:
     found = digests("aa", "aa", "bb", "aa")
     assert brief(found) == [REPLICAS]
     assert found[0].events == [{"minority_ranks": [2], "suspect": "param_sync"}]

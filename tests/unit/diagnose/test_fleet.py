@@ -1,4 +1,4 @@
-"""Many nodes at once, a job's progress over time, and machines that come back under another name."""
+"""Diagnose multi-node failures, job progress, and quarantined machines that return under a new name."""
 
 import json
 from typing import Any
@@ -60,7 +60,7 @@ def test_nodes_of_one_domain_that_fail_together_share_a_switch() -> None:
     assert brief(of_fleet(*reversed([*domain(), *later]))) == [FABRIC]
 
 
-def test_spellings_of_the_same() -> None:
+def test_alternative_field_names_and_formats() -> None:
     for rename in (
         {"ts": "timestamp", "host": "node", "error": "fault", "nvl_domain": "nvlinkDomain"},
         {"ts": "time", "host": "hostname", "error": "exception", "nvl_domain": "rack_id"},
@@ -94,7 +94,7 @@ def test_two_nodes_or_many_domains_are_no_switch() -> None:
     assert of_fleet(*domain(1)) == []
 
 
-def test_xids_of_applications_drain_nobody_however_many() -> None:
+def test_application_xids_never_drain_a_node() -> None:
     rows = [{"t": n / 9, "node": f"n{n}", "rack": f"r{n % 11}", "xid": 45, "job": "9"} for n in range(77)]
     found = of_fleet(*rows)
     assert brief(found) == [("channel_teardown", "none", False)]
@@ -106,7 +106,7 @@ def test_xids_of_applications_drain_nobody_however_many() -> None:
     assert [one.fault for one in of_fleet(*logs)] == ["app"]
 
 
-def test_many_kinds_in_several_racks_are_the_site() -> None:
+def test_mixed_failures_in_several_racks_are_a_site_event() -> None:
     texts = ["PSU 2 input lost", "inlet temperature high", "IB link down", "node unreachable", "Xid 79"]
     rows = [error(50 + n, f"h{n}", text, rack=f"r{n % 3}") for n, text in enumerate(texts)]
     assert brief(of_fleet(*rows)) == [SITE]
@@ -116,7 +116,7 @@ def test_many_kinds_in_several_racks_are_the_site() -> None:
     assert brief(of_fleet(*one_rack)) != [SITE]
 
 
-def test_one_address_under_one_driver_is_the_driver() -> None:
+def test_one_fault_address_under_one_driver_is_a_driver_bug() -> None:
     rows = [
         {"t": 500 * n, "node": f"n{n}", "xid": 119, "driver": "999.1", "fault_address": "0xbeef"}
         for n in range(4)
@@ -127,7 +127,7 @@ def test_one_address_under_one_driver_is_the_driver() -> None:
     ]
 
 
-def test_rows_without_host_or_time_are_nothing() -> None:
+def test_rows_without_host_or_time_are_ignored() -> None:
     assert (
         of_fleet({"error": "x"}, {"host": "a", "error": "y"}, {"ts": None, "host": "b", "error": "z"}) == []
     )
@@ -153,17 +153,17 @@ def run(
 GOING = (10, 20, 30, 40)
 
 
-def test_a_step_that_stands_still_while_the_power_falls_is_a_hang() -> None:
+def test_no_progress_with_falling_power_is_a_hang() -> None:
     found = run(*GOING, *[40] * 6, xid_events=0, nic_errors=0, nccl="9.9.1")
     assert brief(found) == [HANG]
     assert found[0].events[0]["suspect"] == "nccl 9.9.1"
-    assert brief(run(*GOING, *[40] * 6)) == [HANG]  # nothing known of errors: said so, not assumed
-    assert "errors of hardware are not known" in run(*GOING, *[40] * 6)[0].why.evidence
+    assert brief(run(*GOING, *[40] * 6)) == [HANG]  # unknown error counts are reported as unknown
+    assert "hardware errors: unknown" in run(*GOING, *[40] * 6)[0].why.evidence
 
 
 def test_near_misses_of_a_hang() -> None:
     assert brief(run(*GOING, 40, 40)) == [WELL]  # too short
-    assert brief(run(*GOING, *[40] * 6, 50)) == [WELL]  # it went on
+    assert brief(run(*GOING, *[40] * 6, 50)) == [WELL]  # it resumed
     assert brief(run(*GOING, *[40] * 6, still=590)) == [WELL]  # evaluation: the power stays
     assert brief(run(*GOING, *[40] * 40, still=590)) == [HANG]  # not for that long
     assert brief(run(*GOING, *[40] * 40, power=None, still=None)) == [HANG]
@@ -177,7 +177,7 @@ def test_a_restart_and_an_end_are_no_hang() -> None:
     assert brief(list(progress(lines(*ranks)))) == [WELL]
 
 
-def test_a_hang_with_errors_of_hardware_is_not_silent() -> None:
+def test_a_hang_with_hardware_errors_is_not_silent() -> None:
     rows = [
         {
             "t": 30 * n,
@@ -191,7 +191,7 @@ def test_a_hang_with_errors_of_hardware_is_not_silent() -> None:
 
 
 @pytest.mark.parametrize("value", ["NaN", "Infinity", '"nan"', '"-inf"'])
-def test_a_loss_that_is_no_number_asks_for_a_trial(value: str) -> None:
+def test_a_non_finite_loss_calls_for_an_ab_test(value: str) -> None:
     text = "\n".join(f'{{"step": {n}, "loss": {2.5 if n < 4 else value}}}' for n in range(6))
     assert brief(list(progress([InputText("x", text)]))) == [NAN]
 
@@ -239,13 +239,13 @@ AWAY = {"serial": "1320077700001", "host": "old-3", "reason": "xid 79 twice"}
         [{"quarantined": True, **AWAY}, {"status": "candidate", "serial": "1320077700001"}],
     ],
 )
-def test_a_machine_that_was_sent_away_is_refused_under_any_name(documents: list[Any]) -> None:
+def test_a_quarantined_machine_is_refused_under_any_name(documents: list[Any]) -> None:
     found = of_spares(*documents)
     assert brief(found) == [REFUSED]
     assert found[0].events[0]["serial"] == "1320077700001"
 
 
-def test_uuids_and_files_tell_it_too() -> None:
+def test_uuids_and_file_names_also_identify_a_quarantined_spare() -> None:
     uuid = "GPU-0a1b2c3d-1111-2222-3333-444455556666"
     away = InputText("/x/quarantine.jsonl", json.dumps({"uuid": uuid}))
     offered = InputText(

@@ -1,4 +1,4 @@
-"""Most lines of a large log are passed over: what is said of it is the same, and it is read once."""
+"""Skipping most lines of a large log does not change the diagnosis, and the log is read once."""
 
 from collections.abc import Iterator
 from itertools import cycle
@@ -24,7 +24,7 @@ DULL = (
     'Feb 22 16:24:{n:02} n7 kubelet[22]: level=info msg="SyncLoop" pod="web-{n:x}" event={{"ID":"{n:x}"}}',
     "Feb 22 16:24:{n:02} n7 kernel: [ {n}.5] eth{n}: link becomes ready, {n} queues, {n} rings",
 )
-#: What stands in real logs and hardly in tests: long lines, NULs, carriage returns, colours, blank lines.
+#: Common in real logs but rare in tests: long lines, NULs, carriage returns, colours, blank lines.
 HOSTILE = (
     "x" * 9000,
     "a, " * 3000,
@@ -56,7 +56,7 @@ def said(given: list[InputText]) -> bytes:
 
 
 def said_of_every_line(given: list[InputText]) -> bytes:
-    """The same where no line is passed over."""
+    """Diagnose without skipping any line."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sieve, "numbers", lambda _, piece: [range(piece.count("\n") + 1)] * 2)
         return said(given)
@@ -64,13 +64,13 @@ def said_of_every_line(given: list[InputText]) -> bytes:
 
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
-def test_what_is_passed_over_changes_nothing(inputs: list[tuple[str, set[int]]]) -> None:
+def test_skipping_lines_changes_nothing(inputs: list[tuple[str, set[int]]]) -> None:
     given = [InputText(f"m{n}", in_pieces(text, cuts)) for n, (text, cuts) in enumerate(inputs)]
     assert said(given) == said_of_every_line(given)
 
 
-def test_every_line_that_means_something_is_found_in_a_large_log() -> None:
-    """One by one, so that none hides behind another."""
+def test_every_relevant_line_is_found_in_a_large_log() -> None:
+    """Test the lines one at a time, so that none masks another."""
     dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)
     for line, wrapper in zip(LITERALS, cycle(("{}", "[ 17.25] {}", "{}\r"))):
         given = [InputText("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
@@ -78,7 +78,7 @@ def test_every_line_that_means_something_is_found_in_a_large_log() -> None:
 
 
 @given(st.text(), st.text(alphabet=st.characters(exclude_characters="\n")), st.text())
-def test_the_form_of_a_line_holds_the_forms_of_its_words(before: str, word: str, after: str) -> None:
+def test_the_sieve_finds_every_line_that_contains_a_word(before: str, word: str, after: str) -> None:
     sieve = Sieve([containing(word)])
     text = f"{before}{word}{after}"
     for _ in range(2):  # the second time forms are known
@@ -87,7 +87,7 @@ def test_the_form_of_a_line_holds_the_forms_of_its_words(before: str, word: str,
 
 
 @pytest.mark.parametrize("word", ["Got ", "nobody has declared this"])
-def test_where_more_is_telling_than_is_held_the_rest_is_read(
+def test_matching_lines_beyond_the_cache_limit_are_still_read(
     word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sifting, "_HELD_CHARS", 100)
@@ -97,7 +97,7 @@ def test_where_more_is_telling_than_is_held_the_rest_is_read(
 
 
 def test_a_log_without_faults_is_read_once() -> None:
-    """A layer that reads all of it by itself takes as long as all others together: see `texts.sought`."""
+    """A layer that rereads the whole log would take as long as all other layers together."""
     ends = 0
 
     def pieces() -> Iterator[str]:

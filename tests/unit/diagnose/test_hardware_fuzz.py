@@ -1,4 +1,4 @@
-"""Whatever materials say: no crash, the same twice, valid diagnoses; more evidence never lowers the worst."""
+"""For any input, diagnosis is deterministic, valid and crash-free; more evidence never lowers severity."""
 
 import time
 import unicodedata
@@ -15,7 +15,7 @@ from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import PREEMPT, WHEN
 from support.samples.hardware_lines import FORMS, PCI, TEXTS, lines
 
-#: These take evidence back: what was before a boot, or is called resolved, is over.
+#: These retract evidence: events before a boot, or marked as resolved, no longer count.
 TAKES_BACK = ("Linux version", "-- Reboot", "to 0x0", "AER: device recovery", ": {n}, x", "cool", "normal")
 
 json_keys = st.sampled_from(
@@ -59,7 +59,7 @@ def test_no_document_crashes(value: object) -> None:
 
 @settings(deadline=None)
 @given(st.lists(lines(), max_size=12), st.lists(lines(), max_size=4))
-def test_more_of_a_log_never_lowers_the_worst(first: list[str], more: list[str]) -> None:
+def test_more_log_lines_never_lower_the_highest_severity(first: list[str], more: list[str]) -> None:
     log = [line for line in [*first, *more] if line.startswith("[ ") and "NVRM: " in line]
     log = [line for line in log if not any(word in line for word in TAKES_BACK)]
     less = [line for line in log if line in first]

@@ -1,4 +1,4 @@
-"""Kernel logs: what GPUs, links and PCIe say. Made-up hosts, addresses and numbers."""
+"""Kernel logs about GPUs, links and PCIe. Hosts, addresses and numbers are made up."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[object, ...]]:
 ADVICE = "GPU recovery action changed from 0x0 (None) to 0x{} (x)"
 
 
-def test_first_cause_wins_and_the_last_word_advises() -> None:
+def test_the_first_cause_sets_the_kind_and_the_last_advice_sets_the_action() -> None:
     (found,) = log(
         xid(62, "20aa11fe 00001c20"),
         *(xid(45, f"Ch {n:08x}", 10.1) for n in range(5)),
@@ -41,7 +41,7 @@ def test_a_decisive_consequence_decides_and_the_cause_stays() -> None:
     assert brief([found]) == [("context_switch_timeout", 109, f"{A}.0", RESET, True, 1)]
 
 
-def test_a_teardown_flood_is_one_event_a_process_and_moves_nobody() -> None:
+def test_a_teardown_flood_is_one_event_per_process_and_does_not_preempt() -> None:
     (found,) = log(*(xid(45, f"Ch {n:08x}", 10 + n / 1000, (A, B)[n % 2], pid=n % 2) for n in range(500)))
     assert brief([found]) == [("channel_teardown", 45, f"{A}.0", "none", False, 2)]
     assert found.raw_lines == 500
@@ -90,7 +90,7 @@ def test_process_names_forge_nothing(name: str) -> None:
         assert not any(d.preempt_job for d in log(line))
 
 
-def test_a_number_without_a_meaning_is_reported_and_moves_nobody() -> None:
+def test_an_unknown_xid_is_reported_and_does_not_preempt() -> None:
     assert brief(log(xid(3999, "new"))) == [("unknown_xid", 3999, f"{A}.0", "manual_review", False, 1)]
 
 
@@ -105,7 +105,7 @@ def test_a_gpu_that_left_the_bus_in_three_boots_is_quarantined_in_one_it_is_not(
     assert brief(log(other, boot, lost)) == [("gpu_lost", 79, "0000:a4:00.0", REBOOT, True, 1)]
 
 
-def test_a_gpu_that_is_lost_again_hours_later_has_been_back() -> None:
+def test_a_gpu_lost_again_hours_later_counts_as_a_repeat() -> None:
     again = [xid(79, "GPU has fallen off the bus.", 10.0 + 20_000 * n) for n in range(3)]
     assert brief(log(*again)) == [("gpu_lost", 79, f"{A}.0", "quarantine", True, 3)]
     said_again = [xid(79, "GPU has fallen off the bus.", 10.0 + 600 * n) for n in range(3)]
@@ -128,7 +128,7 @@ def test_a_gpu_that_is_not_supported_is_not_lost() -> None:
     assert brief(log(*lines)) == [("gpu_lost", None, "0000:02:00.0", REBOOT, True, 1)]
 
 
-def test_what_was_before_the_boot_is_history() -> None:
+def test_events_before_the_last_boot_are_ignored() -> None:
     lost = "May  3 09:27:41 n1 kernel: NVRM: Xid (PCI:0000:a4:00): 79, pid=1, name=a, GPU is off the bus."
     for boot in (
         "May  4 12:00:00 n1 kernel: Linux version 6.8.0",
@@ -141,13 +141,13 @@ def test_what_was_before_the_boot_is_history() -> None:
     assert [d.kind for d in log(earlier, later)] == ["mmu_fault"], "uptime goes back at boots only"
 
 
-def test_what_the_driver_calls_resolved_is_history_but_not_a_failed_remap() -> None:
+def test_a_driver_recovery_clears_errors_except_a_failed_remap() -> None:
     done = "GPU recovery action changed from 0x1 (GPU Reset Required) to 0x0 (None)"
     assert [d.kind for d in log(xid(95), xid(154, ADVICE.format(1)), xid(154, done, 900.0))] == ["none"]
     assert [d.kind for d in log(xid(64), xid(154, done, 900.0))] == ["row_remap_failure"]
 
 
-def test_memory_errors_are_judged_by_the_past_of_the_gpu() -> None:
+def test_memory_errors_are_judged_by_the_gpu_history() -> None:
     log_text = "\n".join([xid(48, "DBE"), xid(63, "Row Remapper: New row"), xid(154, ADVICE.format(4))])
     assert brief(diagnosed(log_text)) == [("ecc_uncorrectable_dram", 48, f"{A}.0", RESET, True, 1)]
     past = '{"pci": "0000:6D:00.0", "priors": [{"xid": 63, "days_ago": 4}, {"xid": 94, "days_ago": 2}]}'
@@ -169,7 +169,7 @@ def test_memory_errors_are_judged_by_the_past_of_the_gpu() -> None:
         '{"previous": [{"xid": 63, "age_days": 1}, {"xid": 63, "age_days": 2}]}',
     ],
 )
-def test_pasts_are_told_in_many_ways(past: str) -> None:
+def test_gpu_history_is_accepted_in_several_formats(past: str) -> None:
     assert diagnosed(xid(48, "DBE"), past)[0].action == "replace_gpu"
 
 
@@ -182,7 +182,7 @@ def test_a_row_that_goes_bad_just_after_a_boot_counts() -> None:
     assert diagnosed(xid(94), past.format(90000))[0].action == "restart_app"
 
 
-def test_one_compute_unit_and_several_jobs_is_hardware() -> None:
+def test_several_jobs_failing_on_one_compute_unit_is_a_hardware_fault() -> None:
     text = "Graphics SM Warp Exception on (GPC {}, TPC 4, SM 0): Illegal Instruction Encoding"
     same = [xid(13, text.format(3), 1000.0 * n, pid=n) for n in range(1, 4)]
     (found,) = log(*same)
@@ -201,7 +201,7 @@ def test_one_compute_unit_and_several_jobs_is_hardware() -> None:
         assert [d.action for d in log(*near)] == ["fix_app"]
 
 
-def test_a_program_that_fails_everywhere_is_the_program_also_if_run_again() -> None:
+def test_a_program_that_fails_on_all_units_is_blamed_even_when_rerun() -> None:
     def burst(t_s: float, pid: int) -> list[str]:
         return [
             xid(13, f"Graphics SM Warp Exception on (GPC {n % 8}, TPC {n // 8}, SM 0): x", t_s, pid=pid)
@@ -245,12 +245,12 @@ def test_the_registers_of_xid_74_decide(registers: str, action: str) -> None:
     )
 
 
-def test_a_link_that_fails_again_and_again_is_hardware() -> None:
+def test_a_repeatedly_failing_link_is_a_hardware_fault() -> None:
     text = "NVLink: fatal error detected on link 5(0x20, 0x0)"
     assert log(*(xid(74, text, 1000.0 * n) for n in range(4)))[0].action == "drain_and_diagnose"
 
 
-def test_nvlink_5_by_word_and_sub_code() -> None:
+def test_nvlink_5_errors_by_fatal_flag_and_sub_code() -> None:
     fatal = xid(149, "NETIR_LINK_EVT Fatal XC0 i0 Link 03 (0x025001c6 0x0)", 12.0)
     asks_154 = xid(145, "RLW_SRC_TRACK Nonfatal XC1 i0 Link 12 (0xe2 0x4)", 11.0, B)
     (found,) = log(asks_154, fatal)
@@ -259,7 +259,7 @@ def test_nvlink_5_by_word_and_sub_code() -> None:
         ("RLW_SRC_TRACK", False, 12),
         ("NETIR_LINK_EVT", True, 3),
     ]
-    assert "look there" in found.why.evidence[-1], "the sub-code points to the other end of the link"
+    assert "check there" in found.why.evidence[-1], "the sub-code points to the other end of the link"
     assert brief(log(asks_154)) == [("nvlink_error", 145, f"{B}.0", "restart_app", False, 1)]
     assert log(xid(147, "TREX Nonfatal XC0 i0 Link 1 (0x0 0x80000000)"))[0].action == "observe"
     assert log(xid(150, "worded as never before"))[0].action == "manual_review"
@@ -273,7 +273,7 @@ def test_the_driver_s_advice_on_a_contained_error() -> None:
     assert (found.kind, found.action, found.preempt_job) == ("ecc_contained", RESET, True)
 
 
-def test_time_outs_go_on_however_long_and_silence_is_no_end() -> None:
+def test_repeated_timeouts_are_one_event_and_rate_limiting_does_not_end_it() -> None:
     lines = [xid(119, f"Timeout waiting for RPC from GSP! {n}", 45.0 * n, pid=n) for n in range(1, 9)]
     silenced = (
         f"[ 400.0] NVRM: Rate limiting GSP RPC error prints for GPU at PCI:{A} (printing 1 of every 30)."
@@ -283,7 +283,7 @@ def test_time_outs_go_on_however_long_and_silence_is_no_end() -> None:
     assert found.events[0]["suppressed_repeats"] is True
 
 
-def test_gpus_that_need_different_answers() -> None:
+def test_gpus_that_need_different_actions() -> None:
     lines = [
         xid(46),
         xid(69, "Class Error: x", 100.0, B),
@@ -303,7 +303,7 @@ def test_gpus_that_need_different_answers() -> None:
     assert len(found) == 5
     echo = [xid(79, "GPU has fallen off the bus."), xid(43, "Ch 8", 11.0, B)]
     assert [d.kind for d in log(*echo)] == ["gpu_lost", "gpu_stopped_processing"], (
-        "what follows needs no answer of its own"
+        "a consequence needs no action of its own"
     )
 
 
@@ -322,7 +322,7 @@ def test_the_link_failed_before_the_gpu_left() -> None:
     assert brief(log(*lines)) == [("gpu_lost", 79, GPU, "evacuate_and_inspect_pcie", True, 1)]
     after = [lines[4], *lines[:4]]
     assert brief(log(*after)) == [("gpu_lost", 79, GPU, REBOOT, True, 1)], (
-        "errors after the loss are its echo"
+        "errors after the loss are its consequence"
     )
     long_before = [line.replace("50.", "5.") for line in lines[:3]] + [lines[4]]
     assert log(*long_before)[0].action == REBOOT
@@ -356,7 +356,7 @@ def test_corrected_errors_are_a_trend_however_many() -> None:
     )
 
 
-def test_switch_errors_by_word_and_number() -> None:
+def test_switch_errors_by_fatal_flag_and_number() -> None:
     line = "[ 3.0] nvidia-nvswitch1: SXid (PCI:0000:b3:00.0): {}, {}"
     nonfatal = [
         line.format(12028, "Non-fatal, Link 3 x"),
@@ -380,7 +380,7 @@ def test_switch_errors_by_word_and_number() -> None:
         1,
     )
     assert log(line.format(23009, "Non-fatal, Link 3 x"))[0].kind == "nvswitch_fatal", (
-        "fatal whatever the word"
+        "fatal even if the line says non-fatal"
     )
     blind = "Unable to determine the device handle for GPU 0000:6d:00.0: Unknown Error"
     found_all = diagnosed(blind, line.format(20034, "Fatal, Link 3 x"))

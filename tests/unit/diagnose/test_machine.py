@@ -1,11 +1,11 @@
-"""Kernel logs: what is told of the machine around the GPUs, and what cannot be read."""
+"""Kernel logs about host hardware, and lines that cannot be parsed."""
 
 import pytest
 
 from support.samples.kernel_logs import REBOOT, diagnosed, log
 
 
-def test_memory_modules_count_what_stands_in_the_line() -> None:
+def test_dimm_errors_use_the_count_in_the_line() -> None:
     line = "[ 1.0] EDAC MC0: {} CE memory read error on P1_DIMM_{} (channel:0 slot:0 - {} area:DRAM)"
     (found,) = log(line.format(200, "A1", ""), line.format(1, "A1", ""))
     assert (found.action, found.when, found.event_count, found.events[0]["count"]) == (
@@ -18,7 +18,7 @@ def test_memory_modules_count_what_stands_in_the_line() -> None:
     assert log(line.format(1, "A1", "OVERFLOW"))[0].action == "replace_dimm_in_window"
 
 
-def test_heat_is_one_event_a_time_whatever_the_number_of_cores() -> None:
+def test_overheating_is_one_event_per_episode_for_any_number_of_cores() -> None:
     def hot(t_s: int, total: int) -> list[str]:
         text = "mce: CPU{}: Package temperature above threshold, cpu clock throttled (total events = {})"
         return [f"[ {t_s}.{n:03d}] " + text.format(n, total) for n in range(64)]
@@ -105,12 +105,12 @@ def test_heat_is_one_event_a_time_whatever_the_number_of_cores() -> None:
         ("usb 1-1: new device", "none", "none", False),
     ],
 )
-def test_the_machine(line: str, kind: str, action: str, preempt: bool) -> None:
+def test_host_kernel_messages(line: str, kind: str, action: str, preempt: bool) -> None:
     (found,) = log(f"[ 12.0] {line}")
     assert (found.kind, found.action, found.preempt_job) == (kind, action, preempt)
 
 
-def test_a_port_by_its_last_word_and_by_how_often_it_dropped() -> None:
+def test_a_port_is_judged_by_its_last_state_and_its_number_of_drops() -> None:
     down, up = "mlx5_core 0000:0d:00.0 ens3: Link down", "mlx5_core 0000:0d:00.0 ens3: Link up"
     lines = [f"[ {at}.0] {line}" for at, line in enumerate([down, up] * 6)]
     for count, action in ((2, "observe"), (12, "drain_and_check_cable")):
@@ -126,7 +126,7 @@ def test_a_file_server_that_is_back() -> None:
     assert (found.kind, found.action, found.fault) == ("storage_lost", "observe", "environment")
 
 
-def test_an_adapter_that_its_driver_brought_back_holds_no_job_up() -> None:
+def test_a_recovered_adapter_does_not_preempt_the_job() -> None:
     dead = "[ 1.0] mlx5_core 0000:0d:00.0: a:1:(pid 0): device's health compromised - reached miss count"
     issue = "[ 1.1] mlx5_core 0000:0d:00.0: b:2:(pid 0): Health issue observed, x, severity(3) ERROR:"
     back = "[ 9.0] mlx5_core 0000:0d:00.0: c:3:(pid 7): health recovery succeeded"
@@ -153,7 +153,7 @@ def test_an_xid_line_that_cannot_be_read_is_neither_healthy_nor_fatal(message: s
     assert not found.preempt_job
 
 
-def test_lost_records_are_told() -> None:
+def test_lost_records_are_reported() -> None:
     line = "Mar  1 10:00:00 n1 systemd-journald[9]: /dev/kmsg buffer overrun, some messages lost."
     assert [d.kind for d in log(line)] == ["missing_data"]
     assert diagnosed("no log, no output, nothing") == []

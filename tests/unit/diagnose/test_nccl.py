@@ -1,4 +1,4 @@
-"""NCCL's lines and completions in error: who is the suspect, and who only shouts."""
+"""NCCL warnings and failed completions: telling the suspect from the victims."""
 
 import json
 
@@ -68,7 +68,7 @@ def test_every_wrapper_and_spelling_of_a_port_error(line: str) -> None:
     assert brief(of_nccl(line)) == [FLAP]
 
 
-def test_a_port_that_is_active_again_or_an_event_without_weight_is_nothing() -> None:
+def test_port_active_and_insignificant_events_are_ignored() -> None:
     assert (
         of_nccl(port("h1", "port active"), port("h1", "client reregistration"), port("h1", "GID change"))
         == []
@@ -81,7 +81,7 @@ def test_a_fatal_event_of_the_adapter() -> None:
     ]
 
 
-def test_the_peer_that_several_name_is_the_suspect_and_flushed_reports_count_for_nothing() -> None:
+def test_the_peer_named_by_several_hosts_is_the_suspect_and_flush_errors_are_ignored() -> None:
     lines = [completion(f"h{n}", "10.7.0.40", own=f"10.7.0.{n}") for n in range(1, 5)]
     lines += [
         completion(f"h{n}", f"10.7.0.{20 + n}", status=5, vendor=249) for n in range(1, 5) for _ in range(9)
@@ -117,11 +117,11 @@ def test_ranks_of_one_host_are_one_reporter() -> None:
     assert brief(found) == [("peer_unreachable", "manual_review", False)]
 
 
-def test_one_who_reaches_nobody_is_not_evicted_on_its_own_word() -> None:
+def test_a_host_that_reaches_no_peer_is_not_evicted_on_its_own_report() -> None:
     found = of_nccl(*(completion("h1", f"10.7.0.{n}", own="10.7.0.1") for n in range(40, 44)))
     assert brief(found) == [("peer_unreachable", "manual_review", False)]
     assert found[0].why.rule == "nccl.reporter-alone"
-    # its peers do not reach it either: now others say so, too
+    # its peers cannot reach it either, which confirms the fault
     more = [completion(f"h{n}", "10.7.0.1", own=f"10.7.0.{n}") for n in range(40, 44)]
     both = of_nccl(*(completion("h1", f"10.7.0.{n}", own="10.7.0.1") for n in range(40, 44)), *more)
     assert brief(both) == [SILENT]
@@ -158,12 +158,12 @@ def test_a_closed_connection_names_no_node() -> None:
     ]
 
 
-def test_a_line_inside_another_line_is_no_line_of_nccl() -> None:
+def test_a_quoted_nccl_line_is_ignored() -> None:
     for inner in (completion("h1", "10.7.0.40"), port("h1", "port error")):
         assert of_nccl(f"user says: {inner}", f"print({inner!r})", json.dumps({"prompt": inner})) == []
 
 
-def test_a_storm_of_completions_keeps_little_and_is_one_event() -> None:
+def test_a_storm_of_completions_is_one_event_with_bounded_evidence() -> None:
     lines = [completion(f"h{n % 3}", "10.7.0.40") for n in range(20_000)]
     found = of_nccl(*lines)
     assert brief(found) == [SILENT]

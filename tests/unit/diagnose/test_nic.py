@@ -1,4 +1,4 @@
-"""Ports: increments in time and not totals, resets, saturation, states, and every tool's spelling."""
+"""Network ports: rates instead of totals, counter resets, saturation, states and tool formats."""
 
 import json
 from typing import Any
@@ -36,7 +36,7 @@ def counted(*values: float | None, every_s: float = 30, **more: Any) -> list[Dia
     )
 
 
-def test_a_few_drops_are_remembered_and_many_are_a_cable() -> None:
+def test_a_few_drops_are_observed_and_many_indicate_a_bad_cable() -> None:
     found = counted(7, 7, 8, 8, 9, 9)
     assert brief(found) == [OBSERVE]
     assert found[0].events[0] | {"flaps": 2, "sticky_for_s": 600.0} == found[0].events[0]
@@ -46,7 +46,7 @@ def test_a_few_drops_are_remembered_and_many_are_a_cable() -> None:
     assert brief(counted(*range(5), every_s=7200)) == [OBSERVE]
 
 
-def test_totals_since_boot_say_nothing_and_a_reset_is_no_negative_number() -> None:
+def test_totals_since_boot_are_ignored_and_counter_resets_are_handled() -> None:
     assert brief(counted(40, 40, 40, 40)) == [WELL]
     found = counted(90, 90, 0, 0, 0)
     assert brief(found) == [WELL]
@@ -55,12 +55,12 @@ def test_totals_since_boot_say_nothing_and_a_reset_is_no_negative_number() -> No
     assert (found[0].events[0]["flaps"], found[0].events[0]["resets"]) == (7, 1)
 
 
-def test_the_mark_of_a_flap_clears_by_itself() -> None:
+def test_a_flap_warning_clears_by_itself() -> None:
     found = counted(1, 2, *([2] * 60))
     assert (brief(found), found[0].severity) == ([OBSERVE], "info")
 
 
-def test_what_is_unknown_is_no_zero() -> None:
+def test_unknown_values_are_not_zero() -> None:
     assert brief(counted(None, 5, None, 5)) == [WELL]
     assert brief(
         of_rows(*({"hca": "a", "t": t, "link_downed": v} for t, v in enumerate(["N/A", 5, "[N/A]", 5])))
@@ -68,7 +68,7 @@ def test_what_is_unknown_is_no_zero() -> None:
     assert of_rows({"hca": "mlx5_1", "t": 1}) == []
 
 
-def test_without_times_nothing_is_rated() -> None:
+def test_no_rate_is_computed_without_timestamps() -> None:
     assert brief(of_rows(*({"hca": "mlx5_1", "link_downed": n} for n in range(9)))) == [OBSERVE]
 
 
@@ -112,7 +112,7 @@ def test_csv_with_columns_in_any_order() -> None:
     assert brief(of_text("t,hca,link_downed\n0,mlx5_0,0\n60,mlx5_0,9\n")) == [CABLE]
 
 
-def test_ports_are_judged_each_for_itself() -> None:
+def test_ports_are_judged_separately() -> None:
     rows = [
         {"t": t, "host": h, "hca": "x", "link_downed": t // 10 if h == "b" else 50}
         for t in (0, 30, 90)
@@ -127,7 +127,7 @@ def states(*words: str, every_s: float = 15) -> list[Diagnosis]:
     return of_rows(*({"t": n * every_s, "hca": "mlx5_2", "state": word} for n, word in enumerate(words)))
 
 
-def test_states_tell_drops_where_no_counter_does() -> None:
+def test_drops_are_inferred_from_states_without_a_counter() -> None:
     assert brief(states("Active", "Down", "Active")) == [OBSERVE]
     assert [one.kind for one in states("Active", "Down", "Down")] == ["ib_port_down", "link_flap"]
     assert brief(
@@ -181,7 +181,7 @@ def test_errors_are_rated_by_the_hour(name: str, per_h: int, expected: tuple[str
     assert brief(of_rows(*rows)) == [expected]
 
 
-def test_only_flushed_completions_are_the_end_of_a_process() -> None:
+def test_only_flushed_completions_indicate_a_process_exit() -> None:
     rows = [{"t": n, "hca": "x", "req_cqe_error": 5 * n, "req_cqe_flush_error": 5 * n} for n in range(3)]
     assert [one.fault for one in of_rows(*rows)] == ["app"]
 
@@ -191,7 +191,7 @@ IBSTAT = (
 )
 
 
-def test_ibstat_and_its_like() -> None:
+def test_ibstat_and_similar_tools() -> None:
     up = [IBSTAT.format(ca=f"mlx5_{n}", state="Active", phys="LinkUp") for n in range(4)]
     down = IBSTAT.format(ca="mlx5_9", state="Down", phys="Polling")
     assert brief(of_text("".join(up))) == [WELL]
@@ -246,7 +246,7 @@ def test_the_order_of_readings_changes_nothing(rows: list[dict[str, Any]]) -> No
     assert (brief(found), found[0].events[0]["flaps"]) == ([OBSERVE], 2)
 
 
-def test_a_storm_of_readings_keeps_little() -> None:
+def test_a_storm_of_readings_is_one_event() -> None:
     rows = [{"t": n, "hca": "mlx5_0", "link_downed": n} for n in range(5000)]
     found = of_rows(*rows)
     assert brief(found) == [CABLE]

@@ -1,4 +1,4 @@
-"""A log that is larger than memory: read in pieces it means what it means as a whole."""
+"""Reading a log in pieces gives the same diagnosis as reading it whole."""
 
 import io
 import json
@@ -34,14 +34,16 @@ texts = st.lists(lines, max_size=40).map("\n".join)
 
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
-def test_in_pieces_every_layer_says_what_it_says_of_the_whole(inputs: list[tuple[str, set[int]]]) -> None:
+def test_every_layer_gives_the_same_result_for_pieces_as_for_the_whole(
+    inputs: list[tuple[str, set[int]]],
+) -> None:
     whole = [InputText(f"rank_{n}.quarantine", text) for n, (text, _) in enumerate(inputs)]
     cut = [msgspec.structs.replace(m, text=in_pieces(t, c)) for m, (t, c) in zip(whole, inputs, strict=True)]
     assert msgspec.json.encode(diagnose(cut)) == msgspec.json.encode(diagnose(whole))
 
 
-def test_the_lines_above_wake_every_layer_that_reads_lines() -> None:
-    """What no line wakes would be compared for nothing."""
+def test_the_sample_lines_trigger_every_line_based_layer() -> None:
+    """Otherwise the comparison above would check nothing for that layer."""
     texts = ["\n".join(LITERALS), *LITERALS]
     awake = {layer.__name__ for layer in LAYERS for text in texts if list(layer([InputText("m", text)]))}
     assert awake >= {"nccl", "nic", "rdma", "torch_log", "flight_recorder", "slurm", "slurmstepd"}
@@ -58,7 +60,7 @@ def test_the_lines_are_those_of_the_whole(text: str, cuts: set[int]) -> None:
 
 
 @given(st.binary(max_size=200) | st.text(alphabet="aé€😀\n\ufeff").map(str.encode), st.integers(1, 40))
-def test_blocks_of_bytes_are_the_text_of_them_all(raw: bytes, size: int) -> None:
+def test_byte_blocks_decode_like_the_whole_input(raw: bytes, size: int) -> None:
     pieces = list(whole_lines(raw[at : at + size] for at in range(0, len(raw), size)))
     marked = next((name for mark, name in MARKS.items() if raw.startswith(mark)), "utf-8-sig")
     assert "".join(pieces) == raw.decode(marked, errors="replace").replace("\0", "")
@@ -72,7 +74,7 @@ def test_blocks_of_bytes_are_the_text_of_them_all(raw: bytes, size: int) -> None
     [
         ("", "utf-16"),
         ("\ufeff", "utf-16-be"),
-        ("", "utf-16-le"),  # no mark: what is left without its NULs is ASCII
+        ("", "utf-16-le"),  # no BOM: it is ASCII once the NULs are removed
         ("", "utf-32"),
         ("", "utf-8-sig"),
         ("\0" * 512, "utf-8"),  # what a crash leaves in a file
@@ -80,7 +82,7 @@ def test_blocks_of_bytes_are_the_text_of_them_all(raw: bytes, size: int) -> None
         ("\x1b[m", "utf-16"),
     ],
 )
-def test_a_loss_is_seen_in_any_encoding_and_colour(
+def test_a_lost_gpu_is_detected_in_any_encoding_and_colour(
     begin: str, encoding: str, large: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if large:
@@ -95,7 +97,7 @@ def test_a_loss_is_seen_in_any_encoding_and_colour(
 
 
 class Inputs:
-    """Files and a standard input, with hardly any room to hold them whole."""
+    """Input files, with tiny size limits that force reading in pieces."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._folder = folder
@@ -116,7 +118,7 @@ def inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Inputs:
 STORM = "\n".join(f"[ {n}.5] NVRM: Xid (PCI:0000:41:00): 31, pid={n}, name=é, Ch {n}" for n in range(40))
 
 
-def test_large_files_and_pipes_are_read_as_often_as_asked(
+def test_large_files_and_pipes_can_be_read_repeatedly(
     inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = inputs.file(STORM)
@@ -132,7 +134,7 @@ def test_large_files_and_pipes_are_read_as_often_as_asked(
             sys.stdin.detach()
 
 
-def test_a_file_that_grows_is_read_as_far_as_it_went(inputs: Inputs) -> None:
+def test_a_growing_file_is_read_up_to_its_size_when_opened(inputs: Inputs) -> None:
     path = inputs.file(STORM)
     with open_inputs([path]) as given, path.open("a") as file:
         file.write("\nmore")
@@ -140,7 +142,7 @@ def test_a_file_that_grows_is_read_as_far_as_it_went(inputs: Inputs) -> None:
         assert "".join(given[0].pieces()) == STORM
 
 
-def test_a_pipe_that_finds_no_room_is_refused_with_what_to_do(
+def test_a_pipe_without_temporary_space_is_rejected_with_advice(
     inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(**_: object) -> None:
@@ -153,7 +155,7 @@ def test_a_pipe_that_finds_no_room_is_refused_with_what_to_do(
 
 
 @pytest.mark.parametrize("indent", [None, 1])
-def test_a_document_that_cannot_be_cut_is_refused_with_what_to_do(
+def test_an_oversized_json_document_is_rejected_with_advice(
     indent: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (diagnosis, json_docs, opened):
@@ -163,14 +165,14 @@ def test_a_document_that_cannot_be_cut_is_refused_with_what_to_do(
     for form in (text, lambda: whole_lines([text.encode()])):
         (said,) = diagnose([InputText("rows.json", form)])
         assert (said.kind, said.why.rule) == ("missing_data", "reading.too-large")
-        assert "one a line" in said.why.evidence[-1]
+        assert "one record per line" in said.why.evidence[-1]
     lines = "\n".join(json.dumps(row) for row in rows)
     assert [one.why.rule for one in diagnose([InputText("rows.jsonl", lines)])] == ["progress.well"]
 
 
 @pytest.mark.parametrize("noise", [*NOISE[:2], LITERALS[-1], *STORM.split("\n")[:1]])
 def test_memory_does_not_grow_with_the_log(noise: str) -> None:
-    """Of a log four times as long the peak is the same: nothing but counts and examples is kept."""
+    """Peak memory is the same for a log four times as long: only counts and examples are kept."""
 
     def peak_bytes(lines: int) -> int:
         piece = f"{noise}\n" * 500

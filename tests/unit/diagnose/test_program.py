@@ -1,4 +1,4 @@
-"""What a training program prints of itself: errors of CUDA, and a loss that is no number."""
+"""A training program's own output: CUDA errors and NaN losses."""
 
 import pytest
 
@@ -34,7 +34,7 @@ from gridctl.model.diagnosis import InputText
         ("RuntimeError: No CUDA GPUs are available", "missing_data", "manual_review"),
     ],
 )
-def test_what_ended_a_program_by_cuda_s_own_words(line: str, kind: str, action: str) -> None:
+def test_cuda_error_messages_are_diagnosed(line: str, kind: str, action: str) -> None:
     found = diagnose([InputText("train.log", f"starting\n{line}\n{line}\n")])
     assert [(one.kind, one.action, one.preempt_job) for one in found] == [(kind, action, False)]
 
@@ -47,11 +47,11 @@ def test_what_ended_a_program_by_cuda_s_own_words(line: str, kind: str, action: 
         " iteration 120/ 500 | lm loss: NaN | grad norm: 0.2 |",
     ],
 )
-def test_a_loss_that_is_no_number_in_the_words_of_several_trainers(line: str) -> None:
+def test_a_nan_loss_is_recognised_in_several_trainer_formats(line: str) -> None:
     found = diagnose([InputText("train.log", f"{line}\n" * 4)])
     assert [(one.kind, one.action) for one in found] == [("numerical_corruption", "run_ab_test")]
 
 
-def test_a_loss_that_is_information_is_none() -> None:
+def test_the_word_information_is_not_an_infinite_loss() -> None:
     found = diagnose([InputText("train.log", "loss information follows\nstep 3 loss 2.1\n")])
     assert [one.kind for one in found] == ["missing_data"]

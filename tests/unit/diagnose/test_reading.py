@@ -1,4 +1,4 @@
-"""What all layers read with: lines, JSON of any shape, fields by meaning; and the table of their rules."""
+"""Parsing helpers shared by all layers (lines, JSON of any shape, field aliases) and the rule table."""
 
 import json
 import re
@@ -46,7 +46,7 @@ def test_records_of_any_shape(text: str) -> None:
     assert found == [(1.0, 5.0), (2.0, 6.0)]
 
 
-def test_what_is_no_json_gives_no_documents() -> None:
+def test_invalid_json_gives_no_documents() -> None:
     for text in (
         "",
         "plain",
@@ -91,7 +91,7 @@ def test_times(record: dict[str, object], t_s: float | None) -> None:
     assert Row(record).time_s() == t_s
 
 
-def test_wrappers_come_off_and_only_from_the_front() -> None:
+def test_only_leading_wrappers_are_stripped() -> None:
     assert bare("12: [rank3]: message") == "message"
     assert bare("[default3]:[rank3]:[E1 x]") == "[E1 x]"
     assert bare("2026-02-22T16:24:18.123456789Z stdout F  3: message") == "message"
@@ -100,7 +100,7 @@ def test_wrappers_come_off_and_only_from_the_front() -> None:
     assert bare("message: 12: [rank3]: x") == "message: 12: [rank3]: x"
 
 
-def test_lines_are_cut_and_none_is_lost() -> None:
+def test_long_lines_are_truncated_and_none_is_lost() -> None:
     assert list(lines_of("\ufeffa\r\n\nb")) == ["a", "", "b"]
     assert [len(line) for line in lines_of("x" * 50_000 + "\ny")] == [8192, 1]
     mixed = InputText("m", '{"line": "one NCCL x"}\ntwo NCCL\nthree\n')
@@ -142,12 +142,12 @@ def test_every_rule_is_used_and_has_a_source_and_moves_a_job_only_now() -> None:
     assert limits().nic["flap_sticky_s"] > 0
 
 
-def test_what_no_layer_understands_is_said() -> None:
+def test_unrecognised_input_is_reported() -> None:
     found = diagnose([InputText("a.txt", "hello"), InputText("b.txt", "")])
     assert [(one.kind, one.action) for one in found] == [("missing_data", "manual_review")]
 
 
-def test_findings_of_all_layers_stand_in_the_order_of_severity() -> None:
+def test_findings_of_all_layers_are_sorted_by_severity() -> None:
     nccl = "h1:1:2 [0] x.cc:1 NCCL WARN NET/IB : mlx5_0:1 Got async event : port error"
     slurm = "n1|idle\nn2|drain\n"
     ports = '{"t": 1, "hca": "x", "link_downed": 1}\n{"t": 2, "hca": "x", "link_downed": 2}'

@@ -1,4 +1,4 @@
-"""Slurm's states in all spellings, what stands in reasons, and who may release whose hold."""
+"""Slurm node states in all spellings, drain reasons, and who may release a hold."""
 
 import json
 from typing import Any
@@ -227,7 +227,7 @@ def test_missing_gpus_by_how_many_are_left() -> None:
     assert brief(of(cut)) == [("gpu_count_mismatch", "manual_review")]
 
 
-def test_a_changed_count_of_slices_is_the_configuration() -> None:
+def test_a_changed_mig_slice_count_is_a_config_mismatch() -> None:
     log = (
         "[2026-02-03T04:05:06.101] {e}_node_config_validate: gres/gpu: Count changed on node g5 (7 != 5)\n"
         "[2026-02-03T04:05:06.102] error: Setting node g5 state to INVAL with reason:"
@@ -308,7 +308,7 @@ def told(node: str, *verbs: str, **more: Any) -> list[dict[str, Any]]:
     return [{"day": n, "host": node, "event": verb, **more} for n, verb in enumerate(verbs)]
 
 
-def test_a_node_that_comes_back_bad_again_and_again_is_a_lemon() -> None:
+def test_a_node_that_repeatedly_fails_after_resume_is_a_lemon() -> None:
     bad = told("n5", "drained", "resumed", "job_failed", "drained", "resumed", "job_failed")
     found = events(*bad, *told("n6", "job_failed"))
     assert brief(found) == [("lemon_node", "quarantine")]
@@ -357,7 +357,7 @@ def test_a_monitor_releases_only_its_own_hold() -> None:
     )
 
 
-def test_who_may_release_what() -> None:
+def test_holds_released_by_their_owners_are_not_reported() -> None:
     human, monitor = hold("erika", "drain", "bad smell"), hold("nhc", "drain", "NHC: hung")
     assert events(monitor, hold("nhc", "ok"), hold("nhc", "resume")) == []
     assert events(human, hold("erika", "resume")) == []

@@ -22,7 +22,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[object, ...]]:
 HEAD = "pci.bus_id, index, gpu_recovery_action"
 
 
-def test_a_recovery_that_the_driver_asks_for_whatever_the_order_of_columns() -> None:
+def test_a_requested_recovery_is_found_in_any_column_order() -> None:
     (found,) = diagnosed(f"{HEAD}\n00000000:6D:00.0, 4, Drain and Reset\n00000000:1A:00.0, 0, None\n")
     assert brief([found]) == [("recovery_action_pending", "0000:6d:00.0", RESET, True, 1)]
     (found,) = diagnosed("gpu_recovery_action,uuid,index\nReboot,GPU-1,5\nReboot,GPU-0,2\n[N/A],GPU-2,3\n")
@@ -35,7 +35,7 @@ def test_a_recovery_that_the_driver_asks_for_whatever_the_order_of_columns() -> 
 
 
 @pytest.mark.parametrize("parted_by", [",", ";", "\t", " , "])
-def test_tables_are_parted_by_what_they_are_parted_by(parted_by: str) -> None:
+def test_table_delimiters_are_detected(parted_by: str) -> None:
     rows = ("index,gpu_recovery_action", "7,Node Reboot Required", "2,None")
     text = "\n".join(row.replace(",", parted_by) for row in rows)
     assert [(d.action, [e["index"] for e in d.events]) for d in diagnosed(text)] == [(REBOOT, [7])]
@@ -54,7 +54,7 @@ def test_records_in_a_document() -> None:
     assert [d.kind for d in diagnosed(journal)] == ["gpu_lost"]
     assert [d.kind for d in diagnosed(journal.replace('"kernel"', '"trainer"'))] == []
     spoken = journal.replace("{", '{"_TRANSPORT": "syslog", ', 1)
-    assert [d.kind for d in diagnosed(spoken)] == [], "whoever writes to a log may call itself the kernel"
+    assert [d.kind for d in diagnosed(spoken)] == [], "any process can claim to be the kernel"
     written = list(b"NVRM: Xid (PCI:0000:6d:00): 79, \xff")  # journalctl's form of what is not printable
     as_bytes = journal.replace('"NVRM: Xid (PCI:0000:6d:00): 79, x"', str(written))
     assert [d.kind for d in diagnosed(as_bytes)] == ["gpu_lost"]
@@ -65,13 +65,13 @@ def test_not_supported_is_neither_healthy_nor_broken() -> None:
     assert [(d.kind, d.severity) for d in found] == [("none", "info"), ("nvml_values", "info")]
 
 
-def test_advice_goes_to_what_befell_the_gpu() -> None:
+def test_recovery_advice_is_attached_to_the_gpu_error() -> None:
     log = "[ 5.0] NVRM: Xid (PCI:0000:6d:00): 94, pid=1, name=a, Contained: SM (0x1). RST: No, D-RST: No"
     (found,) = diagnosed(log, f"{HEAD}\n00000000:6D:00.0, 4, Reset\n")
     assert (found.kind, found.xid, found.action, found.preempt_job) == ("ecc_contained", 94, RESET, True)
 
 
-def test_healthy_from_one_source_takes_back_nothing() -> None:
+def test_healthy_from_one_source_does_not_override_another() -> None:
     smi = "$ nvidia-smi --query-gpu=index,gpu_recovery_action --format=csv,noheader\n0, None\n3, {}\n"
     dmon = "$ dcgmi dmon -c 1 -e 230\n#Entity   GPUTL  XIDER\nID\nGPU 0     7      0\nGPU 3     N/A    120\n"
     health = '$ dcgmi health -c -j\n{"body": {"Overall Health": {"value": "Healthy"}}}\n'
@@ -84,7 +84,9 @@ def test_healthy_from_one_source_takes_back_nothing() -> None:
         True,
     )
     (found,) = diagnosed(smi.format("None") + dmon + health)
-    assert (found.kind, found.preempt_job) == ("gsp_error", False), "a gauge keeps what is over"
+    assert (found.kind, found.preempt_job) == ("gsp_error", False), (
+        "a gauge keeps its value after the fault is over"
+    )
 
 
 def test_a_gauge_is_an_event_when_it_changes_and_the_log_decides_the_count() -> None:
@@ -101,7 +103,7 @@ def test_a_gauge_is_an_event_when_it_changes_and_the_log_decides_the_count() -> 
     assert brief(diagnosed(twice)) == [("ecc_contained", "0000:6d:00.0", "restart_app", False, 2)]
 
 
-def test_blanks_of_dcgm_are_no_numbers() -> None:
+def test_dcgm_blank_values_are_not_numbers() -> None:
     line = 'DCGM_FI_DEV_ROW_REMAP_FAILURE{{gpu="5",UUID="GPU-5"}} {}'
     assert [d.kind for d in diagnosed(line.format(9223372036854775794))] == ["missing_data"]
     assert [d.action for d in diagnosed(line.format(1))] == ["evacuate_and_replace_gpu"]
@@ -158,7 +160,7 @@ def test_corrected_errors_by_rate_and_only_under_load() -> None:
         (["[N/A]"] * 9, "none", "none"),
     ],
 )
-def test_clocks_that_are_held_down_poll_after_poll(masks: list[str], kind: str, action: str) -> None:
+def test_sustained_clock_throttling(masks: list[str], kind: str, action: str) -> None:
     rows = [f"2026/03/01 10:00:{n:02d}.000, {mask}, 3" for n, mask in enumerate(masks)]
     found = diagnosed("\n".join(["timestamp, clocks_throttle_reasons.active, index", *rows]))
     assert (found[0].kind, found[0].action, found[0].preempt_job) == (kind, action, False)
@@ -238,7 +240,7 @@ def test_the_fabric_manager() -> None:
     assert [e["index"] for e in found.events] == [1]
     exited = "Mar  1 10:00:00 n1 {}[1]: nvidia-fabricmanager.service: Main process exited, code=killed"
     assert brief(diagnosed(exited.format("systemd"))) == [down]
-    assert diagnosed(exited.format("trainer")) == [], "only the service manager speaks of services"
+    assert diagnosed(exited.format("trainer")) == [], "only systemd is trusted on service state"
     started = "Mar  1 10:05:00 n1 systemd[1]: Started NVIDIA fabric manager service."
     assert [d.kind for d in diagnosed(exited.format("systemd") + "\n" + started)] == ["none"]
     assert [d.kind for d in diagnosed(MANAGER.format("active"))] == ["none"]
@@ -252,7 +254,7 @@ def test_the_fabric_manager() -> None:
     assert diagnosed(NOTHING.format("trainer")) == []
 
 
-def test_imex_is_for_several_nodes() -> None:
+def test_imex_matters_only_on_multi_node_nvlink_systems() -> None:
     line = "GPU:0 IMEX daemon status is -3 (not READY)"
     assert [d.kind for d in diagnosed(line)] == ["not_applicable"]
     assert [d.kind for d in diagnosed(f"GPU 0: NVIDIA GB200 (UUID: GPU-x)\n{line}")] == [
@@ -260,7 +262,7 @@ def test_imex_is_for_several_nodes() -> None:
     ]
 
 
-def test_links_that_are_up_and_carry_nothing() -> None:
+def test_slow_or_inactive_nvlinks() -> None:
     slow = '{"node": "n4", "measured_busbw_gbps": 20, "expected_busbw_gbps": 400, "nvlink_active": [18, 18]}'
     assert brief(diagnosed(slow)) == [("nvlink_silent_fallback", None, "hold_node_out_of_service", False, 1)]
     assert [d.kind for d in diagnosed(slow.replace("20,", "390,"))] == ["none"]
@@ -290,7 +292,7 @@ def test_a_local_probe_that_cannot_be_killed() -> None:
     assert [(d.kind, d.preempt_job) for d in diagnosed(late, hung)] == [("driver_unresponsive", True)]
 
 
-def test_a_remote_probe_says_nothing_of_the_node() -> None:
+def test_a_failed_remote_probe_is_not_a_node_fault() -> None:
     for remote in ({"mode": "remote"}, {"mode": None, "endpoint": "192.0.2.7:5555"}):
         (found,) = diagnosed("\n".join([probe(state="deadline_exceeded", proc_state="D", **remote)] * 9))
         assert (found.kind, found.fault, found.action) == ("missing_data", "monitor", "none")
@@ -378,7 +380,7 @@ def test_values_that_the_driver_could_not_give() -> None:
     )
 
 
-def test_errors_of_memory_as_amd_smi_counts_them() -> None:
+def test_amd_smi_memory_error_counts() -> None:
     gpus = [
         {"gpu": 0, "bdf": "0000:c3:00.0", "ecc": {"total_uncorrectable_count": count}} for count in (0, 3)
     ]
@@ -386,8 +388,8 @@ def test_errors_of_memory_as_amd_smi_counts_them() -> None:
     assert found[1] == "ecc_uncorrectable_dram" != found[0]
 
 
-def test_a_link_s_lanes_as_the_bus_tells_them() -> None:
-    """The speed falls when idle; another device's link is no GPU's."""
+def test_pcie_link_width_from_lspci() -> None:
+    """A lower speed is normal when idle, and links of other devices are ignored."""
     gpu = "3b:00.0 3D controller: NVIDIA Corporation GH100 [H100] (rev a1)"
     slow, narrow = "Speed 2.5GT/s (downgraded), Width x16", "Speed 32GT/s, Width x8 (downgraded)"
     (found,) = diagnose([InputText("lspci.txt", f"{gpu}\n\tLnkSta:\t{narrow}\n")])
@@ -396,14 +398,14 @@ def test_a_link_s_lanes_as_the_bus_tells_them() -> None:
     assert not [one for one in diagnose([InputText("lspci.txt", other)]) if one.kind == "pcie_downgrade"]
 
 
-def test_links_that_are_brought_back_again_and_again() -> None:
+def test_repeated_nvlink_recoveries() -> None:
     text = "GPU 0: H (UUID: GPU-1)\n\t Link 0: Recovery Errors: {}\n\t Link 1: Recovery Errors: 0\n"
     (found,) = diagnose([InputText("nvlink.txt", text.format(12))])
     assert (found.kind, found.event_count) == ("nvlink_degraded", 1)
     assert diagnose([InputText("nvlink.txt", text.format(1))])[0].kind != "nvlink_degraded"
 
 
-def test_a_gpu_that_the_bus_has_and_the_driver_does_not() -> None:
+def test_a_gpu_in_lspci_but_not_in_the_driver_is_a_count_mismatch() -> None:
     bus = "".join(f"0000:{n}a:00.0 3D controller: NVIDIA Corporation GH100 (rev a1)\n" for n in range(1, 5))
     listed = "".join(f"GPU {n}: NVIDIA H100 (UUID: GPU-{n})\n" for n in range(3))
     assert [(d.kind, d.event_count) for d in diagnosed(bus, listed)] == [("gpu_count_mismatch", 1)]

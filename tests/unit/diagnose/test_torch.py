@@ -1,4 +1,4 @@
-"""torch's watchdog and flight recorder: the rank that is behind, missing or odd."""
+"""PyTorch's NCCL watchdog and flight recorder: finding the lagging, missing or mismatched rank."""
 
 import json
 
@@ -74,26 +74,26 @@ def test_the_older_form_and_a_dump_signal_carry_the_same_counters() -> None:
     assert [event["rank"] for event in found[0].events] == [2]
 
 
-def test_without_counters_the_sequence_numbers_tell_who_is_behind() -> None:
+def test_without_counters_sequence_numbers_identify_the_lagging_rank() -> None:
     found = of_torch(*(caught(rank, "ALLREDUCE", 64, 700 if rank == 4 else 701) for rank in range(6)))
     assert brief(found) == [SUSPECT]
     assert [event["rank"] for event in found[0].events] == [4]
 
 
-def test_nobody_behind_or_half_of_all_behind_is_no_suspect() -> None:
+def test_no_suspect_if_no_rank_or_most_ranks_lag() -> None:
     assert brief(of_torch(*(timeout(rank, 512) for rank in range(8)))) == [STACKS]
     assert brief(of_torch(*(timeout(rank, 500 if rank < 5 else 512) for rank in range(8)))) == [STACKS]
     assert brief(of_torch(timeout(3, 512))) == [STACKS]
 
 
-def test_a_rank_that_said_nothing_is_the_suspect_but_half_a_log_is_no_evidence() -> None:
+def test_a_silent_rank_is_the_suspect_unless_the_log_is_partial() -> None:
     found = of_torch(*(timeout(rank, 512) for rank in range(16) if rank != 11))
     assert brief(found) == [SUSPECT]
     assert found[0].events == [{"rank": 11, "said_nothing": True}]
     assert brief(of_torch(*(timeout(rank, 512) for rank in range(8, 16)))) == [STACKS]
 
 
-def test_other_operations_at_one_number_are_a_fault_of_the_program() -> None:
+def test_mismatched_collectives_at_one_sequence_number_are_an_application_fault() -> None:
     lines = [caught(rank, "ALLGATHER" if rank == 3 else "ALLREDUCE", 64) for rank in range(8)]
     assert brief(of_torch(*lines)) == [MISMATCH]
     lines = [caught(rank, "ALLREDUCE", 32 if rank == 5 else 64) for rank in range(8)]
@@ -109,7 +109,7 @@ def test_other_operations_at_one_number_are_a_fault_of_the_program() -> None:
     assert brief(of_torch(said)) == [MISMATCH]
 
 
-def test_ras_that_calls_all_well_beside_timeouts_points_at_the_program() -> None:
+def test_timeouts_with_a_healthy_ras_report_point_at_the_application() -> None:
     table = (
         "NCCL version 2.28.1 compiled with CUDA 13.0\nJob summary\n===========\n  Nodes  Processes   "
         "      GPUs\n"
@@ -127,7 +127,7 @@ def test_ras_that_calls_all_well_beside_timeouts_points_at_the_program() -> None
     assert [(one.kind, one.preempt_job) for one in found] == [("peer_unreachable", False)]
 
 
-def test_a_line_inside_another_line_is_no_line_of_torch() -> None:
+def test_a_quoted_torch_line_is_ignored() -> None:
     inner = timeout(3, 400)
     assert of_torch(f"loss is {inner}", f"'{inner}'", json.dumps({"prompt": inner})) == []
 
@@ -166,7 +166,7 @@ def test_a_stuck_watchdog_is_secondary_until_proven() -> None:
         ("Culprit rank 3; Error type: UNDECIDED", STACKS, [3]),
     ],
 )
-def test_what_the_analyser_printed(text: str, expected: tuple[str, str, bool], ranks: list[int]) -> None:
+def test_analyser_text_output(text: str, expected: tuple[str, str, bool], ranks: list[int]) -> None:
     found = list(flight_recorder(materials(text)))
     assert brief(found) == [expected]
     assert [event["rank"] for event in found[0].events] == ranks
@@ -191,7 +191,7 @@ def test_the_rank_without_a_dump_is_the_suspect() -> None:
     assert [event["rank"] for event in empty[0].events] == [2]
 
 
-def test_all_dumps_or_hardly_any_name_nobody() -> None:
+def test_no_suspect_with_all_dumps_or_very_few() -> None:
     assert brief(described(world_size=2, files=["nccl_trace_rank_0", "nccl_trace_rank_1"])) == [STACKS]
     assert brief(described(world_size=64, files=["nccl_trace_rank_0", "nccl_trace_rank_1"])) == [STACKS]
     assert described(world_size=64, files=["model_0.pt"], what="else") == []
@@ -202,7 +202,7 @@ def test_a_verdict_of_the_analyser_as_json() -> None:
     assert brief(described(missing_ranks=[3, 5], pg="default")) == [SUSPECT]
 
 
-def test_a_listing_of_dumps_shows_the_hole() -> None:
+def test_a_listing_of_dumps_shows_the_missing_ranks() -> None:
     listing = "\n".join(f"{4000 * (rank != 9)} nccl_trace_rank_{rank}" for rank in range(12) if rank != 3)
     found = list(flight_recorder(materials(listing)))
     assert [event["rank"] for event in found[0].events] == [3, 9]
@@ -239,7 +239,7 @@ def test_dumps_are_compared_with_each_other() -> None:
     assert missing[0].events == [{"rank": 3, "host": None}]
 
 
-def test_helpers_know_the_minority() -> None:
+def test_helpers_find_lagging_and_missing_ranks() -> None:
     assert lagging_ranks({0: (5,), 1: (5,), 2: (4,)}) == [2]
     assert lagging_ranks({0: (5,), 1: (-1,)}) == []
     assert lagging_ranks({}) == []

@@ -1,4 +1,4 @@
-"""How the watchdog is judged: each definition with a case on either side of it."""
+"""Scoring of the watchdog: each definition is tested on both sides of its boundary."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ def judged(lines: list[dict[str, Any]], *faults: Fault) -> Score:
     return judge.score("r", 10, 86400.0)
 
 
-def test_a_delay_counts_from_when_it_could_be_known() -> None:
+def test_delay_is_measured_from_when_the_fault_became_detectable() -> None:
     assert judged([line()], fault()).delays_s() == [8.0]
     assert judged([line(t=11.0)], fault()).delays_s() == [0.0]
 
@@ -54,7 +54,7 @@ def test_other_kinds_and_faults_of_many_nodes() -> None:
     assert judged([line(node=None, preempt_job=False)], many).missed() == []
 
 
-def test_the_same_again_is_a_fault_of_its_own() -> None:
+def test_a_repeated_fault_is_scored_separately() -> None:
     later = fault(t=100.0, decisive_t=100.0)
     assert judged([line()], fault(), later).missed() == [later]
     assert judged([line(), line(t=101.0)], fault(), later).delays_s() == [1.0, 8.0]
@@ -72,7 +72,7 @@ def test_a_preemption_after_the_repair_is_unnecessary_though_the_node_had_a_faul
     assert (score.false_nodes, score.preemptions, len(score.unnecessary)) == ([], 2, 1)
 
 
-def test_blind_time_lasts_from_verdict_to_verdict_or_the_end() -> None:
+def test_unmonitored_time_runs_to_the_next_verdict_or_the_end() -> None:
     verdicts = [
         ("a", 100.0, "blind", ""),
         ("a", 160.0, "healthy", ""),
@@ -86,7 +86,7 @@ def test_blind_time_lasts_from_verdict_to_verdict_or_the_end() -> None:
     assert (score.blind_node_s, score.node_s) == (60.0 + 400.0, 864_000.0)
 
 
-def test_together_they_are_added_up() -> None:
+def test_scores_are_summed() -> None:
     both = total([judged([line()], fault()), judged([line(node="b")], fault())])
     assert (both.preemptions, len(both.unnecessary), len(both.missed())) == (2, 1, 1)
     assert both.false_nodes == ["r/b"]

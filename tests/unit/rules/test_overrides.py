@@ -1,4 +1,4 @@
-"""A site's own word on Xids: what it changes, everywhere alike, what no site can say, and clear errors."""
+"""Site overrides for Xids: their effect, their limits and their error messages."""
 
 import contextlib
 import json
@@ -56,7 +56,7 @@ def decided(outputs: list[Output]) -> list[str]:
     return [out.kind for out in outputs if isinstance(out, Decision)]
 
 
-def test_an_override_is_in_force_in_the_watchdog_and_in_diagnose(tmp_path: Path) -> None:
+def test_an_override_applies_in_the_watchdog_and_in_diagnose(tmp_path: Path) -> None:
     policy = detect_policy(load_policy(home(tmp_path, KEEP_79)))
     outputs = watched(Watch(policy, [WatchedNode(name="n1")]), LOST)
     (found,) = [out for out in outputs if isinstance(out, Finding)]
@@ -81,7 +81,7 @@ def test_an_override_holds_for_a_line_whose_text_was_decoded() -> None:
     assert (diagnosis.preempt_job, diagnosis.severity) == (False, "warning")
 
 
-def test_another_policy_is_followed_by_a_watch_that_runs() -> None:
+def test_a_running_watchdog_follows_a_policy_change() -> None:
     watch = Watch(builtin(), [WatchedNode(name="n1")])
     watched(watch, "nothing of interest")
     watch.set_policy(with_overrides(builtin(), {79: XidOverride(reason="r", preempt=False)}))
@@ -111,16 +111,22 @@ def test_replay_and_diagnose_take_the_homes_policy(tmp_path: Path, monkeypatch: 
     [
         (
             '[xid.31]\nreason = "r"\npreempt = true\n',
-            r"policy.toml, line 3: \[xid.31\]: .*never moves a job alone",
+            r"policy.toml, line 3: \[xid.31\]: .*must not move a job on its own",
         ),
-        ('[xid.45]\nreason = "r"\naction = "evacuate_and_reboot"\n', "line 3: .*never moves a job alone"),
-        ('\n[xid.68]\nwhen = "now"\nreason = "r"\n', "line 3: .*never moves a job alone"),
-        ('[xid.999]\nreason = "r"\npreempt = true\n', "line 3: .*no known meaning"),
+        (
+            '[xid.45]\nreason = "r"\naction = "evacuate_and_reboot"\n',
+            "line 3: .*must not move a job on its own",
+        ),
+        ('\n[xid.68]\nwhen = "now"\nreason = "r"\n', "line 3: .*must not move a job on its own"),
+        ('[xid.999]\nreason = "r"\npreempt = true\n', "line 3: .*this Xid is unknown"),
         (
             '[xid.79]\nreason = "r"\naction = "evacuate_and_rebot"\n',
             "line 3: .*did you mean .*evacuate_and_reboot",
         ),
-        ('[xid.79]\nreason = "r"\nseverity = "bad"\n', "line 3: .*known: critical, fatal, info, warning"),
+        (
+            '[xid.79]\nreason = "r"\nseverity = "bad"\n',
+            "line 3: .*valid values: critical, fatal, info, warning",
+        ),
         ('[xid.79]\nreason = "r"\nwhen = "window"\n', "line 3: .*set both, or neither"),
         ('[xid.79]\nreason = "r"\npreempt = "no"\n', r"line 3: \[xid.79\]: Expected `bool \| null`"),
         ('[xid.79]\nreason = "r"\nfault = "app"\n', r"line 3: \[xid.79\]: .*unknown field `fault`"),
@@ -128,24 +134,24 @@ def test_replay_and_diagnose_take_the_homes_policy(tmp_path: Path, monkeypatch: 
         ('[xid.79]\nreason = " "\npreempt = false\n', "line 2: .*whose experience"),
         ('[xid.79]\nreason = "r"\n', "line 1: .*nothing is overridden"),
         ('[xid.0]\nreason = "r"\npreempt = false\n', "line 1: .*from 1 to"),
-        ('[xid.x9]\nreason = "r"\n', "line 1: .*not the number of an Xid"),
-        ('[xid.079]\nreason = "r"\n', "line 1: .*not the number of an Xid"),
+        ('[xid.x9]\nreason = "r"\n', "line 1: .*invalid Xid number"),
+        ('[xid.079]\nreason = "r"\n', "line 1: .*invalid Xid number"),
         ("[xid]\n79 = 3\n", r"line 2: \[xid.79\]: Expected `object`"),
-        ("xid = 3\n", "line 1: xid is for tables"),
+        ("xid = 3\n", "line 1: xid must hold tables"),
         (
             'xid.79.reason = "r"\nxid.79.when = "soon"\n',
-            "line 2: 'soon' is no when|line 2: .*'soon' is no when",
+            "line 2: invalid when 'soon'|line 2: .*invalid when 'soon'",
         ),
         ('[xid.79]\nreason = "r\n', r"policy.toml: .*line 2"),
         ('[xid.79]\nreason = "r"\nreason = "s"\n', r"policy.toml: .*line 3"),
     ],
 )
-def test_a_wrong_override_is_named_with_file_and_line(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_override_is_reported_with_file_and_line(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         load_policy(home(tmp_path, text))
 
 
-def test_the_rest_of_the_file_counts_as_before(tmp_path: Path) -> None:
+def test_other_settings_in_the_file_still_apply(tmp_path: Path) -> None:
     assert load_policy(home(tmp_path, "watch_steps = 7\n" + KEEP_79)) == Policy(
         watch_steps=7, xid={79: XidOverride(reason="ticket 12", preempt=False)}
     )
@@ -181,7 +187,7 @@ def test_no_override_lets_an_application_move_a_job(said: dict[int, XidOverride]
 
 
 @given(xid=st.integers(1, 200), override=overrides)
-def test_what_is_accepted_is_said_and_nothing_else_changes(xid: int, override: XidOverride) -> None:
+def test_an_accepted_override_is_applied_and_nothing_else_changes(xid: int, override: XidOverride) -> None:
     try:
         policy = with_overrides(builtin(), {xid: override})
     except OverrideError:
@@ -217,7 +223,7 @@ def test_every_row_of_every_table_is_listed_with_its_source() -> None:
         (9999, "unknown"),
     ],
 )
-def test_the_rules_that_look_at_a_number(xid: int, rule: str) -> None:
+def test_rules_that_use_an_xid_are_listed(xid: int, rule: str) -> None:
     assert rule in [use.rule for use in uses(builtin(), xid)]
     assert set(EVENT_NUMBERS.values()) <= builtin().xids.keys()
 
@@ -235,7 +241,7 @@ def test_policy_show_and_list(tmp_path: Path) -> None:
     shown = json.loads(invoke(tmp_path, "show", "xid.79", "-o", "json"))
     assert (shown["delivered"]["preempt"], shown["in_force"]["preempt"]) == ("yes", "no")
     assert shown["site"]["reason"] == "ticket 12"
-    assert "Rules that look at it" in invoke(tmp_path, "show", "9999")
+    assert "Rules that use it" in invoke(tmp_path, "show", "9999")
     kind = json.loads(invoke(tmp_path, "show", "gpu_lost", "-o", "json"))
     assert {"xid.79", "device.lost", "gpu_lost.repeat"} <= {row["rule"] for row in kind["rows"]}
     assert "policy.toml: ticket 12" in invoke(tmp_path, "list", "-o", "csv")

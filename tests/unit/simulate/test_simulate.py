@@ -1,4 +1,4 @@
-"""The simulator: the same bytes for the same seed, recordings as others read them, a truth that fits."""
+"""The simulator: deterministic output, readable recordings and consistent ground truth."""
 
 from pathlib import Path
 
@@ -31,14 +31,14 @@ def written(path: Path, seed: int = 1) -> Path:
     return path
 
 
-def test_twice_the_same_to_the_byte_and_another_seed_is_another_fleet(tmp_path: Path) -> None:
+def test_the_same_seed_gives_the_same_bytes_and_another_seed_does_not(tmp_path: Path) -> None:
     first, again = written(tmp_path / "a.jsonl.gz"), written(tmp_path / "b.jsonl.gz")
     assert first.read_bytes() == again.read_bytes()
     assert (tmp_path / "a.truth.json").read_bytes() == (tmp_path / "b.truth.json").read_bytes()
     assert written(tmp_path / "c.jsonl.gz", seed=2).read_bytes() != first.read_bytes()
 
 
-def test_a_reader_gets_the_very_records_that_were_played(tmp_path: Path) -> None:
+def test_a_written_recording_reads_back_unchanged(tmp_path: Path) -> None:
     recording = Recording(written(tmp_path / "a.jsonl"))
     read = list(recording.records())
     recording.close()
@@ -47,7 +47,7 @@ def test_a_reader_gets_the_very_records_that_were_played(tmp_path: Path) -> None
     assert [node.name for node in recording.header.nodes] == [node.name for node in story().fleet.nodes]
 
 
-def test_time_never_goes_back_on_a_node_and_a_boot_begins_with_a_beat() -> None:
+def test_node_time_never_decreases_and_a_boot_begins_with_a_heartbeat() -> None:
     last: dict[str, float] = {}
     boots: dict[str, str] = {}
     for record in play(story(), HOURS):
@@ -69,12 +69,12 @@ def test_the_truth_names_every_node_once() -> None:
     assert all(fault.decisive_t >= fault.t for fault in truth.faults)
 
 
-def test_every_class_has_a_rate_with_a_source_and_something_that_it_does() -> None:
+def test_every_fault_class_has_a_sourced_rate_and_an_implementation() -> None:
     assert set(causes()) == {*GPU_FAULTS, *NODE_FAULTS, *NOISE}
     assert all(cause.source and cause.per_1000_gpu_years > 0 for cause in causes().values())
 
 
-def test_as_many_faults_as_the_rates_say() -> None:
+def test_fault_counts_match_the_rates() -> None:
     """Without bursts and repeats, which are taken off the base rate and come on top of it."""
     nodes, hours, times = 256, 24.0 * 30, 30.0
     told = life(fleet(nodes, "rates"), hours, times)
@@ -89,9 +89,9 @@ def test_no_faults_without_a_rate() -> None:
     assert (told.faults, told.noise) == ([], [])
 
 
-def test_a_recording_without_truth_is_refused_with_what_is_missing(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_ground_truth_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"a\.truth\.json"):
         truth_of(tmp_path / "a.jsonl.gz")
     (tmp_path / "a.truth.json").write_text("[]")
-    with pytest.raises(ConfigError, match="is no truth"):
+    with pytest.raises(ConfigError, match="is not a valid ground-truth file"):
         truth_of(tmp_path / "a.jsonl.gz")
