@@ -20,7 +20,7 @@ __all__ = ["library", "stub"]  # fixtures
 
 FAST_NAMES = {name for group in FAST for name in group}
 SLOW_NAMES = {name for group in SLOW for name in group}
-#: What the stub answers where no file says otherwise (uncorrectable: 2 in memory, 1 on the chip).
+#: The stub's defaults, unless a file overrides them (uncorrectable: 2 in memory, 1 on the chip).
 STUB_VALUES = """
     temp_c=61 temp_margin_c=39 mem_temp_c=52 power_w=412 power_limit_w=750 sm_clock_mhz=2100
     mem_clock_mhz=1300 util_pct=97 mem_used_mib=3072 mem_total_mib=196592 ecc_sbe_total=5
@@ -30,7 +30,7 @@ STUB_VALUES = """
 EXPECTED = {name: float(value) for name, value in (pair.split("=") for pair in STUB_VALUES.split())}
 VENDOR = b"\x02\x10\xa1\x74"
 ALL_ONES = b"\xff\xff\xff\xff"
-#: As the slow pace, but soon again.
+#: Reads the slow metrics at a short interval.
 PACED = Timing(interval_s=0.02, slow_s=0.05, read_s=60, start_s=60)
 
 
@@ -41,14 +41,14 @@ def listening(
 
 
 @pytest.mark.quick
-def test_everything_is_read_under_the_names_that_nvml_has(stub: AmdStub) -> None:
+def test_all_metrics_are_read_under_the_nvml_names(stub: AmdStub) -> None:
     stub.set("count", 2)
     stub.set("1/temp", 88)
     stub.bus(0, VENDOR)
     stub.bus(1, VENDOR)
 
     async def test(heard: Heard) -> None:
-        assert await heard.says("GPUs are read") == "amdsmi: 2 GPUs are read"
+        assert await heard.says("amdsmi: reading") == "amdsmi: reading 2 GPUs"
         first = await heard.sample()
         assert first["v"] == {**EXPECTED, "lost": 0}
         del first["v"]
@@ -65,7 +65,7 @@ def test_everything_is_read_under_the_names_that_nvml_has(stub: AmdStub) -> None
     assert (FAST_NAMES | SLOW_NAMES).issubset({name for group in (*NVML_FAST, *NVML_SLOW) for name in group})
 
 
-def test_what_firmware_counts_is_read_at_its_own_pace_also_by_a_new_child(stub: AmdStub) -> None:
+def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub: AmdStub) -> None:
     async def test(heard: Heard) -> None:
         for _ in range(20):
             await heard.sample()
@@ -81,7 +81,7 @@ def test_what_firmware_counts_is_read_at_its_own_pace_also_by_a_new_child(stub: 
 
 
 @pytest.mark.parametrize("code", [1, 2, 3, 10, 31, 40, 52])
-def test_what_is_not_supported_is_null_and_no_error(stub: AmdStub, code: int) -> None:
+def test_unsupported_metrics_are_null_without_an_error(stub: AmdStub, code: int) -> None:
     for name in ("temp", "util", "power_limit", "ecc_enabled", "bad_pages", "width", "processes"):
         stub.set(f"0/{name}", f"!{code}")
     null = ["temp_c", "util_pct", "power_limit_w", "ecc_dbe_total", "retired_pages", "pcie_gen", "processes"]
@@ -89,15 +89,15 @@ def test_what_is_not_supported_is_null_and_no_error(stub: AmdStub, code: int) ->
     async def test(heard: Heard) -> None:
         v = (await heard.sample())["v"]
         assert {name: v[name] for name in null} == dict.fromkeys(null)
-        assert (v["power_w"], v["lost"]) == (412, None)  # no /sys: nobody can say
+        assert (v["power_w"], v["lost"]) == (412, None)  # unknown without /sys
         await heard.sample()
         assert [reading for reading in heard.all if reading.kind == "log"] == []
 
     listening(stub, test)
 
 
-def test_how_the_library_says_none_is_null_and_never_zero(stub: AmdStub) -> None:
-    """Each as some release of the library or some series of GPUs does."""
+def test_the_librarys_no_value_markers_become_null_not_zero(stub: AmdStub) -> None:
+    """Each marker is used by some library release or GPU series."""
     for name in ("util", "power_current", "gfx_clock"):
         stub.set(f"0/{name}", 0xFFFF)
     for name in ("mem_clock", "temp", "power_average"):
@@ -119,7 +119,7 @@ def test_how_the_library_says_none_is_null_and_never_zero(stub: AmdStub) -> None
     listening(stub, test)
 
 
-def test_other_series_and_releases_say_it_elsewhere(stub: AmdStub) -> None:
+def test_fallback_fields_of_other_series_and_releases_are_read(stub: AmdStub) -> None:
     stub.set("0/power_current", 0xFFFF)
     stub.set("0/power_average", 300)
     stub.set("0/power_limit", 560)
@@ -131,10 +131,10 @@ def test_other_series_and_releases_say_it_elsewhere(stub: AmdStub) -> None:
     listening(stub, test)
 
 
-def test_a_part_that_is_silent_once_makes_no_sum_that_falls_and_rises(stub: AmdStub) -> None:
+def test_an_unreadable_block_makes_the_ecc_total_null_not_lower(stub: AmdStub) -> None:
     async def test(heard: Heard) -> None:
         await heard.sample(ecc_dbe_total=3)
-        stub.set("0/umc_ue", "!2")  # so the library calls a file that it could not read
+        stub.set("0/umc_ue", "!2")  # the library's status for a file that it could not read
         await heard.sample(ecc_dbe_total=None, ecc_sbe_total=None)
         stub.set("0/umc_ue", 7)
         await heard.sample(ecc_dbe_total=8)
@@ -144,7 +144,7 @@ def test_a_part_that_is_silent_once_makes_no_sum_that_falls_and_rises(stub: AmdS
     listening(stub, test, timing=PACED)
 
 
-def test_an_error_is_null_and_told_once(stub: AmdStub) -> None:
+def test_a_failed_read_is_null_and_reported_once(stub: AmdStub) -> None:
     stub.set("0/power_current", "!12")
 
     async def test(heard: Heard) -> None:
@@ -152,7 +152,7 @@ def test_an_error_is_null_and_told_once(stub: AmdStub) -> None:
         assert line == "gpu:0 (0000:c1:00.0): power_w: AMDSMI_STATUS_IO - I/O Error"
         await heard.sample(power_w=None, temp_c=61)
         stub.clear("0/power_current")
-        await heard.says("no errors any more")
+        await heard.says("no more errors")
         assert [reading.v["line"] for reading in heard.all if reading.kind == "log"].count(line) == 1
         assert {reading.v["source"] for reading in heard.all if reading.kind == "log"} == {"amdsmi"}
 
@@ -160,7 +160,9 @@ def test_an_error_is_null_and_told_once(stub: AmdStub) -> None:
 
 
 @pytest.mark.parametrize("gone", [ALL_ONES, None])
-def test_a_gpu_that_has_left_the_bus_is_lost_and_the_others_go_on(stub: AmdStub, gone: bytes | None) -> None:
+def test_a_gpu_that_fell_off_the_bus_is_lost_and_the_others_are_still_read(
+    stub: AmdStub, gone: bytes | None
+) -> None:
     stub.set("count", 2)
     stub.bus(0, VENDOR)
     stub.bus(1, VENDOR)
@@ -169,11 +171,11 @@ def test_a_gpu_that_has_left_the_bus_is_lost_and_the_others_go_on(stub: AmdStub,
     async def test(heard: Heard) -> None:
         await heard.sample("gpu:1", lost=0)
         stub.bus(1, gone)
-        stub.set("1/temp", "hang")  # as a driver may: it is not even asked
+        stub.set("1/temp", "hang")  # the driver may hang, so it must not be queried
         silent = await heard.sample("gpu:1", lost=None)
         assert set(silent["v"].values()) == {None}
         said = await heard.says("is lost")
-        assert said == "gpu:1 (0000:d1:00.0) is lost: it does not answer on the PCI bus"
+        assert said == "gpu:1 (0000:d1:00.0) is lost: it does not respond on the PCI bus"
         assert (await heard.sample("gpu:1", lost=1))["v"]["temp_c"] is None
         await heard.sample("gpu:0", temp_c=61, lost=0)
         await heard.sample("gpu:1", lost=None)  # a new process looks for it
@@ -188,7 +190,7 @@ def test_a_gpu_that_has_left_the_bus_is_lost_and_the_others_go_on(stub: AmdStub,
     listening(stub, test, timing=timing)
 
 
-def test_a_gpu_that_is_reset_is_silent_and_not_lost(stub: AmdStub) -> None:
+def test_a_gpu_in_reset_is_unknown_not_lost(stub: AmdStub) -> None:
     stub.bus(0, VENDOR)
 
     async def test(heard: Heard) -> None:
@@ -203,8 +205,8 @@ def test_a_gpu_that_is_reset_is_silent_and_not_lost(stub: AmdStub) -> None:
     listening(stub, test)
 
 
-def test_a_gpu_that_sleeps_is_neither_asked_nor_lost(stub: AmdStub) -> None:
-    """Public reports tell of 1048560 errors counted at each look at a GPU that slept."""
+def test_a_suspended_gpu_is_neither_queried_nor_lost(stub: AmdStub) -> None:
+    """Public reports describe 1048560 errors counted at each poll of a suspended GPU."""
     stub.bus(0, ALL_ONES)
     (stub.device(0) / "power").mkdir()
     status = stub.device(0) / "power/runtime_status"
@@ -222,7 +224,7 @@ def test_a_gpu_that_sleeps_is_neither_asked_nor_lost(stub: AmdStub) -> None:
     listening(stub, test, timing=PACED)
 
 
-def test_a_call_that_hangs_is_left_behind_and_the_other_gpus_are_read(stub: AmdStub) -> None:
+def test_a_hung_call_is_abandoned_and_the_other_gpus_are_read(stub: AmdStub) -> None:
     stub.set("count", 2)
 
     async def test(heard: Heard) -> None:
@@ -240,7 +242,7 @@ def test_a_call_that_hangs_is_left_behind_and_the_other_gpus_are_read(stub: AmdS
     listening(stub, test, timing=BRISK)
 
 
-def test_fewer_gpus_than_the_node_has_are_told_and_one_that_is_listed_no_more_is_unknown(
+def test_missing_gpus_are_reported_and_an_unlisted_one_is_unknown(
     stub: AmdStub,
 ) -> None:
     stub.set("count", 2)
@@ -249,7 +251,7 @@ def test_fewer_gpus_than_the_node_has_are_told_and_one_that_is_listed_no_more_is
         await heard.sample("gpu:1", temp_c=61)
         stub.set("count", 1)
         stub.set("0/temp", "crash")
-        await heard.says("1 GPUs are listed by the driver, 2 expected")
+        await heard.says("the driver lists 1 GPU, 2 expected")
         stub.clear("0/temp")
         await heard.says("gpu:1 (0000:d1:00.0) is no longer listed by the driver")
         silent = (await heard.sample("gpu:1"))["v"]
@@ -258,7 +260,7 @@ def test_fewer_gpus_than_the_node_has_are_told_and_one_that_is_listed_no_more_is
     listening(stub, test, timing=BRISK, expected=2)
 
 
-def test_no_driver_is_told_once_and_waited_for(stub: AmdStub) -> None:
+def test_a_missing_driver_is_reported_once_and_retried(stub: AmdStub) -> None:
     stub.set("init", "!34")
 
     async def test(heard: Heard) -> None:
@@ -269,13 +271,13 @@ def test_no_driver_is_told_once_and_waited_for(stub: AmdStub) -> None:
             assert not silent.done()
             await asyncio.sleep(0.01)
         stub.clear("init")
-        assert await silent == "amdsmi: 1 GPUs are read"
+        assert await silent == "amdsmi: reading 1 GPU"
 
     listening(stub, test)
 
 
 @pytest.mark.parametrize("library_is", ["absent", "damaged", "older"])
-def test_without_a_library_that_fits_it_says_so(
+def test_a_missing_or_mismatched_library_is_reported(
     stub: AmdStub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, library_is: str
 ) -> None:
     if library_is == "damaged":
@@ -285,7 +287,9 @@ def test_without_a_library_that_fits_it_says_so(
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
 
     async def test(heard: Heard) -> None:
-        why = await heard.says("AMD SMI cannot be used: libamd_smi.so is missing, or of another release than")
+        why = await heard.says(
+            "AMD SMI cannot be used: libamd_smi.so is missing, or its release does not match"
+        )
         assert ("undefined symbol: amdsmi_" in why) is (library_is == "older")
 
     listening(stub, test)

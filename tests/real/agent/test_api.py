@@ -30,7 +30,7 @@ def agent(world: Fleet) -> Agent:
 
 
 @pytest.mark.quick
-def test_status_tells_what_lives_here(world: Fleet, agent: Agent) -> None:
+def test_status_lists_the_nodes_ranks(world: Fleet, agent: Agent) -> None:
     peer = world.peer(agent, job="j", rank=1, world_size=3)
     peer.send("progress", job="j", rank=1, epoch=0, entries=[[7, 1000.0, 0.25, 2.5, None]])
     wait_for("the step is known", lambda: world.known(agent, peer.session).step == 7)
@@ -63,14 +63,14 @@ def test_sigterm_ends_it_cleanly_and_a_killed_one_starts_again(world: Fleet, age
 
 
 @pytest.mark.parametrize("text", [b"https://127.0.0.1:99999", b"https://127.0.0.1:-1"])
-def test_a_spoilt_hint_of_the_port_stops_no_agent(agent: Agent, text: bytes) -> None:
+def test_an_invalid_saved_port_does_not_stop_the_agent(agent: Agent, text: bytes) -> None:
     agent.end(signal.SIGTERM)
     (agent.home / "url").write_bytes(text)
     agent.start()
     assert agent.client().status().node == "n1"
 
 
-def test_an_agent_does_not_start_on_a_journal_that_somebody_changed(agent: Agent) -> None:
+def test_an_agent_does_not_start_on_a_modified_journal(agent: Agent) -> None:
     client = agent.client()
     client.lease()
     client.op("node.cordon", {"reason": "a test"})
@@ -80,17 +80,17 @@ def test_an_agent_does_not_start_on_a_journal_that_somebody_changed(agent: Agent
     started = run("serve", "--home", str(agent.home))
     assert started.returncode == 1
     assert "record 1 of" in started.stderr
-    assert "find out who did that" in started.stderr
+    assert "find out who changed it" in started.stderr
 
 
 def test_only_one_agent_serves_a_home(world: Fleet, agent: Agent) -> None:
     second = run("serve", "--home", str(agent.home))
     assert second.returncode == 1
-    assert "another agent serves" in second.stderr
+    assert "another agent is running" in second.stderr
     assert agent.client().status().node == "n1"
 
 
-def test_who_shows_no_certificate_of_the_fleet_is_not_served(world: Fleet, agent: Agent) -> None:
+def test_a_client_without_a_fleet_certificate_is_refused(world: Fleet, agent: Agent) -> None:
     with fleet() as strangers:
         strangers.authority.write_identity(strangers.root / "n", "operator", "mallory")
         context = Client(agent.url, strangers.root / "n").context
@@ -115,7 +115,7 @@ def test_only_an_operator_may_act(world: Fleet, agent: Agent, who: str) -> None:
     assert not agent.client().status().cordoned
 
 
-def test_it_renews_its_certificate_before_it_ends(world: Fleet) -> None:
+def test_the_agent_renews_its_certificate_before_it_expires(world: Fleet) -> None:
     loop = Loop()
     try:
         url, stop = loop.run(serve_join(world.authority, "127.0.0.1", 0))
@@ -137,7 +137,7 @@ def test_it_renews_its_certificate_before_it_ends(world: Fleet) -> None:
         world.authority.revoke("viewer/eve")
         newer = world.authority.crl_pem()
         (agent.trust / "crl.pem").write_bytes(newer)
-        (world.authority.trust_dir / "crl.pem").write_bytes(known)  # as of a controller from a backup
+        (world.authority.trust_dir / "crl.pem").write_bytes(known)  # like a controller restored from backup
         agent.start()
         wait_for(
             "it is renewed", lambda: agent.client().status().cert_not_after_unix_s > before.not_after_unix_s
@@ -148,7 +148,7 @@ def test_it_renews_its_certificate_before_it_ends(world: Fleet) -> None:
                 return identity.peer_of(connection.sock, world.trust_of("operator")).serial != before.serial
 
         wait_for("new connections see it", shown)
-        assert (agent.trust / "crl.pem").read_bytes() == newer, "what is newer here stays in force"
+        assert (agent.trust / "crl.pem").read_bytes() == newer, "the newer list is kept"
         loop.run(stop())
     finally:
         loop.close()
@@ -159,7 +159,9 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
 
 
-def test_the_command_line_says_what_is_wrong(world: Fleet, agent: Agent, tmp_path: Path) -> None:
+def test_the_command_line_reports_errors_without_a_traceback(
+    world: Fleet, agent: Agent, tmp_path: Path
+) -> None:
     status = run("status", "--home", str(agent.home))
     assert json.loads(status.stdout)["node"] == "n1"
     assert run("version").stdout.strip() == __version__

@@ -1,4 +1,4 @@
-"""evidence.collect at a real agent: beside everything, once for an id, fetched in parts by operators only."""
+"""evidence.collect on a real agent: needs no lease, runs once per id, and only operators can fetch it."""
 
 import hashlib
 import io
@@ -25,7 +25,7 @@ def world() -> Iterator[Fleet]:
 
 
 def collect(client: Client, op: str = "ev-1") -> OpStatus:
-    """Without a lease: the holder is nobody."""
+    """Collect evidence without holding a lease."""
     return client.op(
         "evidence.collect", {"incident": "i-1"}, id=op, holder="nobody", fence=0, deadline_s=90.0
     )
@@ -45,7 +45,7 @@ def code_of(call: object, *arguments: object) -> str:
 
 
 @pytest.mark.quick
-def test_evidence_is_taken_without_a_lease_while_frozen_and_once_for_an_id(world: Fleet) -> None:
+def test_evidence_is_collected_once_per_id_without_a_lease_while_frozen(world: Fleet) -> None:
     agent = world.agent(config='sources = ["system"]\n').start()
     client = agent.client()
     peer = world.peer(agent, job="j", rank=0, world_size=1)
@@ -75,7 +75,7 @@ def archive_of(agent: Agent, name: str) -> Path:
     return agent.home / "evidence" / f"{name}.tar.gz"
 
 
-def test_who_may_fetch_and_what_is_no_archive(world: Fleet) -> None:
+def test_fetching_needs_an_operator_and_a_valid_archive_name(world: Fleet) -> None:
     agent = world.agent().start()
     client = agent.client()
     assert collect(client).state == "done"
@@ -108,7 +108,7 @@ def test_a_full_or_read_only_disk_is_a_clear_refusal(world: Fleet, options: str,
         subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-def test_an_agent_that_ends_in_it_says_so_and_the_next_one_takes_it_anew(
+def test_an_interrupted_collection_is_reported_and_the_next_agent_can_collect_again(
     world: Fleet, tmp_path: Path
 ) -> None:
     begun = tmp_path / "begun"

@@ -1,4 +1,4 @@
-"""Agents connect to each other before they have to meet."""
+"""Agents connect to each other before a handover needs a channel."""
 
 import signal
 
@@ -10,14 +10,14 @@ __all__ = ["world"]
 
 
 @pytest.mark.quick
-def test_agents_that_were_introduced_meet_over_the_connection_that_they_have(world: Fleet) -> None:
+def test_introduced_agents_reuse_their_connection_for_channel_setup(world: Fleet) -> None:
     first, second, source, chair, request = meeting(world)
     urls = {"n2": second.url, "n3": second.url, "n4": "https://127.0.0.1:1", "n5": "http://[", "n6": ""}
     for who in ("viewer", "n2"):
-        with pytest.raises(Refused, match="is for operator"):
+        with pytest.raises(Refused, match="requires role operator"):
             first.client(who).post("/v1/introduce", {"urls": urls})
     assert first.client().post("/v1/introduce", {"urls": urls}) == ["n2"]
-    wait_for("the one to a node of another name is closed", lambda: len(connections(first, second)) == 1)
+    wait_for("the connection to the wrong node is closed", lambda: len(connections(first, second)) == 1)
     kept = connections(first, second)
     source.send("ask", id=1, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]
@@ -25,6 +25,6 @@ def test_agents_that_were_introduced_meet_over_the_connection_that_they_have(wor
     assert connections(first, second) == kept
     second.end(signal.SIGKILL)
     second.start()
-    wait_for("the chair is back", lambda: world.known(second, chair.session))
+    wait_for("the coordinator is back", lambda: world.known(second, chair.session))
     source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]

@@ -40,7 +40,7 @@ def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
                 seq, digest = process.stdout.readline().split()
                 acknowledged[int(seq)] = digest
             process.send_signal(signal.SIGKILL)
-            for line in process.stdout:  # acknowledged between the last look and the kill
+            for line in process.stdout:  # acknowledged between the last read and the kill
                 if line.endswith("\n"):
                     seq, digest = line.split()
                     acknowledged[int(seq)] = digest
@@ -95,7 +95,7 @@ def append_until_full(log: Journal) -> int:
 
 
 @pytest.mark.parametrize("segment_bytes", [20_000, 1 << 20])
-def test_a_full_disk_is_told_and_outlived(small_disk: Path, segment_bytes: int) -> None:
+def test_a_full_disk_is_reported_and_the_journal_recovers(small_disk: Path, segment_bytes: int) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(b"x" * 100_000)
     folder = small_disk / "journal"

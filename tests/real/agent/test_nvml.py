@@ -20,7 +20,7 @@ from support.services.nvml_stub import Stub, compiled, library, stub
 __all__ = ["library", "stub"]  # fixtures
 
 FAST_NAMES = {name for group in FAST for name in group}
-#: What the stub answers where no file says otherwise (nvlink_crc: fields 38 and 45).
+#: The stub's defaults, unless a file overrides them (nvlink_crc: fields 38 and 45).
 STUB_VALUES = """
     temp_c=41 temp_margin_c=33 mem_temp_c=82 power_w=123.456 power_limit_w=700 sm_clock_mhz=1980
     mem_clock_mhz=2619 throttle=1 util_pct=97 mem_used_mib=3072 mem_total_mib=81920 processes=2
@@ -46,13 +46,13 @@ def listening(
 
 
 @pytest.mark.quick
-def test_everything_is_read_under_the_formats_names(stub: Stub) -> None:
+def test_all_metrics_are_read_under_the_recording_formats_names(stub: Stub) -> None:
     stub.set("count", 2)
     stub.set("1/temp", 88)
     stub.set("1/field230", 2)
 
     async def test(heard: Heard) -> None:
-        assert await heard.says("GPUs are read") == "nvml: 2 GPUs are read, driver 999.10"
+        assert await heard.says("nvml: reading") == "nvml: reading 2 GPUs, driver 999.10"
         first = await heard.sample()
         assert first["v"] == EXPECTED
         assert set(first["v"]) == FAST_NAMES | SLOW_NAMES | {"lost"}
@@ -68,7 +68,7 @@ def test_everything_is_read_under_the_formats_names(stub: Stub) -> None:
     listening(test)
 
 
-def test_what_firmware_keeps_is_read_at_its_own_pace_also_by_a_new_child(stub: Stub) -> None:
+def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub: Stub) -> None:
     stub.set("count", 2)
     once = sorted(
         [
@@ -93,7 +93,7 @@ def test_what_firmware_keeps_is_read_at_its_own_pace_also_by_a_new_child(stub: S
     listening(test, timing=CALM)
 
 
-def test_the_slow_pace_is_a_pace(stub: Stub) -> None:
+def test_slow_metrics_are_read_repeatedly(stub: Stub) -> None:
     async def test(heard: Heard) -> None:
         for _ in range(3):
             await heard.until(lambda reading: "remap_pending" in reading.v.get("v", {}))
@@ -106,7 +106,7 @@ def test_the_slow_pace_is_a_pace(stub: Stub) -> None:
 
 
 @pytest.mark.parametrize("code", [2, 3, 4, 13, 27])
-def test_what_is_not_supported_is_null_and_no_error(stub: Stub, code: int) -> None:
+def test_unsupported_metrics_are_null_without_an_error(stub: Stub, code: int) -> None:
     for name in ("temp", "sbe", "remap_unc", "field230", "field38", "field45", "links", "mig", "throttle"):
         stub.set(f"0/{name}", f"!{code}")
     null = ["temp_c", "ecc_sbe_total", "remap_pending", "recovery_action", "nvlink_crc_total", "nvlink_down"]
@@ -121,7 +121,7 @@ def test_what_is_not_supported_is_null_and_no_error(stub: Stub, code: int) -> No
     listening(test)
 
 
-def test_what_the_driver_marks_as_no_value_is_none_in_every_unit(stub: Stub) -> None:
+def test_the_drivers_no_value_markers_become_null_in_every_unit(stub: Stub) -> None:
     stub.set("garbled", 1)
     for name in ("power_mw", "power_limit_mw"):
         stub.set(f"0/{name}", 0xFFFFFFFF)
@@ -129,7 +129,7 @@ def test_what_the_driver_marks_as_no_value_is_none_in_every_unit(stub: Stub) -> 
         stub.set(f"0/{name}", -1)
 
     async def test(heard: Heard) -> None:
-        assert await heard.says("GPUs are read") == "nvml: 1 GPUs are read"
+        assert await heard.says("nvml: reading") == "nvml: reading 1 GPU"
         v = (await heard.sample())["v"]
         none = {"power_w", "power_limit_w", "mem_used_mib", "ecc_sbe_total", "throttle"}
         assert {name for name, value in v.items() if value is None} == none
@@ -138,7 +138,7 @@ def test_what_the_driver_marks_as_no_value_is_none_in_every_unit(stub: Stub) -> 
     listening(test)
 
 
-def test_an_unknown_error_is_null_and_told_once(stub: Stub) -> None:
+def test_an_unknown_error_is_null_and_reported_once(stub: Stub) -> None:
     stub.set("0/power_mw", "!999")
     stub.set("0/temp", 0xFFFFFFFF)
 
@@ -148,13 +148,13 @@ def test_an_unknown_error_is_null_and_told_once(stub: Stub) -> None:
         v = (await heard.sample())["v"]
         assert (v["power_w"], v["temp_c"], v["sm_clock_mhz"]) == (None, None, 1980)
         stub.clear("0/power_mw")
-        await heard.says("no errors any more")
+        await heard.says("no more errors")
         assert [reading.v["line"] for reading in heard.all if reading.kind == "log"].count(line) == 1
 
     listening(test, timing=Timing(interval_s=0.02, slow_s=0.05))
 
 
-def test_a_gpu_of_which_every_call_fails_is_neither_lost_nor_well(stub: Stub) -> None:
+def test_a_gpu_whose_calls_all_fail_is_neither_lost_nor_healthy(stub: Stub) -> None:
     stub.set("count", 2)
 
     async def test(heard: Heard) -> None:
@@ -169,13 +169,15 @@ def test_a_gpu_of_which_every_call_fails_is_neither_lost_nor_well(stub: Stub) ->
     listening(test)
 
 
-def test_a_lost_gpu_is_a_fact_and_the_others_go_on(stub: Stub) -> None:
+def test_a_lost_gpu_is_reported_and_the_others_are_still_read(stub: Stub) -> None:
     stub.set("count", 3)
 
     async def test(heard: Heard) -> None:
         await heard.sample("gpu:2", lost=0)
         stub.set("1/all", "!15")
-        assert await heard.says("is lost") == "gpu:1 (0000:2a:00.0) is lost: NVML says GPU is lost"
+        assert (
+            await heard.says("is lost") == "gpu:1 (0000:2a:00.0) is lost: NVML reports that the GPU is lost"
+        )
         lost = await heard.sample("gpu:1", lost=1, temp_c=None)
         assert lost["pci"] == "0000:2a:00.0"
         assert {value for name, value in lost["v"].items() if name != "lost"} == {None}
@@ -187,7 +189,7 @@ def test_a_lost_gpu_is_a_fact_and_the_others_go_on(stub: Stub) -> None:
     listening(test, timing=BRISK)
 
 
-def test_a_gpu_that_is_lost_from_the_start_is_told_too(stub: Stub) -> None:
+def test_a_gpu_that_is_lost_from_the_start_is_reported(stub: Stub) -> None:
     stub.set("count", 2)
     stub.set("0/all", "!15")
 
@@ -198,14 +200,14 @@ def test_a_gpu_that_is_lost_from_the_start_is_told_too(stub: Stub) -> None:
     listening(test)
 
 
-def test_names_stay_with_the_slot_when_the_driver_counts_anew(stub: Stub) -> None:
+def test_names_stay_with_the_slot_when_the_driver_renumbers_gpus(stub: Stub) -> None:
     stub.set("count", 3)
 
     async def test(heard: Heard) -> None:
         await heard.sample("gpu:2", lost=0)
-        stub.set("2/all", "!15")  # while a GPU is lost, NVML is started anew now and then
+        stub.set("2/all", "!15")  # while a GPU is lost, NVML is restarted periodically
         await heard.says("gpu:2 (0000:3a:00.0) is lost")
-        # another one is listed no more: NVML's 0 is what was 1, and so on
+        # Another GPU disappears from the list: NVML's index 0 is the former 1, and so on.
         stub.set("0/bus", 0x2A)
         stub.set("1/bus", 0x3A)
         stub.set("1/temp", 77)
@@ -217,7 +219,7 @@ def test_names_stay_with_the_slot_when_the_driver_counts_anew(stub: Stub) -> Non
     listening(test, timing=BRISK)
 
 
-def test_a_call_that_hangs_is_left_behind_and_the_other_gpus_are_read(stub: Stub) -> None:
+def test_a_hung_call_is_abandoned_and_the_other_gpus_are_read(stub: Stub) -> None:
     stub.set("count", 3)
 
     async def test(heard: Heard) -> None:
@@ -230,7 +232,7 @@ def test_a_call_that_hangs_is_left_behind_and_the_other_gpus_are_read(stub: Stub
         stub.set("2/temp", 55)
         await heard.sample("gpu:2", temp_c=55)
         await heard.sample("gpu:0", temp_c=41)
-        await heard.says("driver unresponsive: gpu:1")  # it was asked again
+        await heard.says("driver unresponsive: gpu:1")  # it was queried again
         stub.clear("1/temp")
         await heard.says("gpu:1 (0000:2a:00.0) answers again")
         await heard.sample("gpu:1", lost=0, temp_c=41)
@@ -239,7 +241,7 @@ def test_a_call_that_hangs_is_left_behind_and_the_other_gpus_are_read(stub: Stub
     listening(test, timing=BRISK)
 
 
-def test_an_nvml_that_does_not_start_is_told_and_tried_again(stub: Stub) -> None:
+def test_an_nvml_that_does_not_start_is_reported_and_retried(stub: Stub) -> None:
     stub.set("init", "hang")
     timing = Timing(interval_s=0.02, start_s=2, pause_min_s=0.01, pause_max_s=0.01)
 
@@ -249,24 +251,24 @@ def test_an_nvml_that_does_not_start_is_told_and_tried_again(stub: Stub) -> None
         )
         await heard.says("driver unresponsive")
         stub.clear("init")
-        await heard.says("1 GPUs are read")
+        await heard.says("reading 1 GPU")
         await heard.sample(lost=0)
 
     listening(test, timing=timing)
 
 
-def test_fewer_gpus_than_the_node_has_are_told_and_looked_for(stub: Stub) -> None:
+def test_missing_gpus_are_reported_and_found_when_they_return(stub: Stub) -> None:
     async def test(heard: Heard) -> None:
-        assert await heard.says("expected") == "1 GPUs are listed by the driver, 2 expected"
+        assert await heard.says("expected") == "the driver lists 1 GPU, 2 expected"
         await heard.sample("gpu:0")
         stub.set("count", 2)
-        await heard.says("2 GPUs are read")
+        await heard.says("reading 2 GPUs")
         await heard.sample("gpu:1", temp_c=41)
 
     listening(test, timing=BRISK, expected=2)
 
 
-def test_no_driver_is_told_once_and_waited_for(stub: Stub) -> None:
+def test_a_missing_driver_is_reported_once_and_retried(stub: Stub) -> None:
     stub.set("init", "!9")
 
     async def test(heard: Heard) -> None:
@@ -276,12 +278,12 @@ def test_no_driver_is_told_once_and_waited_for(stub: Stub) -> None:
             assert not silent.done()
             await asyncio.sleep(0.01)
         stub.clear("init")
-        assert await silent == "nvml: 1 GPUs are read, driver 999.10"
+        assert await silent == "nvml: reading 1 GPU, driver 999.10"
 
     listening(test, timing=CALM)
 
 
-def test_without_a_library_it_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_library_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
     (tmp_path / "libnvidia-ml.so.1").write_text("no library")
 
@@ -313,11 +315,11 @@ def test_xids_come_through_nvml_as_the_kernel_prints_them(stub: Stub) -> None:
     listening(test, events=True)
 
 
-def test_no_events_is_said_and_the_values_still_come(stub: Stub) -> None:
+def test_unsupported_events_are_reported_and_samples_still_arrive(stub: Stub) -> None:
     stub.set("events", "!3")
 
     async def test(heard: Heard) -> None:
-        await heard.says("Xid events cannot be had from NVML: Not Supported")
+        await heard.says("cannot get Xid events from NVML: Not Supported")
         await heard.sample(temp_c=41)
 
     listening(test, events=True)
@@ -350,7 +352,7 @@ def test_links_that_are_not_wired_are_not_down(stub: Stub) -> None:
     listening(test, timing=Timing(interval_s=0.02, slow_s=0.05))
 
 
-def test_an_older_driver_is_asked_under_its_names(
+def test_an_older_driver_is_queried_through_its_older_functions(
     tmp_path: Path, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", str(compiled(tmp_path / "old", "-DOLD_DRIVER")))
@@ -363,8 +365,8 @@ def test_an_older_driver_is_asked_under_its_names(
     listening(test)
 
 
-def test_children_that_cannot_even_be_killed_are_few(stub: Stub, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process in uninterruptible sleep takes no signal; here the signal is not sent for a while."""
+def test_the_number_of_unkillable_children_is_bounded(stub: Stub, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process in uninterruptible sleep ignores signals; simulate that by withholding the signal."""
     stub.set("count", 2)
     stub.set("1/temp", "hang")
     spared: list[subprocess.Popen[bytes]] = []
@@ -389,8 +391,8 @@ def test_children_that_cannot_even_be_killed_are_few(stub: Stub, monkeypatch: py
     listening(test, timing=BRISK)
 
 
-def test_the_child_is_light(stub: Stub) -> None:
-    """It is one of two processes of the agent on every node."""
+def test_the_child_imports_no_heavy_modules(stub: Stub) -> None:
+    """The child is one of the agent's two processes on every node."""
     seen = "import sys, gridagent.telemetry.gpu.nvml_child, pynvml; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", seen], check=True, capture_output=True, text=True).stdout
     assert {"aiohttp", "cryptography", "asyncio", "torch", "ssl"} & set(modules.split()) == set()
@@ -406,7 +408,7 @@ def test_the_child_is_light(stub: Stub) -> None:
         (["nvml", "log:/var/log/kern.log?as=kmsg"], False),
     ],
 )
-def test_nvml_tells_xids_where_no_kernel_log_is_read(
+def test_nvml_reports_xids_only_if_no_kernel_log_is_read(
     tmp_path: Path, sources: list[str], events: bool
 ) -> None:
     home = Home(tmp_path)

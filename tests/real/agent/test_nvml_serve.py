@@ -1,4 +1,4 @@
-"""A served agent with eight GPUs: what its pages show, what it weighs, what a hanging driver does to it."""
+"""A running agent with eight GPUs: its metrics, its memory use, and the effect of a hung driver."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ def served(world: Fleet) -> Agent:
 
 
 def children(pid: int) -> list[int]:
-    """Processes of an agent that have not ended."""
+    """Return the agent's live child processes."""
     found = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -55,7 +55,7 @@ def rss_mib(pid: int) -> float:
 
 
 @pytest.mark.quick
-def test_eight_gpus_are_on_the_pages_and_the_agent_is_light(agent: Agent) -> None:
+def test_eight_gpus_are_in_the_metrics_and_the_agent_uses_little_memory(agent: Agent) -> None:
     assert agent.process is not None
     wait_for("all GPUs on the page", lambda: metrics(agent).count("gridagent_gpu_remap_pending{") == 8)
     page = metrics(agent)
@@ -69,7 +69,7 @@ def test_eight_gpus_are_on_the_pages_and_the_agent_is_light(agent: Agent) -> Non
     assert (sample["device"], sample["pci"], sample["serial"]) == ("gpu:0", "0000:1a:00.0", "7700000000")
 
 
-def test_a_hanging_driver_holds_up_neither_the_agent_nor_its_end(agent: Agent, stub: Stub) -> None:
+def test_a_hung_driver_blocks_neither_the_agent_nor_its_shutdown(agent: Agent, stub: Stub) -> None:
     assert agent.process is not None
     client = agent.client()
     stub.set("3/temp", "hang")

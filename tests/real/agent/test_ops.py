@@ -1,4 +1,4 @@
-"""Operations: fenced, frozen, one run at a time, journaled before the effect, the same after a crash."""
+"""Operations: fencing, freezes, one run at a time, journaling before the effect, and crash recovery."""
 
 import os
 import shutil
@@ -49,7 +49,7 @@ def journaled(agent: Agent) -> list[dict[str, Any]]:
 
 
 def held_cut(world: Fleet, agent: Agent, op: str = "op-1") -> tuple[SessionPeer, Background]:
-    """A cut that runs in a session until it is let."""
+    """Start a cutover that blocks in the session until the test releases it."""
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     peer.order(hold="cut")
     agent.client().lease()
@@ -93,7 +93,7 @@ def test_lease_and_fence_outlive_the_agent(world: Fleet, agent: Agent) -> None:
     assert agent.start().client().lease("b", 9)["granted"] is False
 
 
-def test_while_frozen_only_the_way_back_is_open(world: Fleet, agent: Agent) -> None:
+def test_a_freeze_still_allows_abort_and_retire(world: Fleet, agent: Agent) -> None:
     client = agent.client()
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     client.lease()
@@ -116,10 +116,8 @@ def test_while_frozen_only_the_way_back_is_open(world: Fleet, agent: Agent) -> N
     assert client.op("handover.cut", {**session, **CUT}).state == "done"
 
 
-def test_a_freeze_and_a_thaw_are_in_force_also_where_they_cannot_be_written(
-    world: Fleet, agent: Agent
-) -> None:
-    """And are written, without anybody's doing, once that is possible."""
+def test_a_freeze_and_a_thaw_take_effect_even_if_they_cannot_be_saved(world: Fleet, agent: Agent) -> None:
+    """They are saved automatically as soon as that is possible."""
     client = agent.client()
     client.lease()
     file = agent.home / "freeze.json"
@@ -128,7 +126,7 @@ def test_a_freeze_and_a_thaw_are_in_force_also_where_they_cannot_be_written(
     for frozen in (True, False, True):
         reply = client.post("/v1/freeze", {**freeze, "frozen": frozen})
         assert reply["durable"] is False
-        assert "a restart of this agent would undo it" in reply["text"]
+        assert "an agent restart would undo it" in reply["text"]
         assert client.status().frozen == ["fleet"] * frozen
     assert refusal(lambda: client.op("node.cordon", {"reason": "a test"})) == "frozen"
     shutil.rmtree(file)
@@ -140,7 +138,7 @@ def test_a_freeze_and_a_thaw_are_in_force_also_where_they_cannot_be_written(
     assert client.status().frozen == []
 
 
-def test_a_run_has_the_node_until_it_lets_go(world: Fleet, agent: Agent) -> None:
+def test_a_run_holds_the_node_until_it_releases_it(world: Fleet, agent: Agent) -> None:
     peer, running = held_cut(world, agent)
     client = agent.client()
     assert client.status().running_op == "op-1"
@@ -179,7 +177,9 @@ def test_an_operation_that_outlives_its_run_does_not_take_the_node_back(world: F
     assert running.end().state == "done"
     assert client.op("node.cordon", {"reason": "r"}, run="run-2").state == "done"
     cut = {"session": peer.session, "handover": "h1"}
-    assert refusal(lambda: client.op("handover.cut", cut, run="run-1")) == "run-over"  # on its way until now
+    assert (
+        refusal(lambda: client.op("handover.cut", cut, run="run-1")) == "run-over"
+    )  # a request that was delayed
     agent.end(signal.SIGKILL)
     client = agent.start().client()
     wait_for("the session is back", lambda: world.known(agent, peer.session))
@@ -203,7 +203,7 @@ def test_the_same_id_acts_once(world: Fleet, agent: Agent) -> None:
     assert refusal(lambda: agent.client().get("/v1/ops/op-2")) == "not-found"
 
 
-def test_an_op_that_the_agent_died_in_is_interrupted(world: Fleet, agent: Agent) -> None:
+def test_an_op_is_interrupted_if_the_agent_dies_during_it(world: Fleet, agent: Agent) -> None:
     peer, running = held_cut(world, agent)
     agent.end(signal.SIGKILL)
     assert isinstance(running.end(), OSError)
@@ -211,9 +211,9 @@ def test_an_op_that_the_agent_died_in_is_interrupted(world: Fleet, agent: Agent)
     wait_for("the session is back", lambda: world.known(agent, peer.session))
     status = client.op("handover.cut", {"session": peer.session, **CUT}, id="op-1")
     assert status.state == "interrupted"
-    assert "look at the effect" in status.error
+    assert "check whether it took effect" in status.error
     assert client.get("/v1/ops/op-1")["state"] == "interrupted"
-    peer.order(let="cut")  # the late reply answers nobody
+    peer.order(let="cut")  # nobody waits for the late reply
     assert client.op("job.describe", {"session": peer.session}).value["kind"] == "describe"
     assert journal.verify(agent.home / "ops").ok
 
@@ -280,7 +280,7 @@ def cordon_for_ever(client: Client) -> None:
 
 @contextmanager
 def tiny_disk(folder: Path) -> Iterator[None]:
-    """A file system of 64 KiB. Needs the right to mount one."""
+    """Mount a file system of 64 KiB. Needs permission to mount."""
     folder.mkdir(parents=True, exist_ok=True)
     mount = ["mount", "-t", "tmpfs", "-o", "size=64k,mode=700", "tmpfs", str(folder)]
     if os.geteuid() or subprocess.run(mount, capture_output=True).returncode:
@@ -291,7 +291,7 @@ def tiny_disk(folder: Path) -> Iterator[None]:
         subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-def test_only_who_cordoned_uncordons(world: Fleet, agent: Agent) -> None:
+def test_only_the_owner_of_a_cordon_can_uncordon(world: Fleet, agent: Agent) -> None:
     client = agent.client()
     client.lease()
     assert client.op("node.cordon", {"reason": "broken fan", "owner": "ann"}).state == "done"
@@ -306,7 +306,7 @@ def test_only_who_cordoned_uncordons(world: Fleet, agent: Agent) -> None:
     assert not client.status().cordoned
 
 
-def test_what_cannot_be_done_is_refused_and_not_journaled(world: Fleet, agent: Agent) -> None:
+def test_invalid_requests_are_refused_and_not_journaled(world: Fleet, agent: Agent) -> None:
     client = agent.client()
     peer = world.peer(agent, role="spare")
     client.lease()

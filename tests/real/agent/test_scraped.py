@@ -1,4 +1,4 @@
-"""A real agent's page, judged by Prometheus: promtool checks it, and a server scrapes it over mutual TLS."""
+"""A real agent's metrics: promtool checks them, and Prometheus scrapes them over mutual TLS."""
 
 import json
 import shutil
@@ -46,7 +46,7 @@ def world() -> Iterator[Fleet]:
 
 @pytest.fixture
 def agent(world: Fleet) -> Agent:
-    """An agent that has told of every kind of device."""
+    """An agent that has reported every kind of device."""
     agent = world.agent(config='sources = ["replay:devices.jsonl?node=n1"]\n')
     about = {"uuid": "GPU-1", "pci": "0000:1a:00.0", "model": 'H"200'}
     lines = [
@@ -71,7 +71,7 @@ def complaints(text: str) -> tuple[int, list[str]]:
 
 
 @pytest.mark.quick
-def test_promtool_finds_nothing_but_what_dcgm_calls_a_label(agent: Agent) -> None:
+def test_promtool_complains_only_about_dcgm_names(agent: Agent) -> None:
     text = page(agent)
     own = [line for line in text.splitlines(keepends=True) if "DCGM_" not in line]
     assert complaints("".join(own)) == (0, [])

@@ -1,4 +1,4 @@
-"""The Unix socket and what follows from it: hostile bytes, lost processes, meetings, launches, spares."""
+"""The agent's Unix socket: malformed input, lost processes, channel setup, launch specs and spares."""
 
 import json
 import os
@@ -27,7 +27,7 @@ def agent(world: Fleet) -> Agent:
 
 
 def records(agent: Agent, kind: str) -> list[dict[str, Any]]:
-    """The values of all records of a kind that are in the spool by now."""
+    """Return the values of all spooled records of one kind."""
     lines = [
         line for path in sorted(agent.home.glob("spool/*.jsonl")) for line in path.read_bytes().splitlines()
     ]
@@ -81,7 +81,9 @@ def test_odd_values_do_no_harm(world: Fleet, agent: Agent) -> None:
         odd.sendall(framing.frame(wire.Progress(job="x", rank=2**60, epoch=-1, entries=[entry])))
         odd.sendall(framing.frame(wire.Reply(id=12345, ok=True)))
         odd.sendall(framing.frame(wire.Farewell(reason="released")))
-        wait_for("its farewell is told", lambda: [r for r in records(agent, "session") if r.get("reason")])
+        wait_for(
+            "its farewell is reported", lambda: [r for r in records(agent, "session") if r.get("reason")]
+        )
     assert agent.client().status().ranks == []
     with agent.client().stream(0) as stream:
         progress = next(record for record in stream if record["kind"] == "progress")
@@ -92,7 +94,9 @@ def test_odd_values_do_no_harm(world: Fleet, agent: Agent) -> None:
 
 @pytest.mark.parametrize("name", ["../x\x1b[2J", "", "a b", "x" * 10_000])
 @pytest.mark.parametrize("at", ["hello", "progress"])
-def test_what_is_no_name_of_a_job_is_no_session(world: Fleet, agent: Agent, name: str, at: str) -> None:
+def test_a_session_with_an_invalid_job_name_is_refused(
+    world: Fleet, agent: Agent, name: str, at: str
+) -> None:
     odd = [hello(role="rank", job=name)]
     if at == "progress":
         odd = [
@@ -109,11 +113,11 @@ def test_what_is_no_name_of_a_job_is_no_session(world: Fleet, agent: Agent, name
             except ConnectionResetError:
                 pass  # closed with our bytes unread
     assert name not in [rank.job for rank in agent.client().status().ranks]
-    assert agent.log.count("is no name of a job") == 1, "it tries again and again, and is told of once"
+    assert agent.log.count("invalid job name") == 1, "repeated attempts are logged once"
     assert len(agent.log) < 2_000
 
 
-def test_the_socket_is_its_owners_only(agent: Agent) -> None:
+def test_only_its_owner_can_use_the_socket(agent: Agent) -> None:
     assert stat.S_IMODE((agent.home / "agent.sock").stat().st_mode) == 0o600
     if os.geteuid() == 0:
         agent.home.chmod(0o755)
@@ -139,16 +143,16 @@ def test_a_process_that_dies_is_lost_and_one_that_reconnects_is_not(world: Fleet
     wait_for(
         "the zombie is lost", lambda: [r.state for r in agent.client().status().ranks] == ["lost", "training"]
     )
-    assert wait_for("it is told", lambda: [r for r in records(agent, "session") if r["event"] == "lost"])
+    assert wait_for("it is reported", lambda: [r for r in records(agent, "session") if r["event"] == "lost"])
 
 
-def test_a_new_agent_tells_what_processes_wrote_down_that_it_never_met(world: Fleet, agent: Agent) -> None:
+def test_a_new_agent_reports_marks_of_processes_that_it_never_saw(world: Fleet, agent: Agent) -> None:
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     folder = agent.home / "marks"
     folder.mkdir(exist_ok=True)
     mark = f"9 {'ab' * 32}"
     (folder / peer.session).write_text(f"{mark}\n".ljust(96))
-    assert agent.client().status().marks == {}, "it knows this one"
+    assert agent.client().status().marks == {}, "the agent knows this session"
     peer.process.kill()
     agent.end(signal.SIGKILL)
     for number in range(40):
@@ -166,7 +170,7 @@ def test_a_new_agent_tells_what_processes_wrote_down_that_it_never_met(world: Fl
     assert set(marks.values()) == {mark}
 
 
-def test_one_that_stays_away_is_lost_until_it_is_back(agent: Agent) -> None:
+def test_a_disconnected_session_is_lost_until_it_reconnects(agent: Agent) -> None:
     def states() -> list[str]:
         return [spare.state for spare in agent.client().status().spares]
 
@@ -177,11 +181,11 @@ def test_one_that_stays_away_is_lost_until_it_is_back(agent: Agent) -> None:
             wait_for("it is known", lambda: states() == ["parked"])
         wait_for("it is lost, though its process lives", lambda: states() == [])
     assert wait_for(
-        "both are told", lambda: [r["event"] for r in records(agent, "session")] == ["hello", "lost"] * 2
+        "both are reported", lambda: [r["event"] for r in records(agent, "session")] == ["hello", "lost"] * 2
     )
 
 
-def test_a_farewell_leaves_the_proof_of_the_final_state(world: Fleet, agent: Agent) -> None:
+def test_a_farewell_leaves_the_digests_of_the_final_state(world: Fleet, agent: Agent) -> None:
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     peer.send("farewell", reason="finished", step=40, epoch=1, digests={"parameters": "abc"})
     wait_for("it has finished", lambda: agent.client().status().ranks[0].state == "finished")
@@ -189,12 +193,12 @@ def test_a_farewell_leaves_the_proof_of_the_final_state(world: Fleet, agent: Age
     rank = wait_for("it is gone", lambda: [r for r in agent.client().status().ranks if not r.connected])[0]
     assert (rank.state, rank.step, rank.epoch, rank.digests) == ("finished", 40, 1, {"parameters": "abc"})
     event = wait_for(
-        "it is told", lambda: [r for r in records(agent, "session") if r["event"] == "finished"]
+        "it is reported", lambda: [r for r in records(agent, "session") if r["event"] == "finished"]
     )[0]
     assert event["digests"] == {"parameters": "abc"}
 
 
-def test_two_sessions_meet_through_their_agents(world: Fleet) -> None:
+def test_two_sessions_set_up_a_channel_through_their_agents(world: Fleet) -> None:
     _, second, source, chair, request = meeting(world)
     source.send("ask", id=1, kind="meet", args={**request, "url": second.url})
     answer = source.event("answer")
@@ -204,12 +208,12 @@ def test_two_sessions_meet_through_their_agents(world: Fleet) -> None:
     assert (asked["role"], asked["rank"], asked["purpose"]) == ("source", 1, "star")
     second.end(signal.SIGKILL)  # the members are known again after a restart
     second.start()
-    wait_for("the chair is back", lambda: world.known(second, chair.session))
+    wait_for("the coordinator is back", lambda: world.known(second, chair.session))
     source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]
 
 
-def test_a_stranger_meets_nobody(world: Fleet) -> None:
+def test_a_non_member_cannot_set_up_a_channel(world: Fleet) -> None:
     _, second, source, chair, request = meeting(world)
     third = world.agent("n3").start()
 
@@ -218,7 +222,7 @@ def test_a_stranger_meets_nobody(world: Fleet) -> None:
             second.client(who).post("/v1/meet", {"request": {**request, **changed}})
         return caught.value.code
 
-    assert call("n3") == "forbidden"  # a node of the fleet, but not of this hand-over
+    assert call("n3") == "forbidden"  # a node of the fleet, but not of this handover
     assert call("operator") == "forbidden"
     assert call("viewer") == "forbidden"
     assert call("n1", role="survivor", rank=0) == "forbidden"
@@ -234,7 +238,7 @@ def test_a_stranger_meets_nobody(world: Fleet) -> None:
 
 
 def seen_by(peer: SessionPeer) -> Iterator[dict[str, Any]]:
-    """What the session has seen by now, up to an answer that it is sure to get."""
+    """Yield the session's events so far, using a request that is always answered as the end marker."""
     peer.send("ask", id=99, kind="nothing", args={})
     while (event := peer.events.get(timeout=DEADLINE_S))["event"] != "answer":
         yield event
@@ -264,7 +268,7 @@ SECRETS = {"HF_TOKEN": "hush-1", "MY_API_KEY": "hush-2", "TORCH_PASSWORD": "hush
 
 
 def registered(agent: Agent) -> dict[str, Any]:
-    """Rank 1 of job j, as `gridagent exec` leaves it. Returns the launch spec."""
+    """Register rank 1 of job j with `gridagent exec`, and return its launch spec."""
     environment = {
         "RANK": "1",
         "WORLD_SIZE": "3",
@@ -298,7 +302,7 @@ def test_exec_registers_the_launch_and_becomes_the_process(world: Fleet, agent: 
         agent.client().get("/v1/launch?job=..%2F..%2Fetc&rank=1")
     for job in ("../j", "x" * 65, "fleet"):
         wrong = run_exec(agent, {"RANK": "1", "WORLD_SIZE": "3"}, "true", job=job)
-        assert (wrong.returncode, "is no name of a job" in wrong.stderr) == (1, True)
+        assert (wrong.returncode, "invalid job name" in wrong.stderr) == (1, True)
     missing = run_exec(agent, {"RANK": "x"}, "true")
     assert (missing.returncode, "RANK" in missing.stderr) == (1, True)
 
@@ -307,7 +311,7 @@ def specialise(spec: dict[str, Any], spare: SessionPeer) -> dict[str, Any]:
     return {"session": spare.session, "handover": "h1", "launch": spec, "epoch": 0, "step": 5}
 
 
-def test_the_launch_goes_with_the_rank(world: Fleet) -> None:
+def test_the_launch_spec_moves_with_the_rank(world: Fleet) -> None:
     first, second = world.agent("n1").start(), world.agent("n2").start()
     spec = registered(first)
     source = world.peer(first, job="j", rank=1, world_size=3)
@@ -322,7 +326,7 @@ def test_the_launch_goes_with_the_rank(world: Fleet) -> None:
     spare.order(let="specialise")
     assert client.op("handover.specialise", request).state == "done"
     assert world.known(second, spare.session).state == "warm"
-    with pytest.raises(Refused, match="no parked spare"):
+    with pytest.raises(Refused, match="not a parked spare"):
         client.op("handover.specialise", request)
     with pytest.raises(Refused, match="not-found"):
         client.get("/v1/launch?job=j&rank=1")
@@ -345,9 +349,7 @@ def retire(spare: Any, handover: str) -> dict[str, Any]:
     return {"session": spare.session, "handover": handover, "reason": "it ended"}
 
 
-def test_a_spare_is_ended_only_for_the_hand_over_that_it_was_specialised_for(
-    world: Fleet, agent: Agent
-) -> None:
+def test_a_spare_is_retired_only_by_the_handover_that_specialised_it(world: Fleet, agent: Agent) -> None:
     spec = registered(agent)
     spare = world.peer(agent, role="spare")
     client = agent.client()
@@ -355,14 +357,14 @@ def test_a_spare_is_ended_only_for_the_hand_over_that_it_was_specialised_for(
     with pytest.raises(Refused, match="bad-request"):
         client.op("handover.retire", {"session": spare.session, "reason": "an older controller"})
     for _ in range(2):
-        with pytest.raises(Refused, match="parked: it is not hand-over h2's to end"):
+        with pytest.raises(Refused, match="parked: handover h2 cannot retire it"):
             client.op("handover.retire", retire(spare, "h2"))
         agent.end(signal.SIGKILL)
         client = agent.start().client()
         wait_for("the spare is back", lambda: world.known(agent, spare.session))
     assert client.op("handover.specialise", specialise(spec, spare)).state == "done"
     for _ in range(2):
-        with pytest.raises(Refused, match="specialised for hand-over h1") as caught:
+        with pytest.raises(Refused, match="specialised for handover h1") as caught:
             client.op("handover.retire", retire(spare, "h2"))
         assert caught.value.code == "not-taken"
         assert world.known(agent, spare.session).state in ("warm", "specialising")  # to a new agent
@@ -402,12 +404,12 @@ def test_no_secret_reaches_the_disk(world: Fleet, agent: Agent) -> None:
     spare = world.peer(agent, role="spare")
     client = agent.client()
     client.lease()
-    with pytest.raises(Refused, match="secrets never travel"):
+    with pytest.raises(Refused, match="secrets must not be sent"):
         client.op("handover.specialise", specialise({**spec, "env": SECRETS}, spare))
     order = specialise({**spec, "argv": [*spec["argv"], "--token=hush-5"]}, spare)
     assert client.op("handover.specialise", order, id="s1").state == "done"
     assert client.op("handover.specialise", order, id="s1").state == "done"
-    wait_for("it is told", lambda: len(records(agent, "op")) == 2)
+    wait_for("it is reported", lambda: len(records(agent, "op")) == 2)
     agent.end()
     for path in agent.home.rglob("*"):
         if path.is_file() and path.parent.name != "launch":  # a command line is kept where it is needed
@@ -446,7 +448,7 @@ def zombie(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
 
 
-def test_a_spare_that_cannot_start_says_why(world: Fleet) -> None:
+def test_a_spare_that_cannot_start_reports_why(world: Fleet) -> None:
     agent = world.agent()
     broken = agent.home / "broken"
     broken.mkdir()

@@ -1,4 +1,4 @@
-"""A real agent over a tree of files in the place of a node's /sys, /proc and /dev."""
+"""A real agent that reads a file tree in place of a node's /sys, /proc and /dev."""
 
 import json
 import os
@@ -60,7 +60,7 @@ def told(records: list[Record], device: str, metric: str) -> list[Any]:
 
 
 @pytest.mark.quick
-def test_files_become_records_and_a_restart_tells_no_line_twice(world: Fleet, tmp_path: Path) -> None:
+def test_files_become_records_and_a_restart_repeats_no_line(world: Fleet, tmp_path: Path) -> None:
     node_of(tmp_path)
     kernel_says(tmp_path, 1, "first")
     sources = ["kmsg", "ethernet?interval=0.2", "edac", "system", "rapl", "infiniband"]

@@ -1,4 +1,4 @@
-"""What a node tells: the stream over restarts, its readers' certificates, recordings, metrics."""
+"""A node's output: the stream across restarts, its readers' certificates, recordings and metrics."""
 
 import gzip
 import http.client
@@ -54,13 +54,13 @@ class Reader:
 
 
 @pytest.mark.quick
-def test_the_stream_goes_on_over_restarts_without_loss_or_repeat(world: Fleet) -> None:
+def test_the_stream_continues_across_restarts_without_loss_or_duplicates(world: Fleet) -> None:
     agent = world.agent().start()
     reader = Reader(agent)
     try:
         peer = world.peer(agent, job="j", rank=0, world_size=1)
         for step in range(STEPS):
-            if step in (40, 80):  # what was told before must be there, whatever ends the agent
+            if step in (40, 80):  # earlier records must survive either signal
                 wait_for("all steps arrived", lambda step=step: len(reader.steps()) == step)
                 agent.end(signal.SIGKILL if step == 40 else signal.SIGTERM)
                 agent.start()
@@ -80,7 +80,7 @@ def test_the_stream_goes_on_over_restarts_without_loss_or_repeat(world: Fleet) -
         assert next(stream) == reader.records[7]
 
 
-def test_a_full_spool_drops_its_oldest_and_says_so(world: Fleet) -> None:
+def test_a_full_spool_drops_its_oldest_records_and_reports_a_gap(world: Fleet) -> None:
     agent = world.agent(config="spool_bytes_max = 20000\n").start()
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     entries = [[step, 1000.0, 0.01, 1.5, None] for step in range(20)]
@@ -104,7 +104,7 @@ def test_a_full_spool_drops_its_oldest_and_says_so(world: Fleet) -> None:
     assert seqs[0] > gap["last"]
 
 
-def test_readers_only_and_not_once_revoked(world: Fleet) -> None:
+def test_only_readers_with_an_unrevoked_certificate_get_the_stream(world: Fleet) -> None:
     agent = world.agent().start()
     with pytest.raises(AssertionError, match="forbidden"), agent.client("n1").stream(0):
         pass
@@ -148,7 +148,7 @@ def recorded(agent: Agent, name: str) -> Path:
     return path
 
 
-def test_a_recording_stands_in_for_the_hardware_once_it_is_triggered(world: Fleet) -> None:
+def test_a_recording_replaces_the_hardware_once_it_is_triggered(world: Fleet) -> None:
     source = "replay:rec.jsonl.gz?node=r1&speed=20&start=trigger"
     agent = world.agent(config=f"sources = [{json.dumps(source)}]\n")
     recorded(agent, "rec.jsonl.gz")
@@ -173,12 +173,12 @@ def test_a_recording_stands_in_for_the_hardware_once_it_is_triggered(world: Flee
     assert 'gridagent_gpu_ecc_sbe_total{device="gpu:0"} 9.0' in text.splitlines()
 
 
-def test_a_recording_that_breaks_off_is_told_and_ends_nothing(world: Fleet) -> None:
+def test_a_truncated_recording_is_reported_and_the_agent_keeps_running(world: Fleet) -> None:
     agent = world.agent(config='sources = ["replay:rec.jsonl?node=r1"]\n')
     path = recorded(agent, "rec.jsonl")
     path.write_text(path.read_text()[:120] + "\n{broken")
     agent.start()
     with agent.client().stream(0) as stream:
         note = next(record for record in stream if record["kind"] == "note")
-        assert "failed and is silent now" in note["v"]["text"]
+        assert "failed and is no longer read" in note["v"]["text"]
         assert next(record for record in stream if record["kind"] == "beat")

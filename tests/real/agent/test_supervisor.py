@@ -21,7 +21,7 @@ UNDER = {
     "torchrun": {"RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "none"},
     "srun": {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_LOCALID": "0"},
 }
-#: Prints its pid and its supervisor, then does what its stdin says.
+#: Prints its pid and its supervisor, then executes one line from stdin.
 RANK = """
 import json, os, sys
 print(json.dumps([os.getpid(), os.environ["GRIDAGENT_SUPERVISOR"]]), flush=True)
@@ -72,7 +72,7 @@ def is_gone(pid: int) -> bool:
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("code", "status"), [("sys.exit(9)", 9), ("os.kill(os.getpid(), 9)", -9)])
-def test_a_rank_that_ends_before_it_trains_ends_its_worker_alike(tmp_path, stack, code, status):
+def test_a_worker_exits_with_the_status_of_a_rank_that_never_trained(tmp_path, stack, code, status):
     worker = Worker(tmp_path, stack)
     worker.do(code)
     assert worker.process.wait(DEADLINE_S) == status
@@ -89,7 +89,7 @@ def test_a_rank_does_not_outlive_its_worker(tmp_path, stack, launcher, number):
     assert supervisors_in(tmp_path / "launch") == []
 
 
-def test_the_status_comes_from_the_spare_and_from_nobody_without_the_token(tmp_path, stack):
+def test_the_exit_status_comes_from_the_spare_and_needs_the_token(tmp_path, stack):
     worker = Worker(tmp_path, stack)
     contact = worker.contact
     assert send(contact, Holding(1, moved=True, recoverable=False))
@@ -116,11 +116,11 @@ def test_a_script_that_fails_on_all_ranks_is_not_waited_for(tmp_path, stack):
 SPARE = """
 import json, os, sys
 from gridagent import wire
-from gridagent.environment import carried
+from gridagent.environment import carried_variables
 from gridagent.train import park
-env, argv = carried(json.loads(sys.argv[2]), ()), ["python", sys.argv[1]]
+env, argv = carried_variables(json.loads(sys.argv[2]), ()), ["python", sys.argv[1]]
 launch = wire.LaunchSpec(job="lm", rank=3, world_size=4, local_rank=1, argv=argv, cwd="/", env=env)
-park.become(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
+park.run_as_rank(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
 """
 LIGHTNING = """
 import lightning

@@ -70,7 +70,7 @@ def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_pat
     public = gridctl(keyring, home, "audit", "key").strip()
     fill(home / "journal", 5)
     gridctl(keyring, home, "audit", "checkpoint")
-    assert gridctl(keyring, home, "audit", "key").strip() == public, "made once"
+    assert gridctl(keyring, home, "audit", "key").strip() == public, "the key is created once"
     shutil.copytree(home / "journal", there / "journal")
     shutil.copy(home / "checkpoints.jsonl", there / "given.jsonl")
     bare = {name: text for name, text in os.environ.items() if name != "DBUS_SESSION_BUS_ADDRESS"}
@@ -92,10 +92,10 @@ def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_pat
     gridctl(bare, there, "audit", "verify", "--checkpoints", str(there / "none"), expect=2)
     gridctl(
         bare, there, "audit", "verify", "--path", str(home.parent), expect=2
-    )  # "ok" of nothing is no answer
+    )  # an empty folder must not verify as "ok"
 
 
-def test_the_doctor_tells_whether_the_chain_is_signed(keyring: dict[str, str], tmp_path: Path) -> None:
+def test_doctor_reports_whether_the_chain_is_signed(keyring: dict[str, str], tmp_path: Path) -> None:
     def doctor() -> dict[str, tuple[str, str]]:
         told = json.loads(gridctl(keyring, tmp_path, "doctor", "-o", "json", expect=7))
         return {check["what"]: (check["state"], check["text"]) for check in told}
@@ -114,10 +114,10 @@ def test_the_doctor_tells_whether_the_chain_is_signed(keyring: dict[str, str], t
     append(tmp_path / "checkpoints.jsonl", msgspec.structs.replace(old, t_unix_s=time.time()))
     state, text = doctor()["signed"]
     assert state == "warn"
-    assert "5.0 h ago; 4 records since" in text, "what is forged counts for nothing"
+    assert "5.0 h ago; 4 newer records unsigned" in text, "forgeries are ignored"
     (segment,) = (tmp_path / "journal").glob("*.jsonl")
     segment.write_bytes(b"".join(segment.read_bytes().splitlines(keepends=True)[:2]))
-    assert doctor()["journal"][0] == "fail", "the checkpoint had more"
+    assert doctor()["journal"][0] == "fail", "the signature covers more records"
 
 
 def test_without_a_keyring_nothing_is_signed(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_without_a_keyring_nothing_is_signed(tmp_path: Path) -> None:
     assert not (tmp_path / "checkpoints.jsonl").exists()
 
 
-def test_who_did_what_and_the_way_to_a_siem(tmp_path: Path) -> None:
+def test_audit_show_filters_and_export_for_a_siem(tmp_path: Path) -> None:
     fill(tmp_path / "journal", 4)
     environment = dict(os.environ)
     shown = json.loads(gridctl(environment, tmp_path, "audit", "show", "--actor", "ann", "-o", "json"))
@@ -150,7 +150,7 @@ def test_who_did_what_and_the_way_to_a_siem(tmp_path: Path) -> None:
 
 
 def killed(folder: Path, times: int) -> None:
-    """Kills a writer so often at random points, and looks at what it leaves."""
+    """Kill a writer `times` times at random points, and check the journal after each kill."""
     chance = random.Random(times)
     acknowledged: dict[int, str] = {}
     for _ in range(times):
@@ -184,7 +184,7 @@ def killed(folder: Path, times: int) -> None:
         torn = log.repair
     notes = [r.data for r in read(folder) if r.kind == "note"]
     assert all("repair" in note for note in notes)
-    assert torn is None or notes, "what was cut off is reported"
+    assert torn is None or notes, "the truncation is reported"
     assert audit(folder, []).ok
 
 

@@ -1,4 +1,4 @@
-"""`gridctl audit export --follow` as a process, beside one that writes the journal meanwhile."""
+"""`gridctl audit export --follow` as a process, while another process writes the journal."""
 
 import json
 import signal
@@ -14,7 +14,7 @@ import pytest
 from gridagent.journal import Journal
 from support.fleets.command_line import COMMAND, DEADLINE_S, environment
 
-#: Writes as many records as a line of its stdin says, in segments of a few each.
+#: For each number on stdin, writes that many records, a few per segment.
 WRITER = """
 import sys
 from gridagent.journal import Journal
@@ -54,7 +54,7 @@ def follow(home: Path, after: int = 0, **streams: Any) -> Any:
 
 
 def sequences(lines: IO[str] | None, count: int) -> list[int]:
-    """Of the next lines, each of which must be whole."""
+    """Return the sequence numbers of the next `count` lines, which must be complete."""
     assert lines is not None
     return [json.loads(lines.readline())["event"]["sequence"] for _ in range(count)]
 
@@ -72,18 +72,18 @@ def test_a_writer_and_its_follower(home: Path) -> None:
             )
             seen += count
             assert int(wrote.stdout.readline()) == seen
-        assert len(list((home / "journal").glob("*.jsonl"))) > 5, "it went on from segment to segment"
+        assert len(list((home / "journal").glob("*.jsonl"))) > 5, "it followed across segments"
         follower.send_signal(signal.SIGTERM)
         rest, told = follower.communicate(timeout=DEADLINE_S)
         assert (follower.returncode, rest, told) == (0, "", "")
     with follow(home, after=seen - 2) as follower:
-        assert sequences(follower.stdout, 2) == [seen - 1, seen], "it goes on where it is told to"
+        assert sequences(follower.stdout, 2) == [seen - 1, seen], "it resumes at --after"
         write(home, 1)
         assert sequences(follower.stdout, 1) == [seen + 1]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_it_ends_when_told_to(home: Path, number: signal.Signals) -> None:
+def test_it_exits_on_a_signal(home: Path, number: signal.Signals) -> None:
     with follow(home) as follower:
         sequences(follower.stdout, 5)
         follower.send_signal(number)
@@ -91,15 +91,15 @@ def test_it_ends_when_told_to(home: Path, number: signal.Signals) -> None:
         assert follower.returncode == 0
 
 
-def test_it_ends_when_told_to_while_nobody_reads(home: Path) -> None:
+def test_it_exits_on_a_signal_while_blocked_on_a_full_pipe(home: Path) -> None:
     write(home, 3, filler=200_000)
     with follow(home) as follower:
-        sequences(follower.stdout, 6)  # it stands in the seventh, or soon will: no pipe takes that many bytes
+        sequences(follower.stdout, 6)  # it blocks in the seventh, which is larger than the pipe's buffer
         follower.send_signal(signal.SIGTERM)
         assert follower.wait(DEADLINE_S) == 0
 
 
-def test_it_ends_when_its_reader_goes_away_while_all_is_quiet(home: Path) -> None:
+def test_it_exits_when_its_reader_closes_while_the_journal_is_idle(home: Path) -> None:
     with follow(home) as follower:
         sequences(follower.stdout, 5)
         follower.stdout.close()
@@ -107,15 +107,15 @@ def test_it_ends_when_its_reader_goes_away_while_all_is_quiet(home: Path) -> Non
         assert follower.stderr.read() == ""
 
 
-def test_it_goes_on_past_a_torn_end_and_a_line_that_is_no_record(home: Path) -> None:
+def test_it_continues_past_a_torn_or_invalid_line(home: Path) -> None:
     (segment,) = (home / "journal").glob("*.jsonl")
     with follow(home) as follower:
         sequences(follower.stdout, 5)
         with segment.open("ab") as file:
             file.write(b'{"seq":6,"t_unix_s":17')
-        write(home, 2)  # whoever writes next cuts that off, and notes it
+        write(home, 2)  # the next writer truncates the torn line and records that
         assert sequences(follower.stdout, 3) == [6, 7, 8]
         last = segment.read_bytes().splitlines()[-1]
         with segment.open("ab") as file:
             file.write(b"\xff\xfe no record\n" + last.replace(b'"seq":8', b'"seq":9') + b"\n")
-        assert sequences(follower.stdout, 1) == [9], "`audit verify` says what is wrong there"
+        assert sequences(follower.stdout, 1) == [9], "`audit verify` reports the invalid line"

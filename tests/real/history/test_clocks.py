@@ -1,4 +1,4 @@
-"""Clocks that were set in the middle of an incident: said, no time is negative, and all stays readable."""
+"""A clock change during an incident is reported, makes no duration negative, and breaks no reader."""
 
 import json
 import math
@@ -40,7 +40,7 @@ def write(folder: Path, first: int, by_s: float) -> None:
 @pytest.mark.quick
 @pytest.mark.parametrize("first", [*(pytest.param(first, marks=pytest.mark.matrix) for first in (3, 8)), 16])
 @pytest.mark.parametrize("by_s", SET.values(), ids=SET)
-def test_all_is_answered_and_no_time_is_negative(tmp_path: Path, first: int, by_s: float) -> None:
+def test_every_query_works_and_no_duration_is_negative(tmp_path: Path, first: int, by_s: float) -> None:
     write(tmp_path / "journal", first, by_s)
     assert audit(tmp_path / "journal", []).ok
     assert any("clock" in note for note in audit(tmp_path / "journal", []).notes)
@@ -69,11 +69,11 @@ def test_all_is_answered_and_no_time_is_negative(tmp_path: Path, first: int, by_
         json.dumps(ecs(record), allow_nan=False)
 
 
-def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
+def test_unknown_durations_are_marked(tmp_path: Path) -> None:
     write(tmp_path / "journal", 8, -3600.0)
     history = History(tmp_path / "journal")
     text = markdown.write(document(report(sources(history, INCIDENT)), None))
-    assert f"| from the first sign to the end of the last run | {CLOCK_CHANGED} |" in text
+    assert f"| first symptom to end of last run | {CLOCK_CHANGED} |" in text
     assert (
         "a clock was set back"
         in history.query(
@@ -82,7 +82,7 @@ def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
     )
 
 
-def test_a_recording_of_no_time_is_refused(tmp_path: Path) -> None:
+def test_a_recording_with_an_invalid_start_time_is_refused(tmp_path: Path) -> None:
     write(tmp_path / "journal", 3, 1e300)
     history = History(tmp_path / "journal")
     with pytest.raises(HistoryError, match="a clock was wrong"):

@@ -1,4 +1,4 @@
-"""`gridctl history` as a person or a script calls it, and its way out and back in as one file."""
+"""`gridctl history` from the command line, including export to one file and import from it."""
 
 import json
 import os
@@ -68,11 +68,11 @@ def test_commands_in_all_forms(tmp_path: Path) -> None:
     assert gridctl(tmp_path, "stats", "-o", "csv").startswith("table,span_s,rows,bytes")
     assert "sealed_seq: 50" in gridctl(tmp_path, "stats", "-o", "yaml")
     assert gridctl(tmp_path, "retain", "--dry-run", "-o", "json").strip() == "[]"
-    assert "everything is in its tier" in gridctl(tmp_path, "retain")
+    assert "nothing to downsample" in gridctl(tmp_path, "retain")
     assert json.loads(gridctl(tmp_path, "export", str(tmp_path / "x.duckdb"), "-o", "json"))["records"] == 50
     back = tmp_path / "back"
     assert json.loads(gridctl(back, "import", str(tmp_path / "x.duckdb"), "-o", "json"))["records"] == 50
-    assert "has a history already" in gridctl(back, "import", str(tmp_path / "x.duckdb"), code=1)
+    assert "already has a history" in gridctl(back, "import", str(tmp_path / "x.duckdb"), code=1)
 
 
 def test_damage_has_an_exit_code(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_damage_has_an_exit_code(tmp_path: Path) -> None:
     assert "catalog.json" in gridctl(tmp_path, "compact", code=1)
 
 
-def test_where_and_how_long_stands_in_the_policy(tmp_path: Path) -> None:
+def test_the_policy_sets_the_store_and_the_retention(tmp_path: Path) -> None:
     fill(place_in(tmp_path))
     (tmp_path / "policy.toml").write_text(f'[history]\nstore = "{tmp_path}/elsewhere"\nseconds_h = 24\n')
     gridctl(tmp_path, "compact")
@@ -101,7 +101,7 @@ def test_read_only_mode_compacts_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "history").exists()
 
 
-def test_an_export_says_the_same_and_comes_back_byte_by_byte(tmp_path: Path) -> None:
+def test_an_export_has_the_same_views_and_imports_byte_for_byte(tmp_path: Path) -> None:
     place = place_in(tmp_path / "home")
     fill(place)
     compact(place, Retention())
@@ -134,7 +134,7 @@ def test_an_export_says_the_same_and_comes_back_byte_by_byte(tmp_path: Path) -> 
     assert verify(back.journal).ok
 
 
-#: Reads every row of every view; no function of ours is there.
+#: Reads every row of every view, without gridctl's functions.
 OLDER = """
 import json, sys
 import duckdb
@@ -178,17 +178,17 @@ def test_an_older_duckdb_reads_every_view_of_an_export(tmp_path: Path) -> None:
     assert sum(map(bool, ours.values())) >= len(VIEWS) - 4, "the story fills nearly all"
 
 
-def test_what_is_no_export_changes_nothing(tmp_path: Path) -> None:
+def test_an_invalid_export_changes_nothing(tmp_path: Path) -> None:
     place = place_in(tmp_path / "home")
     bad = tmp_path / "bad.duckdb"
     bad.write_bytes(b"nothing of that kind")
-    with pytest.raises(ExportError, match="no export"):
+    with pytest.raises(ExportError, match="not a history export"):
         import_history(place, Retention(), bad)
     assert not place.journal.exists()
     fill(place)
     made = tmp_path / "out.duckdb"
     export(place, made)
-    with pytest.raises(ExportError, match="there already"):
+    with pytest.raises(ExportError, match="already exists"):
         export(place, made)
     with duckdb.connect(str(made)) as database:
         database.execute('UPDATE records SET data = \'{"incident":"i9"}\' WHERE seq = 9')

@@ -1,4 +1,4 @@
-"""Full and read-only disks below the verbs of the history: a clear error, nothing half done, all readable."""
+"""History commands on full and read-only disks: a clear error, no partial output, and reads still work."""
 
 import json
 import os
@@ -27,7 +27,7 @@ def mount(*options: str, at: Path) -> None:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A small disk with the home of an incident, sealed, and its export."""
+    """A small disk that holds a home with an archived incident, and its export."""
     folder = tmp_path / "disk"
     folder.mkdir()
     mount("-t", "tmpfs", "-o", "size=30m", "tmpfs", at=folder)
@@ -42,7 +42,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(disk: Path, leave: int = 0) -> None:
-    """All of it but `leave` bytes."""
+    """Fill the disk except for `leave` bytes."""
     free = os.statvfs(disk)
     with (disk / "filler").open("wb") as file:
         file.write(bytes(free.f_bavail * free.f_frsize - leave))
@@ -74,15 +74,15 @@ VERBS = [
 
 
 @pytest.mark.quick
-def test_what_cannot_be_written_is_said_and_leaves_nothing(stuck: Path) -> None:
+def test_a_failed_write_is_reported_and_leaves_nothing(stuck: Path) -> None:
     home, before = stuck / "home", names(stuck)
     for verb in VERBS:
         words = [word.replace("DISK", str(stuck)) for word in verb]
         done = gridctl(home, *words, expect=Exit.ERROR)
-        said = [line for line in done.stderr.splitlines() if not line.startswith("not in it")]
+        said = [line for line in done.stderr.splitlines() if not line.startswith("not included")]
         assert len(said) == 1, (verb, said)
         assert str(stuck) in said[0], "where"
-        assert any(why in said[0] for why in ("No space", "Read-only", "kept free")), "and why"
+        assert any(why in said[0] for why in ("No space", "Read-only", "reserved for the journal")), "and why"
         assert names(stuck) == before, verb
 
 
@@ -111,5 +111,5 @@ def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) 
     one, other = (History(its.journal, its.store).query("FROM events")[1] for its in place)
     assert one == other
     assert (
-        gridctl(new, "history", "import", whole, expect=Exit.ERROR).stderr.count("has a history already") == 1
+        gridctl(new, "history", "import", whole, expect=Exit.ERROR).stderr.count("already has a history") == 1
     )

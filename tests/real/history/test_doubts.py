@@ -1,4 +1,4 @@
-"""Whatever is changed or lost beside the journal's chain: nothing is answered wrongly without a word."""
+"""Modified or lost files beside the journal never cause a wrong answer without a warning."""
 
 import hashlib
 import json
@@ -35,7 +35,7 @@ def place(tmp_path: Path) -> HistoryPaths:
 
 
 def measure(place: HistoryPaths) -> None:
-    """A temperature and a step each second around the story's hand-over."""
+    """Spool one temperature and one step per second around the story's handover."""
     ((boundary,),) = History(place.journal).query("SELECT boundary_step FROM handovers")[1]
     spool = Spool(place.spool)
     for seconds in (range(200), [9000]):
@@ -50,7 +50,7 @@ def measure(place: HistoryPaths) -> None:
 
 
 def forge(place: HistoryPaths, table: str, select: str) -> None:
-    """Writes a sealed file anew, and the catalog to fit."""
+    """Rewrite an archived file, and update the catalog to match."""
     path = Path(place.store.url("catalog.json"))
     catalog = json.loads(path.read_bytes())
     (file,) = (f for f in catalog["files"] if f["table"] == table and f["first"] <= GATE <= f["last"])
@@ -73,7 +73,7 @@ def forge(place: HistoryPaths, table: str, select: str) -> None:
         ("records", f"FROM it UNION ALL FROM it WHERE seq = {GATE}"),
     ],
 )
-def test_a_forged_copy_is_named_and_made_anew(place: HistoryPaths, table: str, select: str) -> None:
+def test_a_forged_archive_file_is_detected_and_rebuilt(place: HistoryPaths, table: str, select: str) -> None:
     compact(place, Retention())
     forge(place, table, select)
     found = gridctl(place.journal.parent, "audit", "verify", "-o", "json", expect=7)
@@ -82,7 +82,7 @@ def test_a_forged_copy_is_named_and_made_anew(place: HistoryPaths, table: str, s
     assert audit(place.journal, [], history=History(place.journal)).ok
 
 
-def test_of_a_chain_that_was_hashed_anew_the_first_other_record_is_named(place: HistoryPaths) -> None:
+def test_a_rehashed_chain_is_reported_at_its_first_changed_record(place: HistoryPaths) -> None:
     compact(place, Retention())
     shutil.rmtree(place.journal)
     moments = (NOW + after_s for after_s, _, _ in STORY)
@@ -92,11 +92,11 @@ def test_of_a_chain_that_was_hashed_anew_the_first_other_record_is_named(place: 
     assert audit(place.journal, [], history=History(place.journal)).first_bad == GATE
 
 
-def test_a_key_that_has_signed_nothing_vouches_for_nothing(place: HistoryPaths) -> None:
+def test_verification_fails_with_a_key_that_has_signed_nothing(place: HistoryPaths) -> None:
     gridctl(place.journal.parent, "audit", "verify", "--key", "00" * 32, expect=7)
 
 
-def test_every_reader_of_a_changed_segment_says_so(place: HistoryPaths) -> None:
+def test_every_reader_warns_of_a_modified_segment(place: HistoryPaths) -> None:
     home, (segment,) = place.journal.parent, place.journal.glob("*.jsonl")
     segment.write_bytes(segment.read_bytes().replace(b"ann@desk", b"bob@desk", 1))
     for words in (("ask", "swaps"), ("audit", "show"), ("incident", "report", INCIDENT)):
@@ -121,7 +121,7 @@ def test_telemetry_outlives_its_catalog(
     assert History(place.journal).query(TELEMETRY) == before
 
 
-def test_the_losses_around_a_hand_over_are_kept_for_ever(
+def test_the_losses_around_a_handover_are_kept_forever(
     place: HistoryPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     measure(place)
@@ -135,7 +135,7 @@ def test_the_losses_around_a_hand_over_are_kept_for_ever(
         assert source.samples
 
 
-def test_verdicts_are_acts_and_the_title_stays(tmp_path: Path) -> None:
+def test_a_verdict_is_an_audited_action_and_keeps_the_title(tmp_path: Path) -> None:
     said = {"incident": INCIDENT, "node": "n2", "kind": "ecc_dbe", "who": "eve", "reason": "looked"}
     write(tmp_path / "journal", (9e4, "incident", said | {"state": "closed", "verdict": "false_alarm"}))
     (act,) = data(tmp_path, "audit", "show", "--actor", "eve", "--node", "n2")
@@ -144,7 +144,7 @@ def test_verdicts_are_acts_and_the_title_stays(tmp_path: Path) -> None:
     assert gridctl(tmp_path, "review", "--week", "-f", "md").stdout.startswith("#")
 
 
-def test_an_incident_of_long_ago_is_what_it_was_and_can_be_opened_again(tmp_path: Path) -> None:
+def test_an_old_incident_is_unchanged_and_can_be_reopened(tmp_path: Path) -> None:
     opened = {"node": "n2", "kind": "ecc_dbe", "title": "again", "state": "open"}
     later = [(9e6, "incident", opened | {"incident": name}) for name in ("i-2", INCIDENT)]
     write(tmp_path, *later)

@@ -1,4 +1,4 @@
-"""Homes that earlier versions have written, byte by byte as they left them: all of it stays readable.
+"""Unmodified homes written by earlier versions stay readable.
 
 `data/earlier/make.py` says how each was made. No version was published between those that are here.
 """
@@ -24,7 +24,7 @@ from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
 from gridctl.model.policy import Policy, Retention
 
-#: Name -> records and incidents of its journal, and samples of its nodes, with the rises that the hours tell.
+#: Name -> the number of records, incidents and samples, and the sum of counter increases.
 EARLIER = {
     "2026-11-29-journal": (15, 2, 0, 0),
     "2026-12-01-first-store": (15, 2, 1200, 4),
@@ -46,7 +46,7 @@ def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, Histor
 
 
 def everything(place: HistoryPaths) -> dict[str, list[tuple[Any, ...]]]:
-    """Of the journal: telemetry gets coarser as it gets older."""
+    """Return the journal's views only: telemetry is downsampled as it ages."""
     history = History(place.journal, place.store, place.spool)
     views = {view: history.query(f"FROM {view}")[1] for view in VIEWS if view not in TELEMETRY}
     return {view: sorted(found, key=repr) for view, found in views.items()}
@@ -60,7 +60,7 @@ def figures(place: HistoryPaths) -> tuple[int, int, int, int]:
     return events, incidents, int(samples), int(rises)
 
 
-def test_what_they_wrote_is_read_compacted_and_goes_on(
+def test_an_old_home_can_be_read_compacted_and_appended_to(
     earlier: tuple[str, HistoryPaths], tmp_path: Path
 ) -> None:
     name, place = earlier
@@ -83,7 +83,7 @@ def test_what_they_wrote_is_read_compacted_and_goes_on(
     assert (everything(other), figures(other)) == (everything(place), figures(place))
 
 
-def test_questions_and_reports_of_what_they_wrote(earlier: tuple[str, HistoryPaths]) -> None:
+def test_questions_and_reports_work_on_an_old_home(earlier: tuple[str, HistoryPaths]) -> None:
     _, place = earlier
     history = History(place.journal, place.store, place.spool)
     for question in questions(Path("nowhere")).values():
@@ -91,6 +91,6 @@ def test_questions_and_reports_of_what_they_wrote(earlier: tuple[str, HistoryPat
     for incident in history.incidents():
         made = report(read(history, incident["incident"]))
         assert made.incident.kind == incident["kind"]
-        assert all(found.raw == [] for found in made.evidence), "no version before kept lines"
-    with pytest.raises(Refused, match="knows no incident"):
+        assert all(found.raw == [] for found in made.evidence), "earlier versions stored no log lines"
+    with pytest.raises(Refused, match="has no incident"):
         read(history, "i-none")

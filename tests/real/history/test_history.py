@@ -172,10 +172,10 @@ def test_queries_read_the_views_and_nothing_else(tmp_path: Path, sql: str) -> No
     assert local_variable
 
 
-def test_unknown_names_are_told(history: History) -> None:
-    with pytest.raises(HistoryError, match="knows no incident 'i9'"):
+def test_unknown_names_are_reported(history: History) -> None:
+    with pytest.raises(HistoryError, match="has no incident 'i9'"):
         history.incident("i9")
-    with pytest.raises(HistoryError, match="knows no run"):
+    with pytest.raises(HistoryError, match="has no run"):
         history.run("r9")
 
 

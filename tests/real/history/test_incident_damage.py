@@ -1,4 +1,4 @@
-"""Sealed files that are damaged while a report is made: the journal has the same; what is lost is said."""
+"""Archive files damaged during a report: the journal replaces them, and lost telemetry is reported."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +31,7 @@ def told(seq: int, node: str, kind: str, t_unix_s: float, **v: object) -> Stream
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    """All of it sealed, with telemetry around the incident."""
+    """A fully archived home, with telemetry around the incident."""
     write(tmp_path / "journal")
     spool = Spool(tmp_path / "spool")
     values = [("gpu:3", {"temp_c": 50.0 + n % 7, "ecc_dbe_total": float(n // 100)}) for n in range(600)]
@@ -57,7 +57,7 @@ def texts(history: History) -> tuple[str, str]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("how", DAMAGE)
-def test_a_file_that_is_damaged_meanwhile_takes_nothing_of_the_journal(home: Path, how: str) -> None:
+def test_a_file_damaged_during_a_report_loses_no_journal_data(home: Path, how: str) -> None:
     sound = texts(History(home / "journal"))
     files = sorted((home / "history").rglob("*.parquet"))
     assert {"samples", "progress", "rises", "records", "findings"} <= {file.parent.name for file in files}
@@ -68,7 +68,7 @@ def test_a_file_that_is_damaged_meanwhile_takes_nothing_of_the_journal(home: Pat
         file.write_bytes(DAMAGE[how](content))
         found = texts(history)
         if file.parent.name in ("samples", "progress"):
-            assert all(f"{file.name} is damaged" in text for text in found), "in the place of its plots"
+            assert all(f"{file.name} is damaged" in text for text in found), "instead of its plots"
         else:
             assert found == sound, file
         file.write_bytes(content)
@@ -87,7 +87,7 @@ ASKED = [
 
 @pytest.mark.parametrize("table", ["samples", "progress", "rises"])
 @pytest.mark.parametrize("sql", ASKED)
-def test_whatever_is_asked_of_a_damaged_file_is_an_error_and_not_nothing(
+def test_any_query_of_a_damaged_file_is_an_error_not_an_empty_result(
     home: Path, table: str, sql: str
 ) -> None:
     (file,) = (home / "history" / table).glob("*.parquet")

@@ -1,4 +1,4 @@
-"""A recording cut out of an incident, and what `gridctl replay` makes of it."""
+"""A recording extracted from an incident, and its replay with `gridctl replay`."""
 
 import hashlib
 import io
@@ -35,7 +35,7 @@ PROGRESS += "loss DOUBLE, grad_norm DOUBLE"
 
 
 class Measured(History):
-    """A history that keeps telemetry: the two tables as its views have them, in a database beside it."""
+    """A history with telemetry: the two tables of its views, in a separate database."""
 
     def __init__(self, journal: Path) -> None:
         super().__init__(journal)
@@ -100,10 +100,10 @@ def test_telemetry_that_is_kept_is_in_the_report(history: Measured) -> None:
     assert sorted(beside) == list(range(55, 65))
     assert beside[59].loss == pytest.approx(2.0 - 0.59)
     assert (beside[59].side, beside[60].side) == ("before", "after")
-    assert beside[61].loss is None, "a loss that nobody told of is not made up"
+    assert beside[61].loss is None, "an unreported loss is not made up"
 
 
-def test_what_is_kept_of_the_nodes_is_in_the_recording(history: Measured) -> None:
+def test_stored_telemetry_of_the_nodes_is_in_the_recording(history: Measured) -> None:
     made = excerpt(history, read(history, INCIDENT), [])
     found = list(made.records)
     assert [node.name for node in made.header.nodes] == ["n1", "n2", "n3"]
@@ -119,7 +119,7 @@ def test_what_is_kept_of_the_nodes_is_in_the_recording(history: Measured) -> Non
 
 
 def packed(path: Path, records: list[StreamRecord]) -> str:
-    """An archive of evidence with a spool; returns its digest."""
+    """Write an evidence archive with a spool, and return its digest."""
     content = b"".join(msgspec.json.encode(record) + b"\n" for record in records)
     with tarfile.open(path, "w:gz") as archive:
         entry = tarfile.TarInfo("spool.jsonl")
@@ -140,7 +140,7 @@ def spool() -> list[StreamRecord]:
     ]
 
 
-def test_a_spool_takes_the_place_of_what_findings_quote(history: Measured, tmp_path: Path) -> None:
+def test_a_spool_replaces_the_lines_quoted_by_findings(history: Measured, tmp_path: Path) -> None:
     digest = packed(tmp_path / "a.tar.gz", spool())
     told = spooled(tmp_path / "a.tar.gz", digest)
     assert told == spool(), "the torn last line is left out"
@@ -150,10 +150,10 @@ def test_a_spool_takes_the_place_of_what_findings_quote(history: Measured, tmp_p
     assert [r.v["line"] for r in found if r.kind == "log"] == [told[-1].v["line"]]
     assert sum(r.kind == "beat" for r in found) == 30
     inside = [r for r in found if r.kind == "sample" and NOW - 30 <= r.t_unix_s <= NOW]
-    assert inside == [], "what the spool tells is not told twice"
+    assert inside == [], "the spool's period is not included twice"
 
 
-def test_replay_decides_again_what_was_decided(tmp_path: Path) -> None:
+def test_replay_repeats_the_original_decision(tmp_path: Path) -> None:
     evidence = tmp_path / "evidence.tar.gz"
     digest = packed(evidence, spool())
     with Journal(tmp_path / "journal", lambda: NOW) as log:
@@ -162,12 +162,12 @@ def test_replay_decides_again_what_was_decided(tmp_path: Path) -> None:
             log.append(kind, "ctl", {**data, **changed})
     out = tmp_path / "cut.jsonl.gz"
     said = gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(out)).stderr
-    assert "not in it: no samples of that time are kept" in said
-    assert "archive of evidence" not in said, "it was at hand"
+    assert "not included: no samples are stored for that period" in said
+    assert "evidence archive" not in said, "it was available"
     again = gridctl(tmp_path, "replay", str(out), "-o", "json").stdout
     decided = [line for line in map(msgspec.json.decode, again.splitlines()) if line["type"] == "decision"]
     assert [(line["node"], line["preempt_job"]) for line in decided] == [("n2", True)]
-    player = open_player(Home.at(tmp_path), INCIDENT)  # what the console replays is cut out by the same code
+    player = open_player(Home.at(tmp_path), INCIDENT)  # the console's replay uses the same extraction
     player.seek("end")
     lines = player.listen()
     (row,) = [row for row in (next(lines), next(lines))[-1].nodes if row.name == "n2"]

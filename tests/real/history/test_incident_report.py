@@ -1,4 +1,4 @@
-"""A postmortem out of a journal's files."""
+"""A postmortem built from a journal's files."""
 
 import contextlib
 import copy
@@ -64,7 +64,7 @@ def written(source: Source) -> tuple[str, str]:
 
 @pytest.mark.quick
 def test_the_whole_report_of_a_made_up_incident(source: Source) -> None:
-    """After a change that is meant: write the text to the file, and read it."""
+    """After an intended change, write the new text to the golden file and review it."""
     assert written(source)[0] == GOLDEN.read_text(encoding="utf-8")
 
 
@@ -79,7 +79,7 @@ def test_the_same_journal_gives_the_same_bytes(source: Source, tmp_path: Path) -
 
 
 class Page(HTMLParser):
-    """Checks that every tag is closed in its turn, and keeps what refers to anything."""
+    """Checks that tags are closed in order, and collects all references."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -127,21 +127,21 @@ def test_the_page_is_well_formed_and_needs_nothing_from_outside(source: Source, 
     assert text.count(NOT_STORED) == (0 if kept else 5)
 
 
-def test_a_plot_has_lines_marks_and_gaps_and_says_what_it_leaves_out(source: Source) -> None:
+def test_a_plot_has_lines_marks_and_gaps_and_counts_omitted_series(source: Source) -> None:
     made = report(measured(source))
     loss, step_s, temperature, errors = made.plots
     assert [line.name for line in loss.series] == ["rank 0", "rank 1", "rank 2"], "no value, no line"
     assert (len(temperature.series), temperature.left_out) == (8, 0)
     assert (len(errors.series), step_s.missing) == (8, "")
-    assert [name for _, name in made.marks] == ["opened", "hand-over", "closed"]
+    assert [name for _, name in made.marks] == ["opened", "handover", "closed"]
     drawn = page.write(document(made, ZONE))
     first = drawn[drawn.index('<path class="s0" d="M') :].split("</path>")[0]
     assert first.count("M") == 2, "where nothing was measured the line is broken"
-    assert "hand-over</text>" in drawn
+    assert "handover</text>" in drawn
     assert [(its.step, its.side) for its in made.losses][4:6] == [(59, "before"), (60, "after")]
 
 
-def test_hostile_text_acts_nowhere(source: Source) -> None:
+def test_hostile_text_is_escaped_everywhere(source: Source) -> None:
     text, shown = written(source)
     for made in (text, shown):
         assert not set(made) & set("\x1b\r\u202e")
@@ -155,11 +155,11 @@ def test_hostile_text_acts_nowhere(source: Source) -> None:
     assert all(len(re.findall(r"(?<!\\)\|", row)) in (5, 6, 7, 8) for row in rows)
 
 
-def test_what_is_open_is_said_until_it_is_done(source: Source, tmp_path: Path) -> None:
+def test_follow_ups_are_listed_until_they_are_done(source: Source, tmp_path: Path) -> None:
     open_ones = [found.what for found in report(source).follow_ups]
     assert open_ones == [
-        "n2 is cordoned since run r-55ee66ff, and nobody has confirmed its repair",
-        "nobody has said yet what it was",
+        "n2 was cordoned by run r-55ee66ff, and its repair is not confirmed",
+        "the incident has no verdict yet",
     ]
     verdict = {**STORY[3][2], "state": "closed", "who": "ann", "reason": "it was", "verdict": "true_fault"}
     write(tmp_path / "later", (90000.0, "audit", UNCORDON), (90001.0, "incident", verdict))
@@ -169,7 +169,7 @@ def test_what_is_open_is_said_until_it_is_done(source: Source, tmp_path: Path) -
     assert later.incident.closed_unix_s == NOW + 21.7
 
 
-def test_an_open_one_without_evidence_or_run(tmp_path: Path) -> None:
+def test_an_open_incident_without_evidence_or_run(tmp_path: Path) -> None:
     write(tmp_path)
     cut = [entry for entry in STORY if entry[1] not in ("audit", "run", "step", "gate", "note")]
     opened = [entry for entry in cut if entry[2].get("state") != "closed"]
@@ -179,16 +179,16 @@ def test_an_open_one_without_evidence_or_run(tmp_path: Path) -> None:
             log.append(kind, "ctl", data)
     made = report(read(History(folder), INCIDENT))
     assert [found.what for found in made.follow_ups][:3] == [
-        "n2 was to be left, and no run has done that",
+        "n2 was to be evacuated, but no run has completed",
         "the incident is open",
-        "no evidence was taken; evacuate_and_reset_gpu takes away the GPU's error counters since its last"
+        "no evidence was collected; evacuate_and_reset_gpu destroys the GPU's error counters since its last"
         " reset, and the driver's state",
     ]
     assert made.cost is None
     assert made.times.resolve_s is None
 
 
-def test_records_that_say_something_else_are_counted_and_left_out(tmp_path: Path) -> None:
+def test_malformed_records_are_counted_and_skipped(tmp_path: Path) -> None:
     junk: list[tuple[float, str, dict[str, Any]]] = [
         (70.0, kind, {"incident": INCIDENT, "type": kind, "plan": 7, "run": [1], "why": 3, "state": None})
         for kind in (
@@ -210,7 +210,7 @@ def test_records_that_say_something_else_are_counted_and_left_out(tmp_path: Path
     assert made.runs
     assert made.evidence
     for text in written(read(History(tmp_path), INCIDENT)):
-        assert f"{made.unread} records say something else" in text
+        assert f"Skipped {made.unread} malformed records" in text
 
 
 JUNK: list[Any] = [
@@ -230,7 +230,7 @@ JUNK: list[Any] = [
 
 
 def places(value: Any, above: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
-    """The way to everything that is in it."""
+    """Yield the path of every nested value."""
     pairs = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for key, inner in pairs:
         yield (*above, key)
@@ -238,7 +238,7 @@ def places(value: Any, above: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_journal_that_somebody_else_wrote_breaks_no_report(tmp_path: Path, seed: int) -> None:
+def test_a_journal_with_random_values_breaks_no_report(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     story = copy.deepcopy(STORY)
     for _, _, data in chance.sample(story[3:], 6):
@@ -253,21 +253,19 @@ def test_a_journal_that_somebody_else_wrote_breaks_no_report(tmp_path: Path, see
             now = NOW + after_s
             log.append(kind, "ctl", data)
     history = History(tmp_path)
-    with contextlib.suppress(Refused):  # the record that opens it is none any more
+    with contextlib.suppress(Refused):  # the opening record may have become invalid
         source = read(history, INCIDENT)
         Page(written(measured(source))[1])
         compare(report(source), report(source))
         assert list(excerpt(history, source, []).records)
 
 
-def test_a_hand_over_says_with_which_keys_and_on_whose_word_of_the_node(
-    source: Source, tmp_path: Path
-) -> None:
+def test_a_handover_shows_its_keys_and_attestation(source: Source, tmp_path: Path) -> None:
     text, html = written(source)
-    assert f"| sealed with keys | {'d' * 32} (rank 1) |" in text
+    assert f"| encrypted with keys | {'d' * 32} (rank 1) |" in text
     assert "| attestation | n4: not_attested |" in text
     shown = Page(html).text
-    assert f"sealed with keys{'d' * 32} (rank 1)" in shown
+    assert f"encrypted with keys{'d' * 32} (rank 1)" in shown
     assert "attestationn4: not_attested" in shown
     (cut,) = json.loads(msgspec.json.encode(report(source)))["cuts"]
     assert (cut["key_ids"], cut["attestation"]) == ({"1": "d" * 32}, {"n4": "not_attested"})
@@ -277,7 +275,7 @@ def test_a_hand_over_says_with_which_keys_and_on_whose_word_of_the_node(
     ("key_ids", "relied_on", "shown"),
     [(None, {}, False), ({}, {}, False), ({"1": HOSTILE}, {"attestation of n4": HOSTILE}, True)],
 )
-def test_hand_overs_of_earlier_versions_say_nothing_of_it_and_of_others_nothing_is_obeyed(
+def test_keys_and_attestation_are_omitted_if_absent_and_escaped_if_hostile(
     tmp_path: Path, key_ids: Any, relied_on: dict[str, str], shown: bool
 ) -> None:
     story = copy.deepcopy(STORY)
@@ -291,7 +289,7 @@ def test_hand_overs_of_earlier_versions_say_nothing_of_it_and_of_others_nothing_
         for _, kind, data in story:
             log.append(kind, "ctl", data)
     text, html = written(read(History(tmp_path), INCIDENT))
-    assert ("sealed with keys" in text, "| attestation |" in text) == (shown, shown)
+    assert ("encrypted with keys" in text, "| attestation |" in text) == (shown, shown)
     assert not Page(html).tags & {"script", "img"}
     table = "\n".join(line for line in text.splitlines() if line.startswith("|"))
     assert "<script" not in table.replace(r"\<script", "")
@@ -313,7 +311,7 @@ def test_two_side_by_side(source: Source, tmp_path: Path) -> None:
     assert rows["kind"] == ("ecc_dbe", "ecc_dbe")
     assert rows["node class"] == ("H200x8", "H200x8")
     assert rows["pause_s"] == (0.1255, None)
-    assert rows["signals of its own"] == ("ecc_dbe", "")
+    assert rows["unique signals"] == ("ecc_dbe", "")
     assert rows["cost_usd"] == (pytest.approx(3 * 0.1255 / 3600 * 2.5), None)
 
 

@@ -42,7 +42,7 @@ def fill(place: HistoryPaths, first: int = 0) -> None:
 
 
 @pytest.mark.quick
-def test_sealed_there_and_read_from_there(place: HistoryPaths) -> None:
+def test_the_archive_is_written_to_and_read_from_the_bucket(place: HistoryPaths) -> None:
     fill(place)
     before = History(place.journal).query("FROM incidents ORDER BY ALL")
     assert compact(place, Retention()).sealed_seq == 30
@@ -58,7 +58,7 @@ def test_sealed_there_and_read_from_there(place: HistoryPaths) -> None:
     assert stats(place, Retention()).problem == ""
 
 
-def test_only_the_history_is_to_be_read(place: HistoryPaths) -> None:
+def test_queries_cannot_read_other_objects_of_the_bucket(place: HistoryPaths) -> None:
     fill(place)
     compact(place, Retention())
     url = place.store.url("").removesuffix("a/history/")
@@ -67,17 +67,17 @@ def test_only_the_history_is_to_be_read(place: HistoryPaths) -> None:
         History(place.journal, place.store).query(f"FROM read_text('{url}secret.txt')")
 
 
-def test_the_second_of_two_that_compact_is_told(place: HistoryPaths) -> None:
+def test_the_second_of_two_concurrent_compactions_fails(place: HistoryPaths) -> None:
     fill(place)
     mine, other = store_at(place.store.where), store_at(place.store.where)
     theirs = other.catalog()
     compact(HistoryPaths(place.journal, place.spool, mine), Retention())
-    with pytest.raises(StoreError, match="it was first"):
+    with pytest.raises(StoreError, match="committed first"):
         other.replace(theirs)
     assert other.catalog().sealed_seq == 30
 
 
-def test_a_damaged_object_is_made_anew(place: HistoryPaths) -> None:
+def test_a_damaged_object_is_rebuilt(place: HistoryPaths) -> None:
     fill(place)
     compact(place, Retention())
     path = place.store.catalog().files_for("records")[0].path
@@ -87,7 +87,7 @@ def test_a_damaged_object_is_made_anew(place: HistoryPaths) -> None:
     assert len(History(place.journal, place.store).query("FROM records")[1]) == 30
 
 
-def test_a_bucket_that_is_not_there_is_told(place: HistoryPaths) -> None:
+def test_a_missing_bucket_is_reported(place: HistoryPaths) -> None:
     fill(place)
     with pytest.raises(StoreError, match="no-such-bucket"):
         compact(HistoryPaths(place.journal, place.spool, store_at("s3://no-such-bucket/x")), Retention())

@@ -1,4 +1,4 @@
-"""Processes beside each other: many that read, one that appends, one that compacts and is killed at times."""
+"""Concurrent processes: many readers, one writer, and a compactor that is sometimes killed."""
 
 import os
 import random
@@ -17,7 +17,7 @@ from gridctl.model.policy import Retention
 
 READERS = 20
 
-#: Reads until the writer is done; ends with an error at the first answer that cannot be.
+#: Reads until the writer is done; fails at the first inconsistent result.
 READ = """
 import sys
 from pathlib import Path
@@ -47,14 +47,14 @@ print(reads, last, flush=True)
 COMPACT = """
 import sys
 from pathlib import Path
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
-place = Place.of(Home.at(sys.argv[1]), Kept())
+place = HistoryPaths.for_home(Home.at(sys.argv[1]), Retention())
 print("ready", flush=True)
 while True:
-    compact(place, Kept())
+    compact(place, Retention())
     print("once", flush=True)
 """
 
@@ -104,7 +104,7 @@ def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, s
     with Journal(place.journal, lambda: 1.7e9 + 5000.0 * next(moments), segment_bytes=8000) as log:
         for number in range(12):
             append(log, number)
-            # Some way into a compaction: as many files later as chance says.
+            # Wait until the compaction has written a random number of files.
             seen, more = files(place), chance.randrange(1, 6)
             while len(files(place) - seen) < more and child.poll() is None and grown(child):
                 pass
@@ -133,12 +133,12 @@ def end(child: "subprocess.Popen[str]") -> None:
 
 
 def files(place: HistoryPaths) -> set[str]:
-    """Everything that lies in the store, in the making too."""
+    """Return all files in the store, including unfinished ones."""
     return {f"{folder}/{name}" for folder, _, names in os.walk(place.store.where) for name in names}
 
 
 def grown(child: "subprocess.Popen[str]") -> bool:
-    """Has it not come to the end of a compaction yet? Then there may be more to come."""
+    """Return whether the compaction is still running, so that more files may appear."""
     assert child.stdout is not None
     os.set_blocking(child.stdout.fileno(), False)
     try:

@@ -1,4 +1,4 @@
-"""A week that was made up, in review: the journal, the history and the command are real."""
+"""The review of a synthetic week, with a real journal, history and command."""
 
 import json
 from html.parser import HTMLParser
@@ -25,7 +25,7 @@ class Story:
         self._journal = Journal(folder, lambda: self._now_s)
 
     def at(self, hours: float) -> "Story":
-        """So many hours after the week's begin."""
+        """Set the clock to `hours` after the start of the week."""
         self._now_s = MONDAY_UNIX_S + hours * HOUR_S
         return self
 
@@ -94,7 +94,7 @@ def home(tmp_path: Path) -> Path:
 
 
 @pytest.mark.quick
-def test_what_a_week_says(home: Path) -> None:
+def test_the_figures_of_a_week(home: Path) -> None:
     found = json.loads(gridctl(home, "review", "--week", "2026-W10", "--format", "json").stdout)
     assert (found["week"], found["from_unix_s"], found["unended"]) == ("2026-W10", MONDAY_UNIX_S, False)
     assert (found["opened"], found["closed"], found["faults"]) == (4, 2, 2)
@@ -110,19 +110,19 @@ def test_what_a_week_says(home: Path) -> None:
     }
     assert [one["incident"] for one in found["left_open"]] == ["i-3", "i-4"]
     assert found["repeats"] == [{"node": "n1", "faults": 2, "in_week": 1, "kinds": ["gpu_lost"]}]
-    assert found["spares"] == {"nodes_at_end": None, "nodes_least": None, "taken": 3}, "unknown is not none"
+    assert found["spares"] == {"nodes_at_end": None, "nodes_least": None, "taken": 3}, "unknown is not zero"
     movers = {one["node"]: (one["before"], one["after"]) for one in found["movers"]}
     assert movers.keys() == {"n1", "n2"}
     assert movers["n2"][0] == 0 < movers["n2"][1]
 
 
-def test_where_people_decided_otherwise(home: Path) -> None:
+def test_operator_overrides_are_listed(home: Path) -> None:
     found = json.loads(gridctl(home, "review", "--week", "2026-W10", "--format", "json").stdout)["overrides"]
     assert [(one["incident"], one["what"].split(":")[0]) for one in found] == [
-        ("i-2", "bob says that it was a false alarm, and a decision had been made"),
-        ("i-2", "gridctl would have it"),
-        ("i-3", "gridctl would have it"),
-        ("i-3", "eve turned a run back (aborted)"),
+        ("i-2", "bob marked it as a false alarm after a decision was made"),
+        ("i-2", "gridctl recommended swap_now; the incident was closed without a handover"),
+        ("i-3", "gridctl recommended watch; ann moved the ranks"),
+        ("i-3", "eve reverted a run (aborted)"),
     ]
 
 
@@ -161,7 +161,7 @@ def test_weeks() -> None:
             week(text, 0.0)
 
 
-def test_weeks_that_cannot_be(home: Path, tmp_path: Path) -> None:
+def test_invalid_weeks_are_refused(home: Path, tmp_path: Path) -> None:
     gridctl(home, "review", "--week", "2026-W60", expect=2)
     gridctl(home, "review", "--week", "2999-W01", expect=2)
     gridctl(tmp_path / "nothing", "review", expect=2)

@@ -1,4 +1,4 @@
-"""Counters of network adapters that rose: out of the spool, through every tier, and in `gridctl ask`."""
+"""Increases of network adapter counters: in the spool, in every tier, and in `gridctl ask`."""
 
 import json
 import time
@@ -52,7 +52,7 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
         others += [told(begin + 10 * n, float(n), "rcv_err_total", "gpu:0") for n in range(5)]
         spool(place, *counted, *others)
     spool(place, told(TODAY + 100, 1.0))
-    # 7 to 9, 2 to 3, 0 to 1: what it has after it began anew may be as old as the counter
+    # 7 to 9, 2 to 3, 0 to 1. The first value after a counter reset is ignored: its age is unknown.
     before = ask(place, RISES)
     assert before == [("n1", "nic:mlx5_0/1", "link_downed_total", 3 * 4.0)]
     assert ask(place, "SELECT DISTINCT span_s FROM rises") == [(1,)]
@@ -60,15 +60,15 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
     assert ask(place, RISES) == before
     tiers = "SELECT span_s, count(*), sum(rise) FROM rises GROUP BY 1 ORDER BY 1"
     assert ask(place, tiers) == [(1, 3, 4.0), (60, 2, 4.0), (3600, 1, 4.0)]
-    spool(place, told(TODAY + 110, 3.0), told(TODAY + 120, 3.0))  # rises from what was taken in before
+    spool(place, told(TODAY + 110, 3.0), told(TODAY + 120, 3.0))  # rises from an already compacted value
     compact(place, Retention())
-    spool(place, told(TODAY + 130, 3.0), told(TODAY + 5 * DAY_S, 9.0))  # when it rose nobody knows
+    spool(place, told(TODAY + 130, 3.0), told(TODAY + 5 * DAY_S, 9.0))  # the time of this increase is unknown
     spool(place, told(TODAY + 5 * DAY_S + 1, 9.0))
     compact(place, Retention())
     assert ask(place, tiers)[0] == (1, 4, 6.0), "each of them once"
 
 
-def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compaction(
+def test_data_of_an_earlier_version_is_counted_before_and_after_a_compaction(
     place: HistoryPaths,
 ) -> None:
     spool(place, *(told(TODAY - 5 * DAY_S + 60 * n, float(n // 3)) for n in range(9)))
@@ -87,7 +87,7 @@ def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compactio
     assert ask(place, RISES) == found
 
 
-def test_a_damaged_file_of_rises_is_made_anew(place: HistoryPaths) -> None:
+def test_a_damaged_file_of_rises_is_rebuilt(place: HistoryPaths) -> None:
     spool(place, *(told(TODAY + n, float(n)) for n in range(3)))
     spool(place, told(TODAY + 9, 2.0))
     compact(place, Retention())
@@ -98,7 +98,7 @@ def test_a_damaged_file_of_rises_is_made_anew(place: HistoryPaths) -> None:
     assert ask(place, RISES) == [("n1", "nic:mlx5_0/1", "link_downed_total", 2.0)]
 
 
-def test_an_export_has_them_and_an_import_makes_them(place: HistoryPaths, tmp_path: Path) -> None:
+def test_an_export_contains_rises_and_an_import_recomputes_them(place: HistoryPaths, tmp_path: Path) -> None:
     import duckdb
 
     with Journal(place.journal) as log:
@@ -117,7 +117,7 @@ def finding(day: float, device: str) -> tuple[float, str, dict[str, Any]]:
     return day, "finding", {**about, "t_unix_s": TODAY + day * DAY_S, "incident": ""}
 
 
-def test_covariance_counts_ports_of_which_nothing_was_found(place: HistoryPaths, tmp_path: Path) -> None:
+def test_covariance_counts_ports_without_findings(place: HistoryPaths, tmp_path: Path) -> None:
     now = TODAY
     facts = {"node": "n1", "rack": "r1", "node_class": "c", "driver": "d", "gpus": 8, "devices": {}}
     story = [(-9.0, "facts", facts)]
@@ -131,9 +131,9 @@ def test_covariance_counts_ports_of_which_nothing_was_found(place: HistoryPaths,
         (-9, "link_downed_total", 1),
         (-8, "rcv_err_total", 10),
         (-7, "symbol_err_total", 121),
-        (-6, "symbol_err_total", 120),  # a sound link may have so many
+        (-6, "symbol_err_total", 120),  # still normal for a healthy link
         (-5, "rcv_err_total", 9),
-        (-3, "local_integrity_total", 1),  # there a finding has said it
+        (-3, "local_integrity_total", 1),  # a finding already covers this day
     ):
         at_s = TODAY + (day + 0.5) * DAY_S - 600
         spool(place, told(at_s, 5.0, metric), told(at_s + 10, 5.0 + rise, metric))

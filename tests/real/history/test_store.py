@@ -1,4 +1,4 @@
-"""The store of the history, with real files: sealed, read, damaged, made anew."""
+"""The history's store, with real files: archiving, reading, damage and rebuilds."""
 
 import hashlib
 import json
@@ -23,7 +23,7 @@ from gridctl.model.policy import Retention
 
 DAY_S = 86_400.0
 NOW = 1_790_000_000.0
-#: Tables and views that rest on nothing but the journal.
+#: Tables and views that depend only on the journal.
 OF_THE_JOURNAL = ("records", "row_incidents", "row_runs", "events", "incidents", "runs", "steps")
 ODD = "i\n\x1b[31m'; DROP \u2028\U0001f600\x00"
 
@@ -33,7 +33,7 @@ def place_in(folder: Path) -> HistoryPaths:
 
 
 def write(place: HistoryPaths, days: int = 3, a_day: int = 40, first: float = NOW - 100 * DAY_S) -> None:
-    """A journal of some days: incidents that open and close, runs, and texts that are hard to keep."""
+    """Write a journal of several days: incidents that open and close, runs, and awkward strings."""
     moments = iter([first + (number / a_day) * DAY_S for number in range(days * a_day)])
     with Journal(place.journal, lambda: next(moments), segment_bytes=6000) as log:
         for number in range(days * a_day // 4):
@@ -54,7 +54,7 @@ def everything(place: HistoryPaths) -> dict[str, Any]:
 
 
 def _rows(history: History, view: str) -> list[tuple[Any, ...]]:
-    """With `data` as what it says: Parquet has the bytes of the line, the tail what DuckDB makes of them."""
+    """Return rows with `data` parsed: Parquet keeps the line's bytes, the tail is formatted by DuckDB."""
     names, rows = history.query(f"FROM {view}")
     data = names.index("data") if "data" in names else None
     return [tuple(json.loads(v) if at == data else v for at, v in enumerate(row)) for row in rows]
@@ -72,17 +72,17 @@ def place(tmp_path: Path) -> HistoryPaths:
 
 
 @pytest.mark.quick
-def test_sealed_and_unsealed_answer_alike(place: HistoryPaths) -> None:
+def test_queries_return_the_same_before_and_after_archiving(place: HistoryPaths) -> None:
     before, content = everything(place), lines(place)
     assert len(before["events"]) == 120
     found = sealed(place)
     assert (found.records, found.sealed_seq, found.problem, found.damaged) == (120, 120, "", ())
     assert everything(place) == before
-    assert lines(place) == content  # sealing never touches the journal
+    assert lines(place) == content  # archiving never touches the journal
     assert sealed(place).records == 0
 
 
-def test_what_came_since_is_read_from_the_journal(place: HistoryPaths) -> None:
+def test_newer_records_are_read_from_the_journal(place: HistoryPaths) -> None:
     sealed(place)
     history = History(place.journal)
     assert history.query("SELECT count(*) FROM events")[1] == [(120,)]
@@ -105,14 +105,14 @@ def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
     assert b"".join(line_of(*row)[0] for row in rows) == content
 
 
-def test_a_day_is_a_file_and_a_month_that_is_over_is_one(place: HistoryPaths) -> None:
+def test_records_have_a_file_per_day_and_incidents_one_per_past_month(place: HistoryPaths) -> None:
     sealed(place)
     catalog = place.store.catalog()
     assert (
         len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
     )
     assert all(len(file.period) == len("2026-03") for file in catalog.files_for("incidents"))
-    assert catalog.replaced == ()  # a month that is over when it is sealed is written once
+    assert catalog.replaced == ()  # a past month is written only once
     for file in catalog.files:
         path = Path(place.store.url(file.path))
         assert file.sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
@@ -156,7 +156,7 @@ def test_a_clock_that_jumps_loses_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("table", ["records", "incidents"])
 @pytest.mark.parametrize("how", ["cut", "changed", "gone", "empty"])
-def test_a_damaged_file_is_named_and_read_past_and_made_anew(
+def test_a_damaged_file_is_reported_bypassed_and_rebuilt(
     place: HistoryPaths, table: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = everything(place)
@@ -180,11 +180,11 @@ def test_a_damaged_file_is_named_and_read_past_and_made_anew(
     assert everything(place) == before
 
 
-def test_compaction_makes_a_damaged_file_anew_by_itself(place: HistoryPaths) -> None:
+def test_compaction_rebuilds_a_damaged_file_automatically(place: HistoryPaths) -> None:
     sealed(place)
     path = Path(place.store.url(place.store.catalog().files_for("records")[-1].path))
     path.write_bytes(b"PAR1" + bytes(path.stat().st_size - 8) + b"PAR1")
-    with Journal(place.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # the day of that file goes on
+    with Journal(place.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # on the same day as that file
         log.append("note", "x", {"text": "more"})
     assert sealed(place).damaged == (str(path),)
     assert len(everything(place)["events"]) == 121
@@ -219,7 +219,7 @@ def test_a_damaged_catalog_hides_nothing_of_the_journal(place: HistoryPaths, con
 
 
 @pytest.mark.parametrize("put", [os.mkfifo, lambda path: os.symlink(path, path)])
-def test_a_catalog_that_is_no_file_hides_nothing_and_holds_nobody_up(
+def test_a_catalog_that_is_not_a_regular_file_hides_and_blocks_nothing(
     place: HistoryPaths, put: Callable[[Path], None]
 ) -> None:
     before = everything(place)
@@ -235,7 +235,7 @@ def test_a_catalog_that_is_no_file_hides_nothing_and_holds_nobody_up(
     assert everything(place) == before
 
 
-def test_what_is_no_file_is_damaged_and_holds_nobody_up(place: HistoryPaths) -> None:
+def test_a_fifo_in_the_store_counts_as_damaged_and_blocks_nothing(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = next(Path(place.store.where).glob("records/*.parquet"))
@@ -253,7 +253,7 @@ def test_what_is_no_file_is_damaged_and_holds_nobody_up(place: HistoryPaths) -> 
     "path", ["../journal/00000001.jsonl", "/etc/passwd", "records/../../journal/x.parquet"]
 )
 def test_a_catalog_names_nothing_outside_the_store(place: HistoryPaths, of: str, path: str) -> None:
-    """What it names as replaced is deleted."""
+    """Files that the catalog lists as replaced get deleted."""
     before = everything(place)
     sealed(place)
     segments = sorted(place.journal.iterdir())
@@ -278,7 +278,7 @@ def test_a_newer_catalog_is_left_alone(place: HistoryPaths) -> None:
     assert len(everything(place)["events"]) == 120
 
 
-def test_an_older_catalog_is_taken_over(place: HistoryPaths) -> None:
+def test_an_older_catalog_is_migrated(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
@@ -292,34 +292,34 @@ def test_an_older_catalog_is_taken_over(place: HistoryPaths) -> None:
     assert everything(place) == before
 
 
-def test_a_damaged_segment_is_sealed_up_to_the_damage(place: HistoryPaths) -> None:
+def test_a_damaged_segment_is_archived_up_to_the_damage(place: HistoryPaths) -> None:
     third = sorted(place.journal.glob("*.jsonl"))[2]
     content = third.read_bytes()
     third.write_bytes(content.replace(b'"state":"open"', b'"state":"oPen"', 1))
     found = sealed(place)
     assert 0 < found.sealed_seq < 120
     assert third.name in found.problem
-    assert "changed" in found.problem
-    assert len(everything(place)["events"]) == 120  # what was changed is shown; verify says that it was
+    assert "modified" in found.problem
+    assert len(everything(place)["events"]) == 120  # the modified record is shown; verify reports it
     third.write_bytes(content)
     assert sealed(place).sealed_seq == 120
 
 
-def test_a_journal_that_was_cut_or_exchanged_is_told(place: HistoryPaths, tmp_path: Path) -> None:
+def test_a_truncated_or_replaced_journal_is_reported(place: HistoryPaths, tmp_path: Path) -> None:
     sealed(place)
     last = sorted(place.journal.glob("*.jsonl"))[-1]
     last.unlink()
-    assert "has not got record 120" in sealed(place).problem
+    assert "no longer has record 120" in sealed(place).problem
     with pytest.raises(Exception, match="only copy"):
         sealed(place, rebuild=True)
     assert len(everything(place)["events"]) == 120
     for path in place.journal.glob("*.jsonl"):
         path.unlink()
     write(place, first=NOW)
-    assert "another one than was sealed" in sealed(place).problem
+    assert "differs from the archive" in sealed(place).problem
 
 
-def test_row_tables_that_another_select_made_are_made_anew(place: HistoryPaths) -> None:
+def test_row_tables_built_by_a_different_select_are_rebuilt(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
@@ -332,7 +332,7 @@ def test_row_tables_that_another_select_made_are_made_anew(place: HistoryPaths) 
     assert "gone" not in place.store.catalog().made_by
 
 
-def test_a_store_that_cannot_be_written_is_told(place: HistoryPaths) -> None:
+def test_an_unwritable_store_is_reported(place: HistoryPaths) -> None:
     root = Path(place.store.where)
     root.parent.mkdir(exist_ok=True)
     root.write_text("no folder")
@@ -341,7 +341,7 @@ def test_a_store_that_cannot_be_written_is_told(place: HistoryPaths) -> None:
     assert len(everything(place)["events"]) == 120
 
 
-def test_one_compacts_at_a_time(place: HistoryPaths) -> None:
+def test_only_one_process_compacts_at_a_time(place: HistoryPaths) -> None:
     with LocalStore(Path(place.store.where)).writing(), pytest.raises(StoreError, match="another process"):
         sealed(place)
 

@@ -1,4 +1,4 @@
-"""What the nodes tell: spooled, taken into Parquet, thinned as it gets older."""
+"""Node telemetry: spooled, compacted into Parquet, and downsampled as it ages."""
 
 import asyncio
 import logging
@@ -45,7 +45,7 @@ def ask(place: HistoryPaths, sql: str) -> list[tuple[Any, ...]]:
 
 
 def spool(place: HistoryPaths, records: list[StreamRecord], now_unix_s: float) -> Spool:
-    """Written and ended: a second file stands behind it."""
+    """Write a finished spool file: a second file follows it."""
     writer = Spool(place.spool)
     writer.write(records, now_unix_s)
     writer.close()
@@ -77,7 +77,7 @@ def test_samples_are_seen_at_once_and_after_compaction(tmp_path: Path) -> None:
     assert stats(place, Retention()).bytes_per_sample
 
 
-def test_what_was_taken_before_a_restart_is_not_taken_twice(tmp_path: Path) -> None:
+def test_records_spooled_before_a_restart_are_not_spooled_twice(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     begin = time.time() - 100
     records = [sample(n + 1, begin + n) for n in range(30)]
@@ -85,13 +85,13 @@ def test_what_was_taken_before_a_restart_is_not_taken_twice(tmp_path: Path) -> N
     first.write(records[:20], begin)
     first.close()
     Spool(place.spool).write(records, begin)  # a controller reads the newest of a stream again
-    reinstalled = [sample(1, begin + 50)]  # a node whose stream begins anew
+    reinstalled = [sample(1, begin + 50)]  # a node whose stream restarts
     third = Spool(place.spool)
     third.write(records + reinstalled, begin)
     assert ask(place, "SELECT count(*), sum(n) FROM samples") == [(31, 31)]
 
 
-def test_a_torn_line_is_nothing(tmp_path: Path) -> None:
+def test_a_torn_line_is_ignored(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     begin = time.time() - 100
     Spool(place.spool).write([sample(1, begin), sample(2, begin + 1)], begin)
@@ -122,7 +122,7 @@ def test_tiers(tmp_path: Path) -> None:
     assert ask(place, f"SELECT value, last {of} AND span_s = 3600") == [(17.5, 35.0)]
     day = "floor(t_unix_s / 86400)"
     assert ask(place, f"SELECT count(*) FROM progress GROUP BY {day} ORDER BY 1") == [(1,), (6,), (36,)]
-    # What comes late joins the tier that its day is in; tiers never overlap.
+    # Late data joins the tier of its day; tiers never overlap.
     late = today - 5 * DAY_S
     spool(place, [sample(1, late + 1, "n3", watt=1.0)], now + 1)
     compact(place, Retention())
@@ -147,14 +147,14 @@ def test_a_damaged_file_of_telemetry_is_named_and_the_rest_is_there(tmp_path: Pa
     ask(place, "FROM samples")
 
 
-def test_a_full_spool_loses_the_newest_and_says_so(tmp_path: Path) -> None:
+def test_a_full_spool_drops_the_newest_records_and_reports_it(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     writer = Spool(place.spool, bytes_max=2000)
     begin = time.time() - 100
     for n in range(100):
         writer.write([sample(n + 1, begin + n)], begin)
     assert writer.lost
-    assert "nothing has compacted" in writer.why
+    assert "not yet compacted" in writer.why
     kept = ask(place, "SELECT count(*) FROM samples")[0][0]
     assert kept + writer.lost == 100
     writer = Spool(place.spool)
@@ -177,7 +177,7 @@ print(spool.lost, spool.why)
 """
 
 
-def test_a_disk_that_takes_no_more_loses_telemetry_only(tmp_path: Path) -> None:
+def test_a_write_error_loses_only_telemetry(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     done = subprocess.run(
         [sys.executable, "-c", FULL, place.spool], capture_output=True, text=True, check=True, timeout=120
@@ -204,11 +204,11 @@ def test_a_full_disk_leaves_room_to_the_journal(tmp_path: Path) -> None:
         many = {f"metric_{n}": float(n) for n in range(1000)}
         for n in range(400):
             writer.write([sample(n + 1, begin + n, **many)], begin)
-        assert "kept free for the journal" in writer.why
+        assert "reserved for the journal" in writer.why
         with Journal(place.journal) as log:
             for _ in range(100):
                 log.append("note", "x", {"text": "still there"})
-        with pytest.raises(Exception, match="kept free for the journal"):
+        with pytest.raises(Exception, match="reserved for the journal"):
             compact(place, Retention())
         for path in place.spool.glob("*"):
             path.unlink()

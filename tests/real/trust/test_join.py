@@ -67,7 +67,7 @@ def controller(tmp_path: Path) -> Iterator[Controller]:
 
 
 def refused(controller: Controller, token: JoinToken | str, home: Path) -> str:
-    """Joins in vain: nothing may be left behind. Returns the reason."""
+    """Expect a join to fail and leave nothing behind. Return the reason."""
     with pytest.raises(IdentityError) as caught:
         join(token if isinstance(token, str) else token.encode(), home)
     assert not (home / "trust").exists()
@@ -119,13 +119,11 @@ def test_the_command_joins_with_the_token_from_stdin(controller: Controller, tmp
 def test_a_token_works_once(controller: Controller, tmp_path: Path) -> None:
     token = controller.token()
     join(token.encode(), tmp_path / "n1")
-    assert "was used before" in refused(controller, token, tmp_path / "replay")
+    assert "was already used" in refused(controller, token, tmp_path / "replay")
     assert [("refused" in event) for event in controller.events] == [False, True]
 
 
-def test_a_token_ends_after_an_hour(
-    controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_token_expires(controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens, "TTL_S", -1.0)
     assert "has expired" in refused(controller, controller.token(), tmp_path / "n1")
 
@@ -142,7 +140,7 @@ def test_a_made_up_token_is_refused(controller: Controller, tmp_path: Path) -> N
     )
     whole = controller.token().encode()
     for text in ("", "gridjoin1.", whole[:-9], whole[9:], "gridjoin1.e30"):
-        assert "no whole token" in refused(controller, text, tmp_path / "n1")
+        assert "invalid or incomplete token" in refused(controller, text, tmp_path / "n1")
 
 
 def test_revoking_a_node_withdraws_its_open_token(controller: Controller, tmp_path: Path) -> None:
@@ -185,27 +183,27 @@ def test_a_node_of_the_fleet_cannot_pose_as_the_controller(controller: Controlle
         loop.run(web.TCPSite(runner, HOST, 0, ssl_context=context).start())
         url = f"https://{HOST}:{runner.addresses[0][1]}"
         reason = refused(controller, replace(controller.token(), url=url), tmp_path / "n1")
-        assert "where the controller was expected" in reason
+        assert "expected the controller at" in reason
         assert asked == ["/v1/ca"]
     finally:
         loop.run(runner.cleanup())
         loop.close()
 
 
-def test_an_unreachable_controller_is_said(controller: Controller, tmp_path: Path) -> None:
+def test_an_unreachable_controller_is_reported(controller: Controller, tmp_path: Path) -> None:
     token = controller.token()
-    assert "no answer from https://127.0.0.1:9" in refused(
+    assert "no response from https://127.0.0.1:9" in refused(
         controller, replace(token, url="https://127.0.0.1:9"), tmp_path / "n1"
     )
     controller.stop()
-    with pytest.raises(TrustError, match="no controller accepts nodes now"):
+    with pytest.raises(TrustError, match="no controller is accepting nodes"):
         controller.authority.enroll("n2", HOST)
 
 
 def test_an_enrolled_node_does_not_join_again(controller: Controller, tmp_path: Path) -> None:
     join(controller.token().encode(), tmp_path / "n1")
     before = (tmp_path / "n1" / "trust" / "node.crt").read_bytes()
-    with pytest.raises(IdentityError, match="this node is enrolled"):
+    with pytest.raises(IdentityError, match="this node is already enrolled"):
         join(controller.token().encode(), tmp_path / "n1")
     assert (tmp_path / "n1" / "trust" / "node.crt").read_bytes() == before
 
@@ -237,17 +235,19 @@ def test_a_revoked_node_cannot_renew_and_keeps_what_it_has(controller: Controlle
     join(controller.token().encode(), home)
     controller.authority.revoke("n1", "keyCompromise")
     before = {path: path.read_bytes() for path in (home / "trust").iterdir()}
-    with pytest.raises(IdentityError, match=r"the controller refuses: .* is revoked"):
+    with pytest.raises(IdentityError, match=r"the controller refused: .* is revoked"):
         renew(home)
     assert {path: path.read_bytes() for path in (home / "trust").iterdir()} == before
 
 
-def test_only_a_node_in_force_renews_and_only_itself(controller: Controller, tmp_path: Path) -> None:
+def test_only_a_valid_node_can_renew_and_only_its_own_certificate(
+    controller: Controller, tmp_path: Path
+) -> None:
     csr = json.dumps({"csr": enrolment._new_request("n1")[1]}).encode()
     operator = controller.authority.trust_dir
     with connected(client_context(operator), controller.port) as connection:
         status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "asks for a certificate of node 'n1'" in said) == (403, True)
+        assert (status, "may not request a certificate for node 'n1'" in said) == (403, True)
     controller.authority.write_identity(tmp_path / "n2", "node", "n2", [HOST])
     with connected(client_context(tmp_path / "n2"), controller.port) as connection:
         assert ask(connection, "/v1/renew", "POST", csr)[0] == 403
@@ -256,12 +256,12 @@ def test_only_a_node_in_force_renews_and_only_itself(controller: Controller, tmp
     )
     with connected(client_context(tmp_path / "foreign"), controller.port) as connection:
         status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "is of another fleet" in said) == (403, True)
+        assert (status, "belongs to another fleet" in said) == (403, True)
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     bare.load_verify_locations(operator / "ca.crt")
     with connected(bare, controller.port) as connection:
         status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "showed no certificate" in said) == (403, True)
+        assert (status, "presented no certificate" in said) == (403, True)
         assert ask(connection, "/v1/join", "POST", b"{}")[0] == 403
         garbage = json.dumps({"secret": "x", "csr": "x"}).encode()
         status, said = ask(connection, "/v1/join", "POST", garbage)
@@ -315,7 +315,7 @@ def test_kill_9_in_a_join_leaves_all_or_nothing(controller: Controller, tmp_path
         if whole:
             identity.server_context(home / "trust")
         else:
-            join(controller.token().encode(), home)  # what was left does not stand in the way
+            join(controller.token().encode(), home)  # leftovers do not interfere
         assert identity.own_identity(home / "trust").name == "n1"
     assert outcomes.count(False) >= 10, "it was killed at every change, so also before the last ones"
     assert outcomes == sorted(outcomes)
@@ -332,7 +332,7 @@ def test_kill_9_in_a_renewal_leaves_one_whole_pair(controller: Controller, tmp_p
         identity.server_context(home / "trust")  # loads the pair: raises if key and chain do not match
         renewed.append(identity.own_identity(home / "trust").serial != first.serial)
         assert not (home / "trust" / "next").exists()
-        assert renew(home).name == "n1"  # what was left does not stand in the way
+        assert renew(home).name == "n1"  # leftovers do not interfere
     assert renewed == sorted(renewed)
     assert renewed.count(False) >= 5, "some were killed before the new pair was decided"
     assert renewed.count(True) >= 2, "some were killed between the replacements of its two files"

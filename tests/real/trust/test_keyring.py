@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from gridctl.trust import Authority, TrustError, certificates, rootkey
 from support.services.secret_service import clean_environment, secret_service
 
-# Each act runs in a process of its own, as `gridctl` would: a keyring is chosen once for a process.
+# Each action runs in its own process, as with `gridctl`: a keyring is chosen once per process.
 _ACT = """
 import sys
 from pathlib import Path
@@ -52,7 +52,7 @@ def act(environment: dict[str, str], what: str, trust: Path, passphrase: str = "
 
 
 def root_key_files(folder: Path) -> list[Path]:
-    """Files below a folder in which the private half of some ca.crt lies open."""
+    """Return the files under `folder` that hold the unencrypted private key of any ca.crt."""
     roots = {_public(path) for path in folder.rglob("ca.crt")}
     found = []
     for path in (path for path in folder.rglob("*") if path.is_file()):
@@ -90,7 +90,7 @@ def no_service(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.quick
-def test_the_root_key_rests_in_the_keyring_and_nowhere_else(service: dict[str, str], tmp_path: Path) -> None:
+def test_the_root_key_is_stored_only_in_the_keyring(service: dict[str, str], tmp_path: Path) -> None:
     trust = tmp_path / "op" / "trust"
     status, said = act(service, "init", trust)
     assert status == 0, said
@@ -141,13 +141,15 @@ def test_another_users_keyring_has_no_root_key(
     assert "has no root key" in said
 
 
-def test_without_a_keyring_a_passphrase_is_asked_for_and_it_is_said_aloud(
+def test_without_a_keyring_a_passphrase_is_used_and_the_user_is_notified(
     no_service: dict[str, str], tmp_path: Path
 ) -> None:
     trust = tmp_path / "op" / "trust"
     status, said = act(no_service, "init", trust, "correct horse battery")
     assert status == 0, said
-    assert "no keyring service runs here: the root key goes to an encrypted file instead" in said
+    assert (
+        "no keyring service is running: storing the root key in a passphrase-encrypted file instead" in said
+    )
     path = trust / rootkey.ENCRYPTED_FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert not root_key_files(tmp_path)
@@ -164,7 +166,9 @@ def test_without_a_keyring_a_passphrase_is_asked_for_and_it_is_said_aloud(
     assert (status, "is damaged" in said) == (1, True)
 
 
-def test_without_a_keyring_and_a_terminal_nothing_is_made(no_service: dict[str, str], tmp_path: Path) -> None:
+def test_without_a_keyring_or_a_terminal_nothing_is_created(
+    no_service: dict[str, str], tmp_path: Path
+) -> None:
     status, said = act(no_service, "init", tmp_path / "op" / "trust")
     assert status == 1
     assert "no terminal to ask for a passphrase" in said
@@ -200,7 +204,7 @@ def test_no_other_keyring_gets_the_root_key(no_service: dict[str, str], tmp_path
         trust = tmp_path / "op" / "trust"
         status, said = act(environment, "init", trust)
         assert status == 1
-        assert backend in said or "no keyring service runs here" in said
+        assert backend in said or "no keyring service is running" in said
         status, said = act(environment, "init", trust, "correct horse battery")
         assert status == 0, said
     finally:
@@ -214,7 +218,7 @@ def test_an_existing_fleet_is_never_overwritten(tmp_path: Path) -> None:
     trust = tmp_path / "trust"
     Authority.ephemeral(trust, "lab")
     before = {path: path.read_bytes() for path in trust.iterdir()}
-    with pytest.raises(TrustError, match="a fleet exists already"):
+    with pytest.raises(TrustError, match="a fleet already exists"):
         Authority.ephemeral(trust, "lab2")
     assert {path: path.read_bytes() for path in trust.iterdir()} == before
     assert not root_key_files(tmp_path)

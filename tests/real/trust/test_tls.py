@@ -93,7 +93,7 @@ def test_an_expired_certificate_is_refused(server: NodeServer, authority: Author
     forge(tmp_path / "old", authority, "gridctl://lab/operator/ann", days=1, made_days_ago=2)
     with pytest.raises(REFUSED), connected(client_context(tmp_path / "old"), server.port) as connection:
         ask(connection)
-    # The one of an open connection may end later: it is asked on every request.
+    # A certificate may expire while its connection is open, so it is checked on every request.
     with (
         connected(client_context(authority.trust_dir), server.port) as connection,
         pytest.raises(IdentityError, match="has expired"),
@@ -104,10 +104,10 @@ def test_an_expired_certificate_is_refused(server: NodeServer, authority: Author
 @pytest.mark.parametrize(
     ("uri", "why"),
     [
-        ("gridctl://other/operator/ann", "is of another fleet than this party"),
-        ("gridctl://lab/admin/ann", "names no party of a fleet"),
-        ("gridctl://lab/operator/ann/x", "names no party of a fleet"),
-        ("https://lab/operator/ann", "names no party of a fleet"),
+        ("gridctl://other/operator/ann", "belongs to another fleet (expected lab)"),
+        ("gridctl://lab/admin/ann", "has no gridctl identity"),
+        ("gridctl://lab/operator/ann/x", "has no gridctl identity"),
+        ("https://lab/operator/ann", "has no gridctl identity"),
     ],
 )
 def test_a_wrong_fleet_or_role_is_refused(
@@ -212,7 +212,7 @@ def test_renewal_changes_the_certificate_under_a_running_server(
         first = identity.peer_of(before.sock, authority.trust_dir)
         authority.write_identity(server.trust_dir, "node", "n1", [HOST])
         server.reload()
-        assert ask(before)[0] == 200, "an open connection goes on"
+        assert ask(before)[0] == 200, "an open connection keeps working"
         with connected(context, server.port) as after:
             second = identity.peer_of(after.sock, authority.trust_dir, node="n1")
             assert second.serial != first.serial

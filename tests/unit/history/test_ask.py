@@ -1,4 +1,4 @@
-"""Saved questions over a journal made by hand, against answers that were worked out by hand."""
+"""Saved questions over a small fixed journal, checked against precomputed answers."""
 
 import random
 from pathlib import Path
@@ -67,10 +67,10 @@ def test_mtbf_with_its_interval_and_what_no_fault_means(history: History) -> Non
     assert (r2["scope"], r2["faults"], r2["mtbf_h"], r2["mtbf_high_h"]) == ("r2", 0, None, None)
     assert r2["mtbf_low_h"] == pytest.approx(100 / 2.99573)
     assert (unknown["scope"], unknown["node_h"]) == (None, 5.0)
-    assert "never journaled" in unknown["note"]
+    assert "never recorded" in unknown["note"]
 
 
-def test_a_time_and_an_expression_narrow_what_is_asked(history: History) -> None:
+def test_time_range_and_where_narrow_a_question(history: History) -> None:
     (found,) = answer(history, "mtbf", since_h=20.0, until_h=55.0, where="node=n1")
     assert (found["nodes"], found["node_h"], found["faults"]) == (1, 35.0, 2)
     assert [row["scope"] for row in answer(history, "mtbf", by="driver")] == ["550", "560", None]
@@ -114,7 +114,7 @@ def test_false_preemptions(history: History) -> None:
         ),
     ],
 )
-def test_a_node_that_nobody_judged_counts_as_false_only_if_it_came_back_unchanged(
+def test_a_preemption_without_a_verdict_is_false_only_if_the_node_came_back_unchanged(
     tmp_path: Path, between: list[Any], word: str
 ) -> None:
     told = [facts(0, "n1", "r1"), opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2")]
@@ -124,11 +124,11 @@ def test_a_node_that_nobody_judged_counts_as_false_only_if_it_came_back_unchange
     assert found["false_share"] == (1.0 if word == "opened_unchanged" else None)
 
 
-def test_nothing_is_called_unchanged_of_which_no_facts_are_known(tmp_path: Path) -> None:
+def test_a_node_without_recorded_facts_does_not_count_as_unchanged(tmp_path: Path) -> None:
     told = [opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2"), uncordon(3 * HOUR, "n1")]
     (found,) = answer(written(tmp_path, told), "false-preemptions")
     assert (found["unmarked"], found["false_share"], found["false_low"]) == (1, None, None)
-    assert "none is judged" in found["note"]
+    assert "no verdicts" in found["note"]
 
 
 def test_lemons(history: History) -> None:
@@ -156,7 +156,7 @@ def test_swaps(history: History) -> None:
     assert (rows[0]["node"], rows[0]["targets"], rows[0]["state_bytes"]) == ("n1", ["n3"], 4096)
 
 
-def test_a_hand_over_is_one_act_with_keys_and_attestation(history: History) -> None:
+def test_a_handover_is_one_action_with_keys_and_attestation(history: History) -> None:
     told = list_actions(history, ActionFilter(what="handover", node="n3"))
     assert [act["run"] for act in told][:2] == ["r1", "r2"]
     first = told[0]
@@ -192,7 +192,7 @@ def test_recovered_cost(history: History) -> None:
     wanted = near(swaps=3, recovered_gpu_h=52.0, spent_gpu_h=spent, usd_per_recovered_gpu_h=2 * spent / 52)
     assert part(found, wanted) == wanted
     assert (found["mean_power_w"], found["kwh_per_recovered_gpu_h"]) == (None, None)
-    assert "no sample tells the power" in found["note"]
+    assert "no power samples" in found["note"]
     assert answer(history, "recovered-cost")[0]["usd_per_recovered_gpu_h"] is None
 
 
@@ -230,12 +230,12 @@ def test_covariance(tmp_path: Path) -> None:
     assert found["lift_low"] < 1.6 < found["lift_high"]
     (few,) = answer(written(tmp_path / "few", told[:3]), "covariance", until_h=240.0)
     assert (few["nic_days"], few["lift"], few["phi"]) == (1, None, None)
-    assert "nothing can be said" in few["note"]
+    assert "no result" in few["note"]
 
 
 @pytest.mark.parametrize("by", ["", *BY])
 @pytest.mark.parametrize("name", list(questions(Path("nowhere"))))
-def test_every_question_answers_by_everything_also_of_an_empty_or_an_old_journal(
+def test_every_question_works_with_every_grouping_and_on_empty_or_old_journals(
     tmp_path: Path, history: History, name: str, by: str
 ) -> None:
     answer(history, name, by=by)
@@ -246,10 +246,10 @@ def test_every_question_answers_by_everything_also_of_an_empty_or_an_old_journal
         assert row["scope"] or row["note"] or name in ("swaps", "lemons", "spare-use")
 
 
-def test_what_was_not_known_then_is_null(tmp_path: Path) -> None:
+def test_unrecorded_values_are_null(tmp_path: Path) -> None:
     (found,) = answer(written(tmp_path, [told for told in story() if told[1] != "facts"]), "spare-use")
     assert (found["spare_nodes"], found["spare_h"], found["taken_per_1000_spare_h"]) == (None, None, None)
-    assert "never journaled" in found["note"]
+    assert "never recorded" in found["note"]
 
 
 def test_verdicts_and_reopening(tmp_path: Path) -> None:
@@ -285,13 +285,13 @@ def test_where_takes_an_expression_and_nothing_else(history: History, text: str)
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("read_text('/etc/passwd') = ''", "compares columns here"),
-        ("no_such_column=1", "no column 'no_such_column'; there are: rack, node_class"),
-        ("verdict=true_fault & rack=r1 OR 1=1", "no column '1'"),
-        ("n1", "compares columns here, like rack=r1, and 'n1' does not"),
-        ("~n1", "compares columns here"),
-        ('kind~="(?=x)"', "no regex of RE2"),
-        ('kind="\0"', "signs that no text has"),
+        ("read_text('/etc/passwd') = ''", "needs a column comparison here"),
+        ("no_such_column=1", "unknown column 'no_such_column'; columns: rack, node_class"),
+        ("verdict=true_fault & rack=r1 OR 1=1", "unknown column '1'"),
+        ("n1", "needs a column comparison here, like rack=r1; got 'n1'"),
+        ("~n1", "needs a column comparison here"),
+        ('kind~="(?=x)"', "invalid RE2 regex"),
+        ('kind="\0"', "contains invalid characters"),
     ],
 )
 def test_an_expression_reaches_nothing_but_the_columns(history: History, text: str, said: str) -> None:
@@ -301,14 +301,14 @@ def test_an_expression_reaches_nothing_but_the_columns(history: History, text: s
 
 
 @pytest.mark.parametrize("quote", ["'", '"'])
-def test_a_value_is_a_value_whatever_stands_in_it(history: History, quote: str) -> None:
+def test_a_quoted_value_cannot_inject_sql(history: History, quote: str) -> None:
     inner = "'; DROP VIEW events; -- \" OR 1=1 /* $1 {}".replace(quote, quote * 2)
     assert answer(history, "mtbf", where=f"rack={quote}{inner}{quote}") == []
     assert answer(history, "mttr", where=f"kind~={quote}^{inner.replace('*', '.')}{quote}") == []
     assert answer(history, "mtbf")
 
 
-def test_ages_are_those_at_the_end_of_the_time_asked_about(history: History) -> None:
+def test_ages_are_relative_to_the_end_of_the_period(history: History) -> None:
     (whole,) = answer(history, "mttr", until_h=50.0)
     (young,) = answer(history, "mttr", until_h=50.0, where="opened<30h")
     (old,) = answer(history, "mttr", until_h=50.0, where="!(opened<30h)")
@@ -317,7 +317,7 @@ def test_ages_are_those_at_the_end_of_the_time_asked_about(history: History) -> 
     assert young["incidents"] == since["incidents"]
 
 
-def test_by_and_times_are_no_way_in(history: History) -> None:
+def test_by_and_times_cannot_inject_sql(history: History) -> None:
     with pytest.raises(UsageError, match="--by"):
         answer(history, "mtbf", by="node) FROM nodes --")
     now = T0 + 100 * HOUR
@@ -325,7 +325,7 @@ def test_by_and_times_are_no_way_in(history: History) -> None:
     assert parse_time("2023-11-14", now) == T0
     assert parse_time("2023-11-14T01:00+01:00", now) == T0
     for text in ("", "7 days", "0); DROP", "2023-13-01", "-1d", "yesterday", "1e3d"):
-        with pytest.raises(UsageError, match="is no time"):
+        with pytest.raises(UsageError, match="invalid time"):
             parse_time(text, now)
 
 
@@ -367,7 +367,7 @@ def test_a_site_adds_questions_of_its_own(tmp_path: Path, history: History) -> N
         ("SELECT COLUMNS('r.*') FROM subject", True),
     ],
 )
-def test_what_a_node_was_is_looked_for_where_a_question_may_ask_for_it(
+def test_node_attributes_are_joined_only_if_a_question_may_use_them(
     history: History, select: str, looks: bool
 ) -> None:
     header = HEADER.replace("nodes_subject", "incidents at opened_unix_s")
@@ -380,7 +380,7 @@ def test_what_a_node_was_is_looked_for_where_a_question_may_ask_for_it(
     assert "ASOF" in compose(history, parse("q", header + select), where, Policy())
 
 
-def test_only_what_a_question_names_is_made() -> None:
+def test_only_the_views_that_a_question_names_are_created() -> None:
     known = {
         "incidents": "CREATE VIEW incidents AS FROM row_incidents",
         "runs": "CREATE VIEW runs AS FROM row_runs",
@@ -404,21 +404,21 @@ def test_the_document_s_example_is_a_question(history: History) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "why"),
     [
-        ("mttr", HEADER, "the name of a delivered question"),
-        ("ours", "SELECT 1", "its header lacks title, subject"),
+        ("mttr", HEADER, "the name of a built-in question"),
+        ("ours", "SELECT 1", "the header is missing title, subject"),
         ("ours", HEADER, "subject 'nodes_subject'"),
-        ("ours", HEADER.replace("nodes_subject", "incidents"), "which column says when"),
-        ("ours", HEADER.replace("nodes_subject", "incidents at x; DROP"), "which column says when"),
-        ("Ours'", HEADER, "no name of a question"),
+        ("ours", HEADER.replace("nodes_subject", "incidents"), "expected VIEW at TIME_COLUMN"),
+        ("ours", HEADER.replace("nodes_subject", "incidents at x; DROP"), "expected VIEW at TIME_COLUMN"),
+        ("Ours'", HEADER, "invalid question name"),
     ],
 )
-def test_a_file_that_is_no_question_is_told(tmp_path: Path, name: str, text: str, why: str) -> None:
+def test_an_invalid_question_file_is_reported(tmp_path: Path, name: str, text: str, why: str) -> None:
     (tmp_path / f"{name}.sql").write_text(text)
     with pytest.raises(ConfigError, match=why):
         questions(tmp_path)
 
 
-def test_questions_rest_on_the_limits_of_the_rules() -> None:
+def test_questions_use_the_thresholds_of_the_rules() -> None:
     import tomllib
     from importlib.resources import files
 
@@ -434,13 +434,13 @@ def test_every_column_of_every_view_has_a_meaning(history: History) -> None:
     assert [column for column in found if not column.meaning] == []
 
 
-def test_a_header_says_what_it_must() -> None:
+def test_every_header_has_the_required_fields() -> None:
     for question in questions(Path("nowhere")).values():
         assert all(
             msgspec.to_builtins(question)[word]
             for word in ("title", "meaning", "computed", "unknown", "columns")
         )
-    with pytest.raises(ValueError, match="no name"):
+    with pytest.raises(ValueError, match="invalid question name"):
         parse("../x", HEADER)
 
 
@@ -451,9 +451,7 @@ JUNK: list[Any] = [
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_records_that_say_something_else_than_written_break_no_view_and_no_question(
-    tmp_path: Path, seed: int
-) -> None:
+def test_malformed_records_break_no_view_and_no_question(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     told = story()
     for _ in range(150):

@@ -1,4 +1,4 @@
-"""Whatever somebody does to a journal is found, and the first bad record is named."""
+"""Any tampering with a journal is detected, and the first bad record is named."""
 
 import os
 import shutil
@@ -28,7 +28,7 @@ OTHER = AuditKey("lab", Ed25519PrivateKey.from_private_bytes(b"o" * 32))
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A journal of several segments, and a checkpoint of all of it beside it."""
+    """A journal of several segments, with a signature of its last record beside it."""
     folder = tmp_path_factory.mktemp("whole") / "journal"
     clock = iter(range(1000, 2000))
     with Journal(folder, lambda: float(next(clock)), segment_bytes=SEGMENT_BYTES) as log:
@@ -45,7 +45,7 @@ def journal(whole: Path, tmp_path: Path) -> Path:
 
 
 class Lines:
-    """All lines of a journal, wherever they lie, to be changed and put back."""
+    """The lines of all segments of a journal, to modify and write back."""
 
     def __init__(self, journal: Path) -> None:
         self.paths = sorted(journal.glob("*.jsonl"))
@@ -57,7 +57,7 @@ class Lines:
         return [sum(self._counts[:n]) + 1 for n in range(1, len(self._counts))]
 
     def put(self, lines: list[bytes]) -> None:
-        """Back into segments of as many lines as before; what is too much goes into the last."""
+        """Write the lines back with the same number per segment; any excess goes into the last."""
         for number, path in enumerate(self.paths):
             last = number == len(self.paths) - 1
             some, lines = (
@@ -103,26 +103,26 @@ def test_the_first_bad_record_is_named(journal: Path, kind: str) -> None:
     assert audit(journal, [journal.parent / "checkpoints.jsonl"]).ok
 
 
-def test_a_loss_at_the_end_shows_only_against_a_checkpoint(journal: Path) -> None:
+def test_a_truncation_is_detected_only_with_a_signature(journal: Path) -> None:
     lines = Lines(journal)
     lines.put(lines.lines[:-3])
     alone = audit(journal, [])
     assert (alone.ok, alone.records) == (True, RECORDS - 3)
-    assert "no checkpoint is known: a loss at the end would not show" in alone.notes
+    assert "no signature found: a truncation would not be detected" in alone.notes
     found = audit(journal, [journal.parent / "checkpoints.jsonl"])
     assert (found.ok, found.first_bad) == (False, RECORDS - 2)
     assert f"records {RECORDS - 2} to {RECORDS} are missing at the end" in found.what
 
 
 @pytest.mark.parametrize("gone", [3, RECORDS])
-def test_what_was_sealed_is_known_to_be_missing_without_any_key(journal: Path, gone: int) -> None:
+def test_missing_archived_records_are_detected_without_a_key(journal: Path, gone: int) -> None:
     compact(HistoryPaths.for_home(Home.at(journal.parent), Retention()), Retention())
     assert audit(journal, []).ok
     lines = Lines(journal)
     lines.put(lines.lines[:-gone])
     found = audit(journal, [])
     assert (found.ok, found.first_bad) == (False, RECORDS + 1 - gone)
-    assert f"records {RECORDS + 1 - gone} to {RECORDS} are missing at the end: the history" in found.what
+    assert f"records {RECORDS + 1 - gone} to {RECORDS} are missing at the end: the archive" in found.what
     shutil.rmtree(journal)
     with Journal(journal, lambda: 1000.0) as log:
         for number in range(RECORDS + 5):
@@ -142,7 +142,7 @@ def test_a_segment_that_is_gone(journal: Path, gone: str) -> None:
     assert (found.ok, found.first_bad) == (False, borders[number])
 
 
-def test_a_chain_that_was_forged_anew_is_not_the_one_that_was_signed(journal: Path) -> None:
+def test_a_forged_chain_does_not_match_the_signature(journal: Path) -> None:
     shutil.rmtree(journal)
     with Journal(journal, lambda: 1000.0) as log:
         for number in range(RECORDS + 5):
@@ -152,7 +152,7 @@ def test_a_chain_that_was_forged_anew_is_not_the_one_that_was_signed(journal: Pa
     assert (found.ok, found.first_bad) == (False, RECORDS)
 
 
-def test_only_the_key_that_is_asked_for_counts(journal: Path) -> None:
+def test_only_the_given_key_counts(journal: Path) -> None:
     file = journal.parent / "checkpoints.jsonl"
     forged = OTHER.sign(3, "0" * 64, 7.0)
     assert is_valid(forged)
@@ -163,13 +163,13 @@ def test_only_the_key_that_is_asked_for_counts(journal: Path) -> None:
     assert audit(journal, [file]).first_bad == 3
     found = audit(journal, [file], KEY.public)
     assert (found.ok, found.checkpoints, found.covered_seq, found.keys) == (True, 1, RECORDS, [KEY.id])
-    assert any("do not count" in note for note in found.notes)
+    assert any("ignored: invalid or by another key" in note for note in found.notes)
     nobody = AuditKey("lab", Ed25519PrivateKey.from_private_bytes(b"n" * 32))
-    assert "no checkpoint is signed by the key" in " ".join(audit(journal, [file], nobody.public).notes)
+    assert "no signature by the given key" in " ".join(audit(journal, [file], nobody.public).notes)
 
 
-def test_a_checkpoint_of_another_key_hides_none_of_the_right_one(journal: Path) -> None:
-    """Whoever forges the chain signs that as well: the first signature contradicts it all the same."""
+def test_a_signature_by_another_key_does_not_hide_a_genuine_one(journal: Path) -> None:
+    """A forger can sign the forged chain too, but the genuine signature still contradicts it."""
     lines = Lines(journal)
     with Journal(journal.parent / "forged") as log:
         for number in range(RECORDS):
@@ -186,8 +186,8 @@ def test_a_checkpoint_of_another_key_hides_none_of_the_right_one(journal: Path) 
     assert audit(journal, [file], OTHER.public).ok
 
 
-def test_a_forged_copy_of_a_checkpoint_hides_it_not(journal: Path) -> None:
-    """It may stand in a file that is read later, or in the journal itself."""
+def test_a_forged_copy_of_a_signature_does_not_hide_the_original(journal: Path) -> None:
+    """The copy may be in a file that is read later, or in the journal itself."""
     file = journal.parent / "checkpoints.jsonl"
     (genuine,) = checkpoints.read(file)[0]
     forged = msgspec.structs.replace(genuine, seq=RECORDS - 2)
@@ -200,36 +200,36 @@ def test_a_forged_copy_of_a_checkpoint_hides_it_not(journal: Path) -> None:
         assert audit(journal, [file], public).first_bad == RECORDS
 
 
-def test_a_checkpoint_of_nothing_contradicts_nothing(journal: Path) -> None:
+def test_a_signature_of_an_empty_journal_contradicts_nothing(journal: Path) -> None:
     file = journal.parent / "checkpoints.jsonl"
     append(file, KEY.sign(0, GENESIS, 1.0))
     assert audit(journal, [file]).ok
     empty = journal.parent / "empty"
     empty.mkdir()
-    assert audit(empty, [file]).first_bad == 1, "the other checkpoint had records"
+    assert audit(empty, [file]).first_bad == 1, "the other signature covers records"
     append(file, KEY.sign(0, "a" * 64, 1.0))
     assert not audit(journal, [file]).ok
 
 
-def test_a_torn_line_costs_one_checkpoint(journal: Path) -> None:
+def test_a_torn_line_costs_one_signature(journal: Path) -> None:
     file = journal.parent / "checkpoints.jsonl"
     whole = file.read_bytes()
     file.write_bytes(whole[:-40])
     append(file, KEY.sign(3, next(r.hash for r in read(journal) if r.seq == 3), 6.0))
     found = audit(journal, [file])
     assert (found.ok, found.checkpoints, found.covered_seq) == (True, 1, 3)
-    assert "1 lines are no checkpoints" in found.notes
+    assert "1 malformed signature line" in found.notes
 
 
-def test_a_file_of_checkpoints_that_is_none_holds_nobody_up(journal: Path) -> None:
+def test_a_signature_file_that_is_not_a_regular_file_does_not_block(journal: Path) -> None:
     for number, put in enumerate((os.mkfifo, os.mkdir)):
         path = journal.parent / str(number)
         put(path)
-        with pytest.raises(OSError, match=r"it is no file|Is a directory"):
+        with pytest.raises(OSError, match=r"not a regular file|Is a directory"):
             append(path, KEY.sign(1, "a" * 64, 6.0))
 
 
-def test_what_is_no_damage_is_a_note(tmp_path: Path) -> None:
+def test_harmless_anomalies_are_notes(tmp_path: Path) -> None:
     clock = iter([1000.0, 900.0, 901.0, 9_000_000.0])
     journal = tmp_path / "journal"
     with Journal(journal, lambda: next(clock)) as log:
@@ -241,7 +241,7 @@ def test_what_is_no_damage_is_a_note(tmp_path: Path) -> None:
     found = audit(journal, [])
     assert (found.ok, found.records) == (True, 4)
     said = " ".join(found.notes)
-    for word in ("14 bytes of an unfinished line", "went back at record 2", "before record 4", "notes.txt"):
+    for word in ("incomplete last line (14 bytes)", "went back at record 2", "before record 4", "notes.txt"):
         assert word in said
 
 
@@ -268,7 +268,7 @@ def test_any_byte_that_is_changed_is_found(
 
 @given(st.binary(max_size=300))
 @settings(max_examples=60, deadline=None)
-def test_bytes_of_any_kind_are_no_crash(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
+def test_arbitrary_bytes_cause_no_crash(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
     folder = tmp_path_factory.mktemp("bytes")
     journal = folder / "journal"
     journal.mkdir()
@@ -293,14 +293,14 @@ def test_records_have_ecs_names(journal: Path) -> None:
         "n1",
     )
     assert found["event"]["type"] == ["allowed"]
-    assert "original" not in found["event"], "what it does not have is left out"
+    assert "original" not in found["event"], "absent fields are omitted"
     seen = msgspec.structs.replace(records[0], kind="finding", data={"why": ["x"], "raw": ["one", "two"]})
     assert ecs(seen)["event"]["original"] == "one\ntwo"
     odd = msgspec.structs.replace(records[0], t_unix_s=1e300, data={"plan": 5, "why": "x", "granted": 3})
     assert ecs(odd)["related"]["hosts"] == []
 
 
-def test_a_cut_is_exported_with_who_began_it_and_its_hosts(tmp_path: Path) -> None:
+def test_a_cutover_is_exported_with_its_initiator_and_hosts(tmp_path: Path) -> None:
     with Journal(tmp_path) as journal:
         journal.append("plan", "c", {"plan": {"id": "p", "node": "a", "members": [{"node": "s"}]}})
         journal.append("run", "c", {"run": "r", "plan": "p", "who": "ann"})

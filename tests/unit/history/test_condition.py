@@ -1,4 +1,4 @@
-"""A filter in SQL leaves the rows that the filter itself leaves."""
+"""A filter translated to SQL selects the same rows as the filter itself."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Text from outside in a report: it is shown, and acts on nothing."""
+"""Untrusted text in a report is displayed, never interpreted."""
 
 import html
 import re
@@ -23,7 +23,7 @@ def shown(rendered: str) -> str:
 
 
 def flat(text: str) -> str:
-    """Renderers do not tell apart how many blanks there are at an end."""
+    """Strip surrounding spaces, which renderers ignore."""
     return visible(text).strip()
 
 
@@ -51,7 +51,7 @@ def test_a_cell_stays_one_cell(text: str) -> None:
 
 @given(st.lists(WORDS, max_size=4))
 @example(["```", "````text", "`````"])
-def test_nothing_ends_a_block_of_lines(lines: list[str]) -> None:
+def test_no_content_closes_a_code_block(lines: list[str]) -> None:
     tokens = COMMONMARK.parse(fenced(lines))
     assert [token.type for token in tokens] == ["fence"]
     assert tokens[0].content.splitlines() == [visible(line) for line in lines]
@@ -83,12 +83,12 @@ def test_html_shows_a_text_as_it_is(text: str) -> None:
     "told",
     ["javascript:alert(1)", "data:text/html,x", "//x", "file:///etc/passwd", "https://a b", "", "ftp://x"],
 )
-def test_only_addresses_of_the_web_are_links(told: str) -> None:
+def test_only_web_addresses_become_links(told: str) -> None:
     assert address(told) == ""
 
 
 @given(WORDS)
-def test_an_address_ends_no_link(text: str) -> None:
+def test_an_address_cannot_break_out_of_a_link(text: str) -> None:
     assert not set(address(f"https://a.example/{text}")) & set('<>"\\ \n`|')
 
 

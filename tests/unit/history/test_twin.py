@@ -1,4 +1,4 @@
-"""MTTR, MTBF and lemons against slow and plain Python over the same random journals."""
+"""MTTR, MTBF and lemons against a plain Python reference, over the same random journals."""
 
 import math
 import statistics
@@ -28,7 +28,7 @@ from support.samples.history_story import (
 NODES = ("n1", "n2", "n3")
 END_H = 2000.0
 
-#: Hours from one record to the next; so that an hour's gap falls on both sides.
+#: Hours between records, on both sides of the one-hour gap that separates faults.
 gaps = st.sampled_from([0.0, 0.01, 0.5, 0.999, 1.0, 1.5, 20.0, 300.0])
 acts = st.tuples(
     gaps, st.sampled_from(["facts", "fault", "open", "close", "uncordon", "recover"]), st.sampled_from(NODES)
@@ -99,7 +99,7 @@ def asked(told: list[Told], name: str, **about: Any) -> list[dict[str, Any]]:
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
-def test_mttr_as_plain_python_has_it(drawn: list[tuple[float, str, str]]) -> None:
+def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     told = journal(drawn)
     begun = {data["incident"]: t for t, kind, data in told if kind == "incident" and data["state"] == "open"}
     ended = {
@@ -122,7 +122,7 @@ def test_mttr_as_plain_python_has_it(drawn: list[tuple[float, str, str]]) -> Non
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
-def test_mtbf_as_plain_python_has_it(drawn: list[tuple[float, str, str]]) -> None:
+def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     told = journal(drawn)
     begun, since = faults(told), first(told)
     rows = asked(told, "mtbf", by="node")
@@ -145,7 +145,7 @@ def test_mtbf_as_plain_python_has_it(drawn: list[tuple[float, str, str]]) -> Non
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
-def test_lemons_as_plain_python_has_them(drawn: list[tuple[float, str, str]]) -> None:
+def test_lemons_match_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     told = journal(drawn)
     begun, since = faults(told), first(told)
     expected = {}
@@ -160,13 +160,13 @@ def test_lemons_as_plain_python_has_them(drawn: list[tuple[float, str, str]]) ->
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 7, 29, 30, 31, 60, 400])
-def test_the_limits_of_a_count(count: int, tmp_path: Path) -> None:
+def test_the_confidence_interval_of_a_count(count: int, tmp_path: Path) -> None:
     ((low, high),) = History(tmp_path).query(f"SELECT poisson_low({count}), poisson_high({count})")[1]
     assert high == pytest.approx(solved(count, 0.05), rel=1e-4)
     assert low == (pytest.approx(solved(count - 1, 0.95), rel=1e-3) if count else 0.0)
 
 
-def test_the_limits_of_a_share(tmp_path: Path) -> None:
+def test_the_confidence_interval_of_a_share(tmp_path: Path) -> None:
     history = History(tmp_path)
     for good, of in ((0, 1), (1, 1), (3, 10), (99, 100)):
         ((low, high),) = history.query(f"SELECT share_low({good}, {of}), share_high({good}, {of})")[1]

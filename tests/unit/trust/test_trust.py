@@ -44,7 +44,7 @@ def chain_of(authority: Authority, role: str = "node", name: str = "n1") -> list
 # Certificates
 
 
-def test_what_a_node_certificate_says(authority: Authority) -> None:
+def test_the_contents_of_a_node_certificate(authority: Authority) -> None:
     leaf, issuer = chain_of(authority)
     peer = identity.read_peer(leaf)
     assert (peer.fleet, peer.role, peer.name) == ("lab", "node", "n1")
@@ -59,7 +59,7 @@ def test_what_a_node_certificate_says(authority: Authority) -> None:
     assert abs(peer.not_after_unix_s - now - 30 * DAY_S) < 60
 
 
-def test_a_person_only_calls(authority: Authority) -> None:
+def test_operator_and_viewer_certificates_are_for_clients_only(authority: Authority) -> None:
     for role in ("operator", "viewer"):
         usages = chain_of(authority, role)[0].extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         assert list(usages) == [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -71,7 +71,7 @@ def test_serials_are_random(authority: Authority) -> None:
     assert min(serial.bit_length() for serial in serials) > 64
 
 
-def test_a_leaf_ends_with_its_issuer() -> None:
+def test_a_leaf_expires_no_later_than_its_issuer() -> None:
     root_key, issuer_key = certificates.new_key(), certificates.new_key()
     root = certificates.root_certificate("lab", root_key, NOW)
     issuer = certificates.issuer_certificate(root, root_key, issuer_key.public_key(), NOW)
@@ -87,16 +87,16 @@ def test_a_leaf_ends_with_its_issuer() -> None:
     ("role", "name", "addresses", "days", "why"),
     [
         ("admin", "ann", [], 30, "unknown role"),
-        ("operator", "../ann", [], 30, "no usable operator name"),
-        ("operator", "a/b", [], 30, "no usable operator name"),
-        ("operator", "", [], 30, "no usable operator name"),
-        ("operator", "ann\n", [], 30, "no usable operator name"),
+        ("operator", "../ann", [], 30, "invalid operator name"),
+        ("operator", "a/b", [], 30, "invalid operator name"),
+        ("operator", "", [], 30, "invalid operator name"),
+        ("operator", "ann\n", [], 30, "invalid operator name"),
         ("operator", "ann", [], 6.9, "7 to 90 days"),
         ("viewer", "ann", [], 90.1, "7 to 90 days"),
         ("node", "n1", [], 30, "needs the address"),
     ],
 )
-def test_what_is_never_issued(
+def test_invalid_requests_are_never_issued(
     authority: Authority, role: str, name: str, addresses: list[str], days: float, why: str
 ) -> None:
     before = (authority.trust_dir / "issued.jsonl").read_text()
@@ -123,7 +123,7 @@ uris = st.one_of(
 
 @given(uri=uris)
 def test_only_whole_identities_are_read(uri: str) -> None:
-    """Against a slow twin that splits instead of matching."""
+    """Compare with a reference that splits the URI instead of matching it."""
     parts = uri.split("/")
     good = (
         len(parts) == 5
@@ -172,12 +172,12 @@ def test_the_list_holds_exactly_what_was_revoked(
 
 
 def test_an_unknown_reason_is_refused(authority: Authority) -> None:
-    with pytest.raises(TrustError, match="say one of unspecified, keyCompromise"):
+    with pytest.raises(TrustError, match="use one of unspecified, keyCompromise"):
         authority.revoke("operator/root", "because")
 
 
 @pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")  # of odd numbers
-def test_a_spoilt_list_is_never_accepted(authority: Authority) -> None:
+def test_a_corrupted_revocation_list_is_never_accepted(authority: Authority) -> None:
     chain_of(authority)
     authority.revoke("n1")
     pem = authority.crl_pem()
@@ -219,7 +219,7 @@ digests = st.from_regex("[0-9a-f]{64}", fullmatch=True)
 
 
 @given(st.builds(JoinToken, st.text(), names, st.text(), digests, st.text()))
-def test_a_token_survives_its_journey(token: JoinToken) -> None:
+def test_a_token_survives_encoding_and_decoding(token: JoinToken) -> None:
     text = token.encode()
     assert re.fullmatch(r"gridjoin1\.[A-Za-z0-9_-]+", text), "one word, safe in any shell"
     assert JoinToken.decode(f" {text}\n") == token
@@ -229,8 +229,8 @@ encoded = st.binary().map(lambda raw: "gridjoin1." + base64.urlsafe_b64encode(ra
 
 
 @given(st.one_of(st.text(), encoded))
-def test_anything_else_is_no_token(text: str) -> None:
-    with pytest.raises(IdentityError, match="no whole token"):
+def test_any_other_text_is_an_invalid_token(text: str) -> None:
+    with pytest.raises(IdentityError, match="invalid or incomplete token"):
         JoinToken.decode(text)
 
 
@@ -275,40 +275,40 @@ def test_addresses(address: str, expected: tuple[str, int]) -> None:
 
 
 @pytest.mark.parametrize("address", ["n1:", "n1:99999", "n 1", "https://n1", "n1/x", "[fe80::1", "ü", ":5"])
-def test_no_addresses(address: str) -> None:
-    with pytest.raises(TrustError, match="no HOST"):
+def test_invalid_addresses(address: str) -> None:
+    with pytest.raises(TrustError, match="expected HOST"):
         _split(address)
 
 
 # --------------------------------------------------------------------------------------------------
-# Acts
+# Trust actions
 
 
 def act_on(target: str) -> TrustAction:
     return TrustAction(what="grant", target=target, who="ann@here", t_unix_s=NOW, reason="x", serials=["1f"])
 
 
-def test_acts_are_told_in_their_order_and_torn_ones_left_out(tmp_path: Path) -> None:
+def test_actions_are_read_in_order_and_torn_lines_are_skipped(tmp_path: Path) -> None:
     assert list(read_acts(tmp_path)) == []
     note(tmp_path, act_on("viewer/bob"))
     path = tmp_path / FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     with path.open("a") as file:
         file.write('{"what":"freeze","target":"t","who":"w","t_unix_s":1}\n{"what":"gra')
-    assert list(read_acts(tmp_path)) == [(0, act_on("viewer/bob"))], "what is no act of trust is left out"
+    assert list(read_acts(tmp_path)) == [(0, act_on("viewer/bob"))], "other lines are skipped"
     note(tmp_path, act_on("viewer/eve"))
     assert list(read_acts(tmp_path)) == [(0, act_on("viewer/bob")), (3, act_on("viewer/eve"))]
 
 
-def test_many_acts_at_once_all_get_a_line(tmp_path: Path) -> None:
+def test_concurrent_actions_each_get_a_line(tmp_path: Path) -> None:
     targets = [f"viewer/v{i}" for i in range(40)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda target: note(tmp_path, act_on(target)), targets))
     assert sorted(act.target for _, act in read_acts(tmp_path)) == sorted(targets)
 
 
-def test_an_act_that_cannot_be_told_is_said_to_be_done(tmp_path: Path) -> None:
-    with pytest.raises(TrustError, match="was done, but"):
+def test_an_action_that_cannot_be_logged_is_reported_as_succeeded(tmp_path: Path) -> None:
+    with pytest.raises(TrustError, match="succeeded, but"):
         note(tmp_path / "nowhere", act_on("viewer/bob"))
 
 
@@ -323,10 +323,10 @@ def test_warnings_come_14_days_ahead(authority: Authority) -> None:
         f"{folder / 'operator.crt'} expires in 13.5 days"
     ]
     assert trust.expiry_warnings(folder, end + 2 * DAY_S) == [
-        f"{folder / 'operator.crt'} has expired 2.0 days ago"
+        f"{folder / 'operator.crt'} expired 2.0 days ago"
     ]
     begin = identity.own_identity(folder).not_before_unix_s
-    assert f"{folder / 'operator.crt'} begins to be valid in 2.0 days: is the clock right here?" in (
+    assert f"{folder / 'operator.crt'} becomes valid in 2.0 days: check this machine's clock" in (
         trust.expiry_warnings(folder, begin - 2 * DAY_S)
     )
     lines = trust.expiry_warnings(folder, end + 50 * DAY_S)
@@ -372,6 +372,6 @@ def test_clocks_and_versions() -> None:
     assert "3.0 s behind" in str(trust.skew_warning(103.0, 100.0))
     assert "certificates may be refused" in str(trust.skew_warning(0.0, 301.0))
     assert trust.version_warnings("0.1", {"a": "0.1", "b": "0.2"}) == [
-        "node b runs gridagent 0.2, this gridctl is 0.1: bring them to one version"
+        "node b runs gridagent 0.2, this gridctl is 0.1: install the same version on both"
     ]
     assert trust.attestation_state("n1") == "not_attested"

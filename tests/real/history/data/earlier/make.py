@@ -1,7 +1,7 @@
 """Makes the home of a version: `git archive COMMIT gridctl agent tests | tar x -C FOLDER`, then
 `PYTHONPATH=FOLDER:FOLDER/agent:FOLDER/tests/real python make.py FOLDER NAME.tar.gz`.
 
-For each version that changes what is written; test_history_earlier.py reads them all. `incident_story` and
+For each version that changes what is written; test_earlier.py reads them all. `incident_story` and
 `STORY` of test_history are that version's own, and so is all that writes.
 """
 
@@ -51,12 +51,12 @@ def main(target: Path) -> None:
     home = Path(tempfile.mkdtemp())
     journal(home)
     if find_spec("gridctl.history.storage.compact"):
-        from gridctl.history.storage.compact import Place, compact
+        from gridctl.history.storage.compact import HistoryPaths, compact
         from gridctl.home import Home
-        from gridctl.model.policy import Kept
+        from gridctl.model.policy import Retention
 
         telemetry(home)
-        compact(Place.of(Home.at(home), Kept()), Kept())
+        compact(HistoryPaths.for_home(Home.at(home), Retention()), Retention())
     with tarfile.open(target, "w:gz") as archive:
         for path in sorted(home.rglob("*")):
             archive.add(path, path.relative_to(home), recursive=False)
