@@ -1,30 +1,30 @@
-# On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. Nothing else is set up first.
+# On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
 .PHONY: demo test lint types imports ci matrix support bench pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
 BIN := .venv/bin
-# Test files that run at a time. Processes of their own on two workers keep two cores busy.
+# Number of test files that run in parallel. Tests start their own processes, so two workers keep two cores busy.
 WORKERS ?= 2
 # A real Secret Service on a private bus, for the tests of the CA's key; a compiler, for the stubs of NVML and AMD SMI;
-# Prometheus, which judges the agent's page of metrics; Alertmanager, which gets notices; tmux and Chromium, for the console;
-# iproute2, for a partition; Slurm.
+# Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
+# iproute2, for network partitions; Slurm.
 TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
 	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
-# The one that ARGS names, as `--framework NAME` or `--framework=NAME`.
+# The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
 FRAMEWORK := $(filter $(FRAMEWORKS),$(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS))))))
 INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 comma := ,
 
-# Without a terminal nobody can confirm the swap, and the fleet is the demo's own.
+# Without a terminal the swap cannot be confirmed interactively. --yes is safe: it only affects the demo's own fleet.
 demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
-# Of the tests with real processes those marked `quick`; `make test WHOLE=1`, as in CI, runs them all.
+# Of the tests with real processes, only those marked `quick` run; `make test WHOLE=1`, as in CI, runs them all.
 test: .venv/ready .venv/test-packages .venv/duckdb-1
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
@@ -66,7 +66,7 @@ clean:
 	@test -n "$(PYTHON)" || { echo "Python 3.11, 3.12 or 3.13 is needed; make PYTHON=/path/to/python names one" >&2; exit 1; }
 	$(PYTHON) -m venv .venv
 
-# Each stamp is made anew whenever what is to be installed has changed; otherwise a re-run costs nothing.
+# Each stamp file is rebuilt when the requirements change; otherwise a re-run costs nothing.
 # What `make demo` needs: no framework and no test tool.
 .venv/with-demo: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing into .venv: the first time takes a few minutes" >&2
@@ -87,10 +87,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	$(INSTALL) -e '.[torchtitan]'
 	@touch $@
 
-# The oldest DuckDB that an export is made for, beside ours: a wheel of 20 MB.
+# The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ 'duckdb==1.2.*' \
-		|| echo "left out: the test that an older DuckDB reads an export. To run it: rm -rf $@; make $@" >&2
+		|| echo "skipping the test that an older DuckDB reads an export. To run it: rm -rf $@; make $@" >&2
 	@mkdir -p $@ && touch $@
 
 # Tests whose packages are missing skip themselves and say so.
@@ -98,5 +98,5 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	@if command -v dpkg >/dev/null && dpkg -s $(TEST_PACKAGES) >/dev/null 2>&1; then :; \
 	elif command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ] \
 		&& { apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(TEST_PACKAGES) >/dev/null; }; then :; \
-	else echo "left out: the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
+	else echo "skipping the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
 	@touch $@

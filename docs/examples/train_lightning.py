@@ -1,4 +1,4 @@
-"""Train a classifier with Lightning. Nothing in it is for gridctl.
+"""Train a classifier with Lightning. It has no gridctl-specific code.
 
 usage: gridagent exec --auto -- python train_lightning.py FOLDER
 """

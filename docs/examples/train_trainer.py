@@ -1,4 +1,4 @@
-"""Fine-tune a language model with transformers.Trainer. Nothing in it is for gridctl.
+"""Fine-tune a language model with transformers.Trainer. It has no gridctl-specific code.
 
 usage: gridagent exec --auto -- python train_trainer.py FOLDER [MODEL]
 
