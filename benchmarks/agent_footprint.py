@@ -1,7 +1,7 @@
-"""What an agent costs a node that does nothing, one whose ranks report, and one with eight GPUs at 1 Hz.
+"""Measure an agent's CPU and memory: idle, with reporting ranks, and with eight GPUs sampled at 1 Hz.
 
-The GPUs are the tests' stub of NVML, read through the real nvidia-ml-py in the agent's own child process; it
-answers at once, so what a driver takes for a call is not in the figures. Prints, asserts nothing.
+The GPUs are the tests' NVML stub, read through the real nvidia-ml-py in the agent's child process. The stub
+returns at once, so the figures exclude driver latency.
 
 usage: python benchmarks/agent_footprint.py [SECONDS]
 """
@@ -41,7 +41,7 @@ def children(pid: int) -> list[int]:
 def measure(
     name: str, agent: Agent, seconds: float, peers: Sequence[SessionPeer] = (), scraped_each_s: float = 0.0
 ) -> None:
-    """`scraped_each_s`: how often somebody reads /metrics meanwhile; 0: nobody."""
+    """Print one row. `scraped_each_s` is the scrape interval of /metrics; 0 disables scraping."""
     assert agent.process is not None
     pids = [agent.process.pid, *children(agent.process.pid)]
     before, start_s, step = [cpu_s(pid) for pid in pids], time.monotonic(), 0
@@ -86,7 +86,7 @@ def main() -> None:
         peers = [made.peer(agent, job="j", rank=rank, world_size=8) for rank in range(8)]
         measure("8 ranks, 20 steps/s each", agent, seconds, peers)
         with agent.client("viewer").stream(0):
-            measure("the same, one reader behind", agent, seconds, peers)
+            measure("the same, with a stalled reader", agent, seconds, peers)
     with_gpus(seconds)
 
 

@@ -1,12 +1,11 @@
-"""What it costs that a step can be repeated: microseconds a step, by part, and as a share of the step.
+"""Measure the cost of making steps repeatable: microseconds per step, by part, and as a share of the step.
 
     python benchmarks/attempt_overhead.py [RANKS]
 
-Three ranks (or so many) of DDP over gloo on this machine, each with a session whose agent's end swallows
-what comes.
-Blocks of steps as attempts and blocks without alternate in the same processes. The parts are measured
-inside the attempts, as time that passed and as time on the CPU: sending and voting wait for the slowest
-rank, and where ranks share cores also for their turn. Aim: 1 % of the step.
+RANKS (default 3) DDP ranks run over gloo on this machine, each with a fake agent that discards messages.
+Blocks of steps with and without attempts alternate in the same processes. The parts are timed inside the
+attempts, in wall and CPU time: sending and voting wait for the slowest rank, and for a core if ranks share
+them. Target: 1 % of the step.
 """
 
 import importlib
@@ -62,7 +61,7 @@ class Parts:
 
 
 class Same:
-    """Gives one batch for ever."""
+    """A loader that repeats one batch forever."""
 
     def __init__(self, batch: torch.Tensor) -> None:
         self.batch = batch
@@ -132,11 +131,11 @@ def watched(attempts: Any) -> Parts:
     parts = Parts()
     parts.watch(attempts.window, "begin", "snapshot: window begins")
     parts.watch(attempts.window, "ended", "snapshot: step ended")
-    parts.watch(attempts.memory.keeper, "write", "memory: read and written")
-    parts.watch(attempts.memory, "_swap", "memory: sent and received")
-    parts.watch(attempts.memory.keeper, "take", "memory: kept")
-    parts.watch(attempts.memory, "check_tail", "memory: tail checked, mark written")
-    parts.watch(attempts, "_failed_vote", "vote and memory together")
+    parts.watch(attempts.buddy_exchange.store, "write", "buddy state: serialise")
+    parts.watch(attempts.buddy_exchange, "_swap", "buddy state: exchange")
+    parts.watch(attempts.buddy_exchange.store, "take", "buddy state: store")
+    parts.watch(attempts.buddy_exchange, "check_tail", "buddy state: check tail, mark")
+    parts.watch(attempts, "_try_vote", "vote and buddy state")
     return parts
 
 
@@ -148,14 +147,14 @@ def tell(name: str, with_s: float, without_s: float, parts: Parts, steps: int) -
         share = wall_us[part] / without_s / 1e6
         print(f"  {part:34} {wall_us[part]:7.0f} us {share:6.2%}   CPU {cpu_us[part]:5.0f} us")
     share, busy = (sum(us.values()) / without_s / 1e6 for us in (wall_us, cpu_us))
-    print(f"  {'together':34} {sum(wall_us.values()):7.0f} us {share:6.2%}   CPU {busy:.2%}   aim {AIM:.0%}")
+    print(f"  {'total':34} {sum(wall_us.values()):7.0f} us {share:6.2%}   CPU {busy:.2%}   target {AIM:.0%}")
 
 
 def apart(spent_s: dict[str, float], steps: int) -> dict[str, float]:
-    """Microseconds a step; the vote without the memory that is passed on within."""
+    """Return microseconds per step, with the buddy state exchange subtracted from the vote."""
     us = {part: spent / steps * 1e6 for part, spent in spent_s.items()}
-    inside = ("memory: read and written", "memory: sent and received", "memory: kept")
-    us["vote"] = us.pop("vote and memory together") - sum(us[part] for part in inside)
+    inside = ("buddy state: serialise", "buddy state: exchange", "buddy state: store")
+    us["vote"] = us.pop("vote and buddy state") - sum(us[part] for part in inside)
     return us
 
 
@@ -163,7 +162,7 @@ def rank() -> None:
     with tempfile.TemporaryDirectory(prefix="g") as folder:
         torch.set_num_threads(1)
         os.environ["GRIDAGENT_SOCKET"] = f"{folder}/agent.sock"
-        importlib.import_module("gridagent.train")  # makes "grid" known
+        importlib.import_module("gridagent.train")  # registers the "grid" backend
         dist.init_process_group("grid")
         for name in MODELS:
             server = socket.socket(socket.AF_UNIX)

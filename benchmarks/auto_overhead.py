@@ -5,7 +5,7 @@
 The demo's Trainer and Lightning scripts (5 M parameters) on two ranks, one a core, each under a real agent.
 The same script runs without gridctl, with GRIDAGENT_RECOVERY=0, and with recovery. All three jobs live at
 once and take turns of two seconds, the others stopped, so that the machine's drift hits them alike.
-Aim: 2 % without recovery.
+Target: 2 % without recovery.
 """
 
 import itertools
@@ -69,7 +69,7 @@ class Job:
             os.killpg(rank.pid, number)
 
     def turn(self) -> float:
-        """Return the median step of one turn, but for the step that the stop has cut."""
+        """Run one turn and return its median step time, excluding the step that SIGSTOP interrupted."""
         before, began_s = len(self.ends_s()), time.monotonic()
         self.send(signal.SIGCONT)
         while time.monotonic() < began_s + TURN_S or len(self.ends_s()) < before + 4:

@@ -1,8 +1,7 @@
-"""What the step boundary costs when there is nothing to do: microseconds per `end_step`.
+"""Measure an idle step boundary: microseconds per `end_step`.
 
-One rank with a session whose agent's end is a socket that swallows what comes (so that steps are
-reported, as under an agent), and one without an agent. The peer beside them: an empty Python call.
-Aim: 50 us.
+Compares a session that reports steps to a fake agent, one without an agent, and an empty Python call.
+Target: 50 us.
 """
 
 import os
@@ -39,7 +38,7 @@ def swallow(server: socket.socket) -> None:
 
 
 def session_cost(path: str) -> tuple[float, float]:
-    """One process group and one session, `path` being the agent's socket or ""."""
+    """Measure `end_step` in a new session. `path` is the agent's socket, or "" for none."""
     os.environ["GRIDAGENT_SOCKET"] = path
     from gridagent.train import CONTEXT, Session
 
@@ -53,7 +52,7 @@ def session_cost(path: str) -> tuple[float, float]:
 
 
 def main() -> None:
-    from gridagent import train  # noqa: F401  (makes "grid" known)
+    from gridagent import train  # noqa: F401  (registers the "grid" backend)
 
     dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
     folder = tempfile.mkdtemp(prefix="g")
@@ -68,7 +67,7 @@ def main() -> None:
     }
     for name, (median_us, high_us) in rows.items():
         print(f"{name:34} median {median_us:7.2f} us   95 % of rounds below {high_us:7.2f} us")
-    print(f"aim: {AIM_US:.0f} us")
+    print(f"target: {AIM_US:.0f} us")
     dist.destroy_process_group()
 
 

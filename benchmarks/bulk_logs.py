@@ -1,12 +1,11 @@
-"""How long `gridctl diagnose` takes for a large log, and how much memory, beside only reading it.
+"""Measure the time and memory of `gridctl diagnose` on large logs, against only reading them.
 
 usage: python benchmarks/bulk_logs.py [MB ...]          default: 100
 
-For each size three logs are written into a temporary folder: a node's syslog, in which one line in 20,000
-tells of a fault; a kernel log, in which one in fifty does and every second is of something that is read for
-faults; a job's log (torch, NCCL, the program's own lines), one in fifty. Floor: a Python that reads the same
-file as text and splits it into lines. Each figure is of a process of its own: its CPU time, which
-load by others changes least, and its peak as the kernel counts it. Asserts nothing.
+For each size, three logs are written to a temporary folder: a syslog with one fault in 20,000 lines; a kernel
+log with one in 50, where half of the lines come from components that are checked for faults; and a job log
+(torch, NCCL, script output) with one in 50. The floor is a Python process that only reads the file's lines.
+Each figure comes from a separate process: its CPU time, which other load affects least, and its peak RSS.
 """
 
 import os
@@ -69,7 +68,7 @@ PRODUCT = "from gridctl.cli import main; main()"
 
 
 def lines(forms: tuple[tuple[int, str], ...], stamp: Callable[[int], str]) -> Iterator[str]:
-    """Lines without end, the same each time."""
+    """Yield an endless, deterministic sequence of lines."""
     chance = random.Random(1)
     weights = [weight for weight, _ in forms]
     number = 0

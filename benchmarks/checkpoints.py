@@ -1,7 +1,8 @@
-"""What a checkpoint costs beside torch.save, DCP and the disk itself: a real agent, its vault, one rank.
+"""Compare gridctl's checkpoints with torch.save, DCP and a plain write, using a real agent and one rank.
 
-Blocked: the call. Lost: by how much steps took longer until it was durable, of a minute. Throughput:
-from the call until it is durable, while nothing trains. gridctl alone hashes and seals. Medians and ranges.
+Blocked: duration of the call. Lost: extra step time until the checkpoint is durable, as a share of a minute.
+Throughput: from the call until it is durable, without training. Only gridctl hashes and encrypts.
+Figures are medians and ranges.
 
 usage: python benchmarks/checkpoints.py [--megabytes 500 5000] [--rounds 3] [--rows 128]
 """
@@ -69,7 +70,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, nargs="+", default=[500, 5000])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--peers-rounds", type=int, help="fewer for torch.save and DCP, which take longest")
-    parser.add_argument("--rows", type=int, default=128, help="of a batch: they decide how long a step takes")
+    parser.add_argument("--rows", type=int, default=128, help="batch size, which sets the step time")
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
     for megabytes in options.megabytes:

@@ -1,6 +1,6 @@
 """Textual's DataTable with the rows of the console's nodes view, for `console_scale.py`.
 
-As its manual says: widths given, only cells that changed updated. Keys: s sorts, f filters, g: the top.
+Follows its manual: fixed widths, and only changed cells are updated. Keys: s sort, f filter, g top.
 """
 
 import os

@@ -1,8 +1,7 @@
-"""A controller whose fleet does not exist: what `console_scale.py` serves, and what it counts.
+"""A real controller with synthetic nodes, served and profiled by `console_scale.py`.
 
-Everything is the controller's own but the nodes: they are not asked. Each second every GPU tells a sample
-that differs from the one before by as much as a training GPU's does, and every other node its ranks' steps.
-Of a fleet of more nodes than the controller tells of in a second, as many change as it does tell of.
+Each second, every GPU reports a sample that varies like a training GPU's, and half of the nodes report their
+ranks' steps. In large fleets, only as many nodes change per second as one live update can carry.
 """
 
 import asyncio
@@ -28,9 +27,9 @@ GPUS = 8
 RACK_NODES = 32
 JOB_NODES = 128
 STEP_S = 2.0
-SETTLED = 6  #: turns until risk is known of 1,250 nodes
-TURNS = 10  #: a second's records come in so many parts
-#: One node in so many is parked as a spare, cordoned, silent, or has lost a GPU.
+SETTLED = 6  #: ticks until the risk of 1,250 nodes is known
+TURNS = 10  #: batches of records per second
+#: One node in N is parked as a spare, cordoned, silent, or has lost a GPU.
 SPARE, CORDONED, SILENT, FAULTY = 24, 251, 311, 401
 BUS_ERROR = "NVRM: Xid (PCI:0000:1b:00): 79, pid=3, name=python, GPU has fallen off the bus."
 
@@ -42,14 +41,14 @@ def make_home(home: Path) -> None:
 
 
 class Fleet:
-    """So many nodes of 8 GPUs, and the controller that hears them."""
+    """Synthetic nodes of 8 GPUs each, and the controller that receives their records."""
 
     def __init__(self, home: Path, nodes: int) -> None:
         self.controller = Controller(Home.at(home))
         self.names = [f"r{at // RACK_NODES:03}-n{at % RACK_NODES:02}" for at in range(nodes)]
         self._chance = random.Random(5)
         self._begun_unix_s = time.time()
-        self._hear = self.controller.fleet.devices.feed  # what detection costs, benchmarks/ingest.py says
+        self._hear = self.controller.fleet.devices.feed  # ingest.py measures the cost of detection
         self._seq = 0
         self._figures = [
             [[self._chance.gauss(62, 6), self._chance.gauss(640, 30), 97.0] for _ in range(GPUS)]
@@ -58,7 +57,7 @@ class Fleet:
         for at in range(nodes):
             self._tell_status(at)
         self.controller.monitor.nodes_changed(self.controller.fleet.nodes.values())
-        hear, self._hear = self._hear, self.controller._on_record  # once detection hears of all of them
+        hear, self._hear = self._hear, self.controller._on_record  # feed detection once
         for at in range(nodes):
             self._tell_samples(at)
         self._hear = hear
@@ -66,7 +65,7 @@ class Fleet:
             self.controller.monitor.feed(self._record(at, "log", {"source": "kmsg", "line": BUS_ERROR}))
 
     def turn(self, part: int) -> None:
-        """A part of what a second brings."""
+        """Feed one batch of a second's records."""
         parts = TURNS * -(-len(self.names) // ROWS_MAX)
         for at in range(part % parts, len(self.names), parts):
             self._tell_samples(at)
@@ -80,7 +79,7 @@ class Fleet:
         )
 
     def _tell_samples(self, at: int) -> None:
-        """Most work: their temperature wanders slowly, their power with every sample."""
+        """Feed a node's GPU samples. On busy nodes, temperature drifts slowly and power varies each time."""
         chance, busy = self._chance, at % SPARE != 0
         if at % SILENT == 1:
             return
@@ -155,7 +154,7 @@ async def _serve(home: Path, nodes: int) -> None:
     await runner.setup()
     draft = home / "draft.sock"
     await web.UnixSite(runner, os.fspath(draft)).start()
-    draft.rename(home / "controller.sock")  # who sees it finds it served
+    draft.rename(home / "controller.sock")  # appears only once it is served
     begun_s, part = time.monotonic(), 0
     while True:
         fleet.turn(part)
@@ -164,16 +163,16 @@ async def _serve(home: Path, nodes: int) -> None:
 
 
 def print_stages(home: Path, nodes: int) -> None:
-    """What a second's line costs, stage by stage."""
+    """Print the cost of one live update, by stage."""
 
-    async def counted() -> dict[str, float]:  # a controller is made where a loop runs
+    async def counted() -> dict[str, float]:  # a controller needs a running event loop
         return stages(home, nodes, 10)
 
     print(", ".join(f"{name} {value:.1f}" for name, value in asyncio.run(counted()).items()))
 
 
 def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
-    """CPU milliseconds of each stage from what is known to a console's picture; bytes of a line."""
+    """Return the CPU ms of each stage from controller state to console state, and the update's size."""
     from gridctl.control.api.live import LIVE_S, PictureBuilder
     from gridctl.model.live import Live
     from gridctl.model.live_state import Picture, update_between
@@ -203,7 +202,7 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
         decoded = msgspec.json.decode(encoded, type=Live)
         at_s = spend("decode", at_s)
         shown = shown.updated(decoded)
-        spend("told", at_s)
+        spend("apply", at_s)
         spent["bytes"] = spent.get("bytes", 0) + len(encoded)
         spent["rows"] = spent.get("rows", 0) + len(line.nodes) + len(line.figures)
         told = now

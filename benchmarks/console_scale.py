@@ -1,9 +1,8 @@
-"""What the console costs beside a fleet: `gridctl tui` on a pty of 160x50, Textual's DataTable beside it.
+"""Measure `gridctl tui` on a 160x50 pty with a large fleet, against Textual's DataTable.
 
-A process serves GET /v1/live of a controller whose 1,250 or 10,000 nodes of 8 GPUs change every second
-(`console_fleet.py`); the console hears it over the Unix socket, as it does at work. CPU is its process's. Key
-to paint is from a key's write until the terminal has been sent what it leads to, while the fleet goes on.
-Prints, asserts nothing.
+A separate process serves GET /v1/live for 1,250 or 10,000 nodes of 8 GPUs that change every second
+(`console_fleet.py`). The console reads it over the Unix socket, as in production. CPU is the console
+process's. Key latency runs from writing a key until its result reaches the terminal, while updates continue.
 
 usage: python benchmarks/console_scale.py [--seconds 10] [--nodes 1250 10000]
 """
@@ -39,10 +38,10 @@ from gridctl.tui.views.fleet_colours import MODES
 WIDTH, HEIGHT = 160, 50
 KEYS = 100
 SLOW_KEYS = 20  #: for DataTable
-PAGES = 20  #: 1,250 nodes have as many, and some more
+PAGES = 20  #: 1,250 nodes fill at least this many pages
 DOWN, PAGE_DOWN, PAGE_UP = b"\x1b[B", b"\x1b[6~", b"\x1b[5~"
 FILTERS = ("r003", "", "risk>9", "")
-#: Rows of a cursor, and what the foot and the heading say when a filter or an order holds.
+#: Patterns for the cursor's row and for the sort marks in the heading.
 CURSOR = re.compile(rb"(?:>\s?|\x1b\[7;[0-9;]*m\x1b\[[0-9;]*H)(r\d+-n\d+)")  # or its name alone, reversed
 SORTED = (re.compile("▼".encode()), re.compile("▲".encode()))
 SETTLE_S = 4.0
@@ -57,7 +56,7 @@ ONE_LINE = [
     "from textual.app import App; from textual.widgets import Static\n"
     "class One(App):\n def compose(self): yield Static('> r000-n00')\nOne().run()",
 ]
-#: By what the name of a figure ends with.
+#: Targets, by the suffix of a figure's name.
 AIMS = {
     1250: {"CPU % of a core": 5, "kB/s": 8, "first paint, ms": 800, "resident, MiB": 160, "p95 ms": 50},
     10000: {"p95 ms": 80},
@@ -80,14 +79,14 @@ class Terminal:
         return os.read(self.fd, 1 << 16) if ready else b""
 
     def drain(self, seconds: float) -> int:
-        """How many bytes come in that time."""
+        """Read for `seconds` and return the number of bytes."""
         end_s, count = time.monotonic() + seconds, 0
         while (left_s := end_s - time.monotonic()) > 0:
             count += len(self._read(left_s))
         return count
 
     def sees(self, pattern: re.Pattern[bytes]) -> None:
-        """Until that was painted."""
+        """Wait until `pattern` is painted."""
         seen, end_s = b"", time.monotonic() + ANSWER_S
         while not pattern.search(seen):
             seen += self._read(end_s - time.monotonic())
@@ -95,7 +94,7 @@ class Terminal:
                 sys.exit(f"{pattern.pattern!r} was never painted: {seen[-400:]!r}")
 
     def press(self, key: bytes, pattern: re.Pattern[bytes] | None = None, after_s: float = 0.05) -> float:
-        """Milliseconds from a key until what it leads to was painted: the cursor elsewhere, or `pattern`."""
+        """Press a key and return the ms until `pattern` is painted or, without one, the cursor moves."""
         self.drain(after_s)
         begun_s = time.perf_counter()
         os.write(self.fd, key)
@@ -124,7 +123,7 @@ class Terminal:
         return int(text.partition("VmHWM:")[2].split()[0]) / 1024
 
     def second(self, seconds: float) -> tuple[float, float]:
-        """CPU % of a core and kB that come a second."""
+        """Return the CPU use in % of a core, and the output in kB/s."""
         before_s, begun_s = self.cpu_s(), time.monotonic()
         count = self.drain(seconds)
         took_s = time.monotonic() - begun_s
@@ -160,7 +159,7 @@ def terminal(home: Path, command: list[str]) -> Iterator[Terminal]:
 
 @contextmanager
 def fleet(nodes: int) -> Iterator[tuple[Path, int]]:
-    """A home whose socket is served, and by which process."""
+    """Yield a home whose controller socket is served, and the server's pid."""
     with tempfile.TemporaryDirectory(prefix="console-") as folder:
         home = Path(folder)
         console_fleet.make_home(home)
@@ -168,7 +167,7 @@ def fleet(nodes: int) -> Iterator[tuple[Path, int]]:
         try:
             while not (home / "controller.sock").exists():
                 if server.poll() is not None:
-                    sys.exit("the fleet cannot be served")
+                    sys.exit("the fleet server exited")
                 time.sleep(0.05)
             yield home, server.pid
         finally:
@@ -188,14 +187,14 @@ def keys(name: str, times_ms: list[float]) -> Figures:
 
 
 def steady(name: str, screen: Terminal, seconds: float) -> Figures:
-    """What it costs while nobody presses a key."""
+    """Measure CPU and output while no key is pressed."""
     screen.drain(1.0)
     cpu_pct, kilobytes = screen.second(seconds)
     return {f"{name}, CPU % of a core": cpu_pct, f"{name}, kB/s": kilobytes}
 
 
 def walk(screen: Terminal, count: int) -> Figures:
-    """The keys that both have."""
+    """Measure the keys that both the console and DataTable support."""
     found = keys("cursor down", [screen.press(DOWN) for _ in range(count)])
     found |= keys("page", [screen.press(PAGE_UP if at // PAGES % 2 else PAGE_DOWN) for at in range(count)])
     screen.press(b"g")
@@ -226,13 +225,13 @@ def console(home: Path, nodes: int, seconds: float) -> Figures:
 
 
 def _cycle(screen: Terminal, key: bytes, told: list[str]) -> list[float]:
-    """Whole rounds of a key that leads from each of `told`, in the last line, to the next."""
+    """Time full cycles of a key that steps the footer through the given texts."""
     patterns = [re.compile(text.encode()) for text in (*told[1:], told[0])]
     return [screen.press(key, pattern) for pattern in patterns * -(-KEYS // len(told))]
 
 
 def _filter(screen: Terminal, text: str) -> float:
-    """From Enter on. It is typed at ten letters a second."""
+    """Type a filter at ten characters a second and return the latency of Enter."""
     for letter in f"/{text}":
         os.write(screen.fd, letter.encode())
         screen.drain(0.1)
@@ -240,8 +239,10 @@ def _filter(screen: Terminal, text: str) -> float:
 
 
 def first_paint(home: Path, command: list[str]) -> Figures:
-    """From the start of the process until the fleet stands there, and until a key that is pressed at that
-    moment has moved the cursor; and until a Textual app of one line has painted it. Medians of nine."""
+    """Time from process start to the first paint, and to the response to a key pressed at that moment.
+
+    The floor is the first paint of a one-line Textual app. Figures are medians of nine runs.
+    """
     painted_ms, answered_ms, floor_ms = [], [], []
     for _ in range(9):
         with terminal(home, command) as screen:
@@ -272,14 +273,14 @@ def datatable(home: Path, seconds: float) -> Figures:
 
 
 def lines_per_s(home: Path, seconds: float) -> float:
-    """Whether who serves keeps up: a console that is told less has less to do."""
+    """Return the update rate. If the server falls behind, the console's figures look too good."""
     with connect(Home.at(home)) as client:
         came_s = [time.monotonic() for _ in islice(client.live(), int(seconds) + 2)][1:]
     return (len(came_s) - 1) / (came_s[-1] - came_s[0])
 
 
 def listeners(home: Path, server: int, seconds: float) -> list[float]:
-    """CPU % of a core of the process that serves, with none, one and `LISTENERS` who listen."""
+    """Return the server's CPU use in % of a core, with 0, 1 and `LISTENERS` clients."""
     found, opened = [], []
     for wanted in (0, 1, LISTENERS):
         while len(opened) < wanted:
@@ -312,14 +313,14 @@ def measure(nodes: int, seconds: float) -> None:
         ours = console(home, nodes, seconds)
         theirs = datatable(home, seconds) if nodes <= COMPARED_MAX else {}
         none, one, many = listeners(home, server, seconds)
-    print(f"\n| {nodes} nodes of 8 GPUs | console | DataTable | aim |\n|---|---|---|---|")
+    print(f"\n| {nodes} nodes of 8 GPUs | console | DataTable | target |\n|---|---|---|---|")
     for name, value in ours.items():
         beside = f"{theirs[name]:.1f}" if name in theirs else "-"
         print(f"| {name} | {value:.1f} | {beside} | {aim(nodes, name)} |")
-    print(f"| lines that it is told, a second | {rate:.2f} | - | 1 |")
+    print(f"| updates received per second | {rate:.2f} | - | 1 |")
     each = (many - one) / (LISTENERS - 1)
-    print(f"| who serves it: the first listener, CPU % of a core | {one - none:.1f} | - | - |")
-    print(f"| each further one | {each:.1f} | - | - |", flush=True)
+    print(f"| server: first client, CPU % of a core | {one - none:.1f} | - | - |")
+    print(f"| server: each further client | {each:.1f} | - | - |", flush=True)
     with tempfile.TemporaryDirectory(prefix="console-") as folder:
         console_fleet.make_home(Path(folder))
         spent = subprocess.run(
@@ -328,7 +329,7 @@ def measure(nodes: int, seconds: float) -> None:
             text=True,
             check=True,
         )
-    print(f"a second's line, CPU ms: {spent.stdout.strip()}", flush=True)
+    print(f"one update, CPU ms: {spent.stdout.strip()}", flush=True)
 
 
 def main() -> None:

@@ -1,15 +1,14 @@
-"""The state's way from source to target, held against the floor: the same bytes over one loopback connection.
+"""Compare the state transfer with its floor: the same bytes over one loopback connection.
 
-Two processes, one connection, everything below in one run, taking turns:
+Two processes run these variants in turn:
 
-  floor     AES-256-GCM frames, the product's hash at both ends, out of one block of memory into another,
-            no torch objects; once with one thread an end, once with hashing in a thread of its own
+  floor     AES-256-GCM frames and gridctl's hash at both ends, from one memory block to another, without
+            torch objects; with one thread per end, and with hashing in a second thread
   product   `send_state` and `receive_state` of gridagent.train, on the demo's model with AdamW
-  TCP       the bytes, neither sealed nor hashed
-  TLS       Python's TLS 1.3, AES-256-GCM; without hashes, and with that at both ends
+  TCP       the bytes, neither encrypted nor hashed
+  TLS       Python's TLS 1.3, AES-256-GCM; with and without hashing at both ends
 
-The clock runs from the source's start until the source knows that the target has verified everything. Prints,
-asserts no speed.
+The clock runs from the source's start until the source knows that the target has verified everything.
 
 usage: python benchmarks/cut_floor.py [--repetitions 7] [--megabytes 60 250 1000]
 """
@@ -67,7 +66,7 @@ class Tcp:
 
 
 class HashedTcp(Tcp):
-    """Hashed at both ends; over a TLS socket this is what a hand-over over TLS would cost."""
+    """Hashed at both ends; over a TLS socket this is what a handover over TLS would cost."""
 
     def send(self, sock: socket.socket, block: memoryview) -> None:
         digest = new_hash()
@@ -85,7 +84,7 @@ class HashedTcp(Tcp):
 
 
 class Floor:
-    """Sealed and hashed at both ends, in `threads` threads an end (1 or 2), in reused buffers."""
+    """Encrypted and hashed at both ends, with 1 or 2 `threads` per end, in reused buffers."""
 
     def __init__(self, threads: int) -> None:
         self.threads = threads
@@ -120,7 +119,7 @@ def nonce(counter: int) -> bytes:
 
 
 def hasher(threads: int) -> tuple[Any, Callable[[memoryview], None], Callable[[], None]]:
-    """(the hash, feed it, wait until all that was fed is in): at once, or in a thread beside."""
+    """Return (hash, update, wait for all updates). With two threads, hashing runs in the background."""
     digest = new_hash()
     if threads == 1:
         return digest, digest.update, lambda: None
@@ -193,7 +192,7 @@ def make_state(megabytes: int, seed: int) -> Any:
 
 
 def certificate(folder: Path) -> Path:
-    """A key and a certificate that signs itself, in one file."""
+    """Write a key and a self-signed certificate to one file."""
     import datetime
 
     from cryptography import x509
@@ -229,7 +228,7 @@ def tls_context(file: Path, *, server: bool) -> ssl.SSLContext:
 
 
 class Target:
-    """The receiving process: told what comes next through a pipe, answers with what it cost."""
+    """The receiving process: reads the next variant from a pipe and replies with its cost."""
 
     def __init__(self, pipe: Connection, megabytes: int, tls: Path) -> None:
         self.pipe, self.tls = pipe, tls_context(tls, server=True)
@@ -332,7 +331,7 @@ def target_process(pipe: Connection, megabytes: int, tls: Path) -> None:
 
 
 def compare(megabytes: int, repetitions: int, tls: Path) -> None:
-    """Measures every way once in each round, so that a change of load meets all of them."""
+    """Measure every variant once per round, so that load changes affect all alike."""
     ours, theirs = multiprocessing.Pipe()
     child = multiprocessing.get_context("spawn").Process(target=target_process, args=(theirs, megabytes, tls))
     child.start()

@@ -1,10 +1,10 @@
-"""Months of a simulated fleet through the watchdog: what it missed, how late it was, whom it moved.
+"""Run the watchdog over months of a simulated fleet: missed faults, detection delay and preemptions.
 
     python benchmarks/detect_months.py [--nodes 512] [--days 30] [--seeds 5] [--times 1] [--at-a-time 2]
         [--keep DIR] [--docs]
 
 `--times` multiplies all rates, of faults and of noise alike: more events in fewer days. `--docs` writes the
-table into docs/detection.md. One process a seed, `--at-a-time` of them (2) beside each other.
+table into docs/detection.md. Each seed has its own process; `--at-a-time` of them run in parallel.
 """
 
 import argparse
@@ -37,10 +37,10 @@ BEGIN, END = "<!-- begin of the table -->", "<!-- end of the table -->"
 
 
 class Month:
-    """A fleet's month under the watchdog, in the fleet's own time.
+    """Run the watchdog over a fleet's month, in simulated time.
 
-    What a node usually says is passed over from one event to the next, wherever the watchdog itself says that
-    it changes nothing; tests/unit/detect/test_months.py compares that with every record told.
+    Routine records between events are skipped wherever the watchdog confirms that they change nothing.
+    tests/unit/detect/test_months.py compares the result with feeding every record.
     """
 
     def __init__(self, story: Story) -> None:
@@ -56,7 +56,7 @@ class Month:
         self._ticked_s = 0.0
 
     def lines(self, hours: float, *, whole: bool = False) -> Iterator[dict[str, Any]]:
-        """What the watchdog says; `whole`: told every single record."""
+        """Yield the watchdog's output. With `whole`, feed every record and skip none."""
         records = play(self._story, hours) if whole else play(self._story, hours, self._passes)
         for record in records:
             while self._ticked_s + TICK_S <= record.t_unix_s:
@@ -68,7 +68,7 @@ class Month:
             self._told.clear()
 
     def _passes(self, quiet: Quiet) -> bool:
-        """Takes what a quiet node tells, if the watchdog says that none of its devices changes anything."""
+        """Skip a quiet node's records if the watchdog confirms that they change nothing."""
         node, bodies = self.watch.node(quiet.node), self._bodies_of(quiet)
         works_as_spare = node.facts.spare and not quiet.idle  # its next step is its first, and counts
         if not node.calm(quiet.boot) or works_as_spare or None in bodies:
@@ -91,7 +91,7 @@ class Month:
         return node.try_skip_normalized(body, free_mib, t_s, t_s, self._shape.busy)
 
     def _bodies_of(self, quiet: Quiet) -> list[Any]:
-        """Of each device its usual sample in plain form; None where a rule may see samples differ."""
+        """Return each device's usual sample, normalised; None if a rule could tell its samples apart."""
         if quiet.like not in self._usual:
             self._usual[quiet.like] = [self._body_of(quiet, number) for number in range(quiet.devices)]
         return self._usual[quiet.like]
@@ -133,7 +133,7 @@ def by_class(score: Score) -> list[str]:
 
 
 def forecasts(outcomes: list[Outcome]) -> list[str]:
-    """A row for each class of which a fault came: were the daily forecasts better than the base rate?"""
+    """Return a row for each class with faults, comparing the daily forecasts with the base rate."""
     lines = [
         "| class | forecasts | faults | Brier | of the base rate | skill | verdict |",
         "|---|---|---|---|---|---|---|",
@@ -144,8 +144,8 @@ def forecasts(outcomes: list[Outcome]) -> list[str]:
             scores = f"{its.brier:.3g} | {its.brier_base:.3g} | {skill}"
             lines.append(f"| {its.name} | {its.forecasts} | {its.events} | {scores} | {its.verdict} |")
     bins = skills([msgspec.structs.replace(o, name="") for o in outcomes])[0].calibration if outcomes else []
-    said = [f"{one.p_mean:.2g} said, {one.happened:.2g} came ({one.forecasts})" for one in bins]
-    return [*lines, "", f"Calibration of all of them, for the day after: {'; '.join(said)}."]
+    said = [f"{one.p_mean:.2g} predicted, {one.happened:.2g} observed ({one.forecasts})" for one in bins]
+    return [*lines, "", f"Calibration of all one-day forecasts: {'; '.join(said)}."]
 
 
 def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -> list[str]:
@@ -153,23 +153,23 @@ def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -
     bound = row["unnecessary_share_bound_95"]
     most = "-" if bound is None else f"{100 * bound:.2f} %"
     return [
-        f"`{command}`: {cpu_s:.0f} s of processor time for {row['node_months']:.1f} node-months.",
+        f"`{command}`: {cpu_s:.0f} s of CPU time for {row['node_months']:.1f} node-months.",
         "",
         *by_class(score),
         "",
-        f"* Preemptions: {row['preemptions']}, of them unnecessary: {row['unnecessary']}"
-        f" (with 95 % confidence not more than {most} of all preemptions).",
-        f"* Unnecessary preemptions for each node-month: {row['unnecessary']} / {row['node_months']:.1f}.",
-        f"* The slowest decisive fault that a line tells of: {row['streamed_decisive_max_s']} s;"
-        f" that values or silence tell of: {row['polled_decisive_max_s'] or 0:.1f} s.",
-        f"* Time in which a node was blind: {100 * (row['blind_share'] or 0):.3f} % of all.",
+        f"* Preemptions: {row['preemptions']}, unnecessary: {row['unnecessary']}"
+        f" (at most {most} of all preemptions, with 95 % confidence).",
+        f"* Unnecessary preemptions per node-month: {row['unnecessary']} / {row['node_months']:.1f}.",
+        f"* Slowest detection of a decisive fault, from a log line: {row['streamed_decisive_max_s']} s;"
+        f" from metrics or silence: {row['polled_decisive_max_s'] or 0:.1f} s.",
+        f"* Unmonitored node time: {100 * (row['blind_share'] or 0):.3f} %.",
         "",
         *forecasts(outcomes),
     ]
 
 
 def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[Outcome], float]:
-    """A seed in a process of its own: nothing of one month is left for the next."""
+    """Run one seed in its own process, so that no state carries over to the next."""
     words = ("--nodes", arguments.nodes, "--days", arguments.days, "--times", arguments.times, "--seed", seed)
     kept = arguments.keep and arguments.keep / f"{'-'.join(map(str, words[1::2]))}.json"
     if not kept or not kept.exists():
@@ -186,7 +186,7 @@ def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[Outc
 
 
 def report(seed: int, score: Score, used_s: float) -> None:
-    """Says on stderr what one seed came to, and everything that was wrong."""
+    """Print a seed's result and every miss or unnecessary preemption to stderr."""
     print(f"seed {seed}: {used_s:.0f} s, {score.preemptions} preemptions", file=sys.stderr, flush=True)
     for text in score.unnecessary:
         print(f"  unnecessary: {text}", file=sys.stderr)
@@ -201,9 +201,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--times", type=float, default=1.0)
     parser.add_argument("--at-a-time", type=int, default=2)
-    parser.add_argument(
-        "--keep", type=Path, help="a folder for seeds that are done: the next run goes on there"
-    )
+    parser.add_argument("--keep", type=Path, help="folder for finished seeds; a later run resumes from it")
     parser.add_argument("--docs", action="store_true")
     parser.add_argument("--seed", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()

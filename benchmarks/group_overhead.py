@@ -1,4 +1,4 @@
-"""What it costs that every collective goes through a forwarding group.
+"""Measure the cost of sending every collective through a forwarding group.
 
 1. Microseconds a collective: small ones over gloo, bare and forwarded, in blocks that take turns; from Python
    (as scripts and FSDP2 call) and from C++ (as DDP's reducer calls); alone and with three ranks.
@@ -39,7 +39,7 @@ def interval(values: list[float]) -> tuple[float, float]:
 
 
 def trimmed(values: list[float]) -> list[float]:
-    """Without the tenth at each end: a step in which the machine did something else says nothing."""
+    """Drop 10 % at each end, to exclude steps disturbed by other load."""
     cut = len(values) // 10
     return sorted(values)[cut : len(values) - cut]
 

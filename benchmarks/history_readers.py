@@ -1,9 +1,9 @@
-"""Processes that read beside one that appends and one that compacts. Prints; ends with 1 at a wrong answer.
+"""Run concurrent history readers, a writer and a compactor. Exit with 1 if any result is wrong.
 
 usage: python benchmarks/history_readers.py [SECONDS] [READERS]
 
-Each reader asks again and again how many records there are, every third time as a new reader. A
-wrong answer is an error of any kind, a hole in the numbers, fewer records than before, or half of an event.
+Each reader repeatedly counts the records, reopening the history every third time. A wrong result is any
+error, a gap in the sequence numbers, fewer records than before, or a partial event.
 """
 
 import subprocess
@@ -39,13 +39,13 @@ print(len(took), took[len(took) // 2], took[int(len(took) * 0.95)])
 COMPACT = """
 import sys
 from pathlib import Path
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 home, done, times = Home.at(sys.argv[1]), Path(sys.argv[2]), 0
 while not done.exists():
-    compact(Place.of(home, Kept()), Kept())
+    compact(HistoryPaths.for_home(home, Retention()), Retention())
     times += 1
 print(times)
 """
@@ -76,11 +76,11 @@ def main() -> int:
     print(f"{READERS} readers, 1 writer, 1 compactor, {SECONDS:.0f} s")
     print(f"records appended        {records}")
     print(f"compactions             {times or 'failed'}")
-    print(f"questions answered      {asked}")
+    print(f"queries answered        {asked}")
     print(f"processes that failed   {failed}")
     if middle:
         slow = max(float(answer[2]) for answer in answers if answer)
-        print(f"a question takes        median {middle[len(middle) // 2]:.3f} s, at worst p95 {slow:.3f} s")
+        print(f"query time              median {middle[len(middle) // 2]:.3f} s, at worst p95 {slow:.3f} s")
     return bool(failed)
 
 

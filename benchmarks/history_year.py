@@ -1,14 +1,14 @@
-"""How fast a year of a large fleet answers: saved questions, reports, lists of incidents.
+"""Measure queries, reports and incident lists on a year of a large fleet's history.
 
     python benchmarks/history_year.py [--nodes 1024] [--times 37] [--keep DIR]
 
-Makes a year (`year.py`), seals it with `gridctl history compact`, adds samples at the tier that is kept for
-ever (an hour, two metrics a GPU), and asks: questions in a process that runs (twenty times each), and
-commands as a person types them, from the start of the process to its end, beside `gridctl version`.
-`--keep`: a folder for what was made; the next run takes it from there.
+Generates a year (`year.py`), archives it with `gridctl history compact` and adds samples at the permanent
+tier (hourly, two metrics per GPU). Then times saved queries in a running process (20 times each), and whole
+commands from process start to exit, with `gridctl version` as the baseline.
+`--keep` names a folder for the generated data, which later runs reuse.
 
-CPU time is that of all threads: on a machine with nothing else to do nothing lasts longer, reads of a cold
-disk apart. Wall time has others' load in it.
+CPU time covers all threads, so it bounds the wall time on an idle machine, except for reads from a cold disk.
+Wall time includes other load.
 """
 
 import argparse
@@ -45,14 +45,14 @@ QUESTIONS = (
 COUNT = "SELECT count(*) FROM incidents"
 AGAIN = 5
 MANY = 20
-#: Milliseconds: of CPU, of all threads; and by the clock on the wall.
+#: (CPU time of all threads, wall time) in milliseconds.
 Took = tuple[float, float]
 HEAD = f"{'':44}{'CPU ms':>8}{'median':>8}{'p95':>8}{'wall ms':>8}{'median':>8}{'p95':>8}"
 GRIDCTL = [sys.executable, "-c", "from gridctl.cli import main; main()"]
 
 
 def gridctl(home: Path, *arguments: str) -> tuple[Took, float, str]:
-    """What a command took from process start to end, its peak of memory in MiB, and its output."""
+    """Run a command and return its duration, its peak memory in MiB and its output."""
     environment = {**os.environ, "GRIDCTL_HOME": str(home)}
     with tempfile.TemporaryFile() as out:
         begun_s = time.perf_counter()
@@ -67,7 +67,7 @@ def gridctl(home: Path, *arguments: str) -> tuple[Took, float, str]:
 
 
 def timed(what: Callable[[], object], times: int = AGAIN) -> list[Took]:
-    """What so many calls took."""
+    """Return the duration of each of `times` calls."""
     found = []
     for _ in range(times):
         begun_s, cpu_s = time.perf_counter(), time.process_time()
@@ -77,7 +77,7 @@ def timed(what: Callable[[], object], times: int = AGAIN) -> list[Took]:
 
 
 def line(name: str, took: list[Took]) -> str:
-    """Of a table: least, median and 95th percentile of CPU time, then of wall time."""
+    """Format a row: minimum, median and 95th percentile of CPU time, then of wall time."""
     ordered = [sorted(column) for column in zip(*took, strict=True)]
     figures = [quantile(column, share) for column in ordered for share in (0.0, 0.5, 0.95)]
     return f"{name:44}" + "".join(f"{figure:8.0f}" for figure in figures)
@@ -142,7 +142,7 @@ def main() -> None:
 
 
 def questions(home: Path) -> None:
-    """Asks in this process, as often as it takes for a 95th percentile."""
+    """Run each saved query in this process, often enough for a 95th percentile."""
     history = History(home / "journal")
     print(f"\n{HEAD}")
     print(line("a new process' first count", timed(lambda: History(home / "journal").query(COUNT))))
@@ -154,7 +154,7 @@ def questions(home: Path) -> None:
         everything += took
         print(line(name, took), flush=True)
     print(line("all of them", everything))
-    print(f"peak of memory: {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB")
+    print(f"peak memory: {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB")
 
 
 def commands(home: Path) -> None:
@@ -165,7 +165,7 @@ def commands(home: Path) -> None:
         Authority.ephemeral(home / "trust", "year").write_identity(home / "trust", "operator", "year", [], 7)
     begun_s = time.perf_counter()
     gridctl(home, "incidents")
-    print(f"\na controller that starts on it: {time.perf_counter() - begun_s:.1f} s, then")
+    print(f"\ncontroller start-up: {time.perf_counter() - begun_s:.1f} s, then")
     lines = [("version",), ("incidents",), ("incidents", "--all"), ("incident", "report", incident)]
     print(f"{HEAD} RSS MiB")
     for words in (*lines, *(("ask", name) for name in QUESTIONS)):
@@ -176,7 +176,7 @@ def commands(home: Path) -> None:
     with Client(Home.at(home)) as client:
         pid = client.health()["pid"]
         peak_kib = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]
-        print(f"that controller's peak of memory: {int(peak_kib) / 1024:.0f} MiB")
+        print(f"controller peak memory: {int(peak_kib) / 1024:.0f} MiB")
         client.stop()
     while (Path("/proc") / str(pid)).exists():
         time.sleep(0.1)

@@ -1,9 +1,9 @@
-"""How fast one core takes in what a fleet tells, and how much memory that needs. Prints, asserts nothing.
+"""Measure how fast one core ingests a fleet's telemetry, and how much memory it needs.
 
 usage: python benchmarks/ingest.py [NODES] [SECONDS]
 
-Memory is told twice: what is resident, with the lines of a second and what the allocator keeps between uses,
-and what the state itself takes, counted allocation by allocation for `COUNTED` nodes.
+Memory is reported twice: resident memory, which includes one second of input and the allocator's free lists,
+and the size of the state itself, traced per allocation for `COUNTED` nodes.
 
 Every node sends what an agent sends, as the lines of its stream: 8 GPUs each second (every tenth time with
 the counters that firmware keeps), a beat each second, main memory each 5 s; and each 10 s 8 ports, a step of
@@ -28,7 +28,7 @@ from gridctl.rules.tables import builtin
 GPUS = 8
 START_UNIX_S = 1_790_000_000.0
 COUNTED = 400
-#: Not measured: after every device has told of each of its metrics twice, what is known of it is complete.
+#: Not measured. A device's state is complete once it has reported each metric twice.
 WARM_UP_S = 22
 FAST = (
     '"temp_c":{temp},"temp_margin_c":{margin},"mem_temp_c":{temp},"power_w":{power},"power_limit_w":700.0,'
@@ -138,7 +138,7 @@ def watched(fleet: list[Node]) -> tuple[Watch, Ingest]:
 
 
 def state_bytes() -> float:
-    """What is allocated and kept for a series, after the warm-up."""
+    """Return the bytes retained per series after the warm-up."""
     fleet = [Node(number, COUNTED) for number in range(COUNTED)]
     tracemalloc.start(1)
     watch, ingest = watched(fleet)

@@ -1,7 +1,7 @@
-"""How long a maintenance of a whole fleet takes to plan, and one swap's spare to be chosen in it.
+"""Measure planning a maintenance of a whole fleet, and choosing the spares for one swap.
 
 Nodes of 8 GPUs, 16 a rack; one in 16 has spares, the others train in jobs of 60 nodes, all known to Slurm.
-The floor is reading the agents' answers. Asking agents and Slurm is not part of it.
+The floor is decoding the agents' responses. Querying the agents and Slurm is not included.
 
 usage: python benchmarks/maintenance_plan.py [NODES=4096]
 """
@@ -62,7 +62,9 @@ def main(count: int) -> None:
         return made
 
     cases = {
-        "reading the agents' answers": lambda: [msgspec.json.decode(its, type=NodeStatus) for its in answers],
+        "decoding the agents' responses": lambda: [
+            msgspec.json.decode(its, type=NodeStatus) for its in answers
+        ],
         "a maintenance of all, one at a time": partial(planned, 1),
         "the same, 64 at a time": partial(planned, 64),
         "the spares for one node": lambda: select(Request(node="n1"), nodes, Policy()),

@@ -1,10 +1,10 @@
-"""What a death costs, and what a swap by a shadow does: real agents and controller, four ranks over gloo.
+"""Measure recovery from a kill and swaps to a hot standby: real agents and controller, four gloo ranks.
 
   deaths   kill -9 of rank 1 of the demo's job within a step. From the kill to the end of the next new
            step: with a hot standby, with a parked spare (`auto` armed), under torchrun, under torchft
-  shadows  a planned swap at several sizes of state, by a shadow and by copying in the pause. Pause: from the
-           last rank's coming to the boundary until all go on. Excess: of the longest step over the median
-           before, from the plan to the cut
+  shadows  a planned swap at several state sizes, to a hot standby and by copying during the pause. Pause:
+           from the last rank reaching the boundary until all resume. Excess: the longest step between plan
+           and cutover, minus the earlier median
 
 usage: python benchmarks/sudden_death.py deaths|shadows [--repetitions 3] [--install-torchft]
 """
@@ -33,7 +33,7 @@ from support.fleets.drill import Drill, drill
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import wait_for
 
-#: Of a step, round by round. The first is the worst: the others compute all of a step that is void.
+#: When to kill, as a fraction of a step, per round. 0 is the worst: the others compute a whole aborted step.
 SHARES = (0.0, 0.25, 0.5)
 WORLD = swap_pause.WORLD = 4
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # of ranks and spares alike
@@ -46,19 +46,19 @@ def job(kind: str) -> Job:
 
 
 def times(it: Drill) -> list[float]:
-    """When rank 3, which never leaves, has done its steps."""
+    """Return the end time of each step of rank 3, which never leaves."""
     return [float(word) for word in (it.run.folder / "times-3.txt").read_text().split()]
 
 
 def usual_s(it: Drill, steps: int = 8) -> float:
-    """The median of so many steps from now on."""
+    """Return the median duration of the next `steps` steps."""
     first = len(times(it))
     wait_for("steps", lambda: len(times(it)) > first + steps)
     return statistics.median(b - a for a, b in itertools.pairwise(times(it)[first:]))
 
 
 def death(fleet: CrashFleet, share: float, *, standby: bool) -> tuple[float, float, int]:
-    """Seconds from the kill to the next step, those of a step, steps done twice. It must be identical."""
+    """Return (seconds from kill to next step, step time, repeated steps). Check bit identity."""
     with drill(fleet, job("demo"), spares=0, policy="" if standby else "auto = true\n") as it:
         it.hold()
         it.run.left.append(spare := fleet.park(it.run, execute=True))  # no fork: as an operator parks it
@@ -100,7 +100,7 @@ def deaths(fleet: CrashFleet, repetitions: int, peers: list[Torchrun | Torchft],
         for at, peer in enumerate(peers):
             result = peer.measure(root / f"{at}-{number}")
             rows.setdefault(peer.name, []).append((result.pause_ms, result.redone, result.identical))
-        show(rows)  # as far as it has come: a peer may fail in the next round
+        show(rows)  # show partial results: a peer may fail in the next round
 
 
 def show(rows: dict[str, list[tuple[float, int, bool]]]) -> None:
@@ -118,7 +118,7 @@ def show(rows: dict[str, list[tuple[float, int, bool]]]) -> None:
 
 
 def swap(it: Drill, *, shadow: bool) -> tuple[float, float, float]:
-    """Milliseconds: pause, excess, usual step. Rank 1 goes to and fro between two nodes."""
+    """Return (pause, excess, usual step) in milliseconds. Rank 1 alternates between two nodes."""
     here = it.run.ranks[1].agent.name
     it.park(5 if here == "n2" else 2)
     step_s, begun_unix_s = usual_s(it, 5), time.time()
@@ -135,7 +135,7 @@ def swap(it: Drill, *, shadow: bool) -> tuple[float, float, float]:
 
 def shadows(fleet: CrashFleet, repetitions: int, sizes_mb: list[int]) -> None:
     print(
-        "| state | a step, ms | pause by a shadow | worst excess before it | pause by copying | worst"
+        "| state | a step, ms | pause with a standby | worst excess before it | pause by copying | worst"
         " excess |"
     )
     print("|---|---|---|---|---|---|")
@@ -151,7 +151,7 @@ def shadows(fleet: CrashFleet, repetitions: int, sizes_mb: list[int]) -> None:
             assert it.finish() == 0
         medians_ms.append(statistics.median(pauses))
     print(
-        f"largest to smallest pause by a shadow: {max(medians_ms) / min(medians_ms):.2f}; all runs"
+        f"largest to smallest pause with a standby: {max(medians_ms) / min(medians_ms):.2f}; all runs"
         " bit-identical"
     )
 

@@ -1,9 +1,9 @@
-"""How long a job stands still when a node leaves it: gridctl's swap beside what else there is, in one run.
+"""Measure how long a job pauses when a node leaves it: gridctl's swap against torchrun and torchft.
 
-  gridctl         `gridctl demo`: real agents, controller, hand-over; a planned swap of one of three ranks
+  gridctl         `gridctl demo`: real agents, controller, handover; a planned swap of one of three ranks
   torchrun        elastic restart of the same job: DDP over gloo, a checkpoint every ten steps, one of three
                   ranks killed halfway between two checkpoints; as it is, and with DDP's buckets pinned
-  torchft         the same job as three replica groups and a spare; one group leaves politely; with the
+  torchft         the same job as three replica groups and a spare; one group leaves gracefully; with the
                   lighthouse's own timeouts (heartbeat 5 s, join 60 s), and with 1 s for both
 
 Pause: the worst excess of a step-to-step time over the median of all steps, on any rank; a step counts when
@@ -41,7 +41,7 @@ PEERS = Path(__file__).parent / "peers"
 WORLD = 3
 STEPS = 34
 LEAVES_AT = 15  #: halfway between the checkpoints at 10 and 20
-WARM_STEPS = 3  #: the first steps-to-step times say how a process starts
+WARM_STEPS = 3  #: excluded: the first step times reflect start-up
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
-"""Host memory of a hand-over's transfer: peak of resident memory at both ends, against the state's size.
+"""Measure the peak resident memory of a state transfer at both ends, relative to the state's size.
 
-Two processes, one sealed loopback connection, the product's `send_state` and `receive_state` on a model with
-AdamW (parameters and two moments). Both hold their state before; "peak" is what the process had resident at
-most during the transfer, less what it had before its state existed. Aims: source 1.25 x state, target 1.1 x.
+Two processes run `send_state` and `receive_state` over one encrypted loopback connection, on a model with
+AdamW (parameters and two moments). Both hold their state beforehand. "peak" is the highest resident memory
+during the transfer, minus that before the state was created. Targets: 1.25 x state to send, 1.1 x to receive.
 
 usage: python benchmarks/transfer_memory.py [--megabytes 1000]
 """
@@ -84,7 +84,7 @@ def main() -> None:
         state, before, peak = pipes[role].recv()
         print(
             f"{role}: state {state / 1e6:.0f} MB, held before {before / state:.3f} x, "
-            f"peak {peak / state:.3f} x (aim: {aim} x)"
+            f"peak {peak / state:.3f} x (target: {aim} x)"
         )
     for process in processes:
         process.join()

@@ -1,9 +1,8 @@
-"""A year of a fleet as its journal would have it, for benchmarks of the history.
+"""Generate a year of a fleet's journal, for the history benchmarks.
 
-What happens is the simulator's (`gridctl.simulate`): faults of all classes with their truth, and noise. What
-a controller writes of it is made here, in the controller's own structs and words, since a watchdog and real
-hand-overs for a year of 1,024 nodes would take days. Records are chained and hashed by the journal itself;
-only its fsync is left out.
+Faults and noise come from `gridctl.simulate`. The controller's records for them are built here from its own
+structs, because running a watchdog and real handovers for a year of 1,024 nodes would take days. The real
+journal chains and hashes the records; only its fsync is skipped.
 """
 
 import random
@@ -26,9 +25,9 @@ from gridctl.simulate.plan import life
 
 BEGIN_UNIX_S = 1_764_547_200.0
 YEAR_H = 8760.0
-#: A hall's nodes: the simulator's time grows with the square of a fleet.
+#: Nodes per hall. The fleet is split because simulation time is quadratic in its size.
 HALL_NODES = 128
-#: Suppressed application noise is kept once an hour and node by the watchdog; so much of the simulator's.
+#: Cap on simulated noise: the watchdog journals suppressed application noise only once per hour and node.
 NOISE_MAX = 200_000
 STEPS = "preflight engage cordon reserve specialise open join cut watch end".split()
 PHASES = "armed go standing decided prepared committed ready running".split()
@@ -45,7 +44,7 @@ def halls(nodes: int, seed: str) -> list[Fleet]:
 
 
 def _hall(hall: str, found: Fleet) -> Fleet:
-    """With names that no other hall has."""
+    """Return the fleet with all names prefixed by `hall`."""
     places = ("name", "rack", "nvlink_domain", "cooling_zone")
     nodes = [replace(node, **{p: f"{hall}-{getattr(node, p)}" for p in places}) for node in found.nodes]
     jobs = {f"{hall}-{job}": [f"{hall}-{name}" for name in members] for job, members in found.jobs.items()}
@@ -81,7 +80,7 @@ def write(folder: Path, nodes: int, times: float, seed: str) -> tuple[int, int]:
 
 
 def _fault(fault: Fault, who: Fleet, chance: random.Random, serial: "count[int]") -> Iterator[Event]:
-    """What is written of a fault, from the first finding to the incident's end."""
+    """Yield a fault's records, from the first finding to the incident's end."""
     job, spare = who.job_of(fault.node), chance.choice(who.spares())
     name, t_s = f"i-{next(serial):08x}", fault.t + chance.uniform(0.1, 20.0)
     where = {"incident": name, "node": fault.node, "job": job}
@@ -140,7 +139,7 @@ def _choice(incident: str, fault: Fault, chance: random.Random) -> dict[str, Any
 def _swap(
     incident: str, fault: Fault, job: str, spare: str, t_s: float, chance: random.Random
 ) -> Iterator[tuple[float, str, dict[str, Any]]]:
-    """A hand-over from plan to end, with its pause."""
+    """A handover from plan to end, with its pause."""
     ident = f"{chance.getrandbits(32):08x}"
     run = {"incident": incident, "run": f"r-{ident}"}
     yield t_s + 0.5, "plan", {"incident": incident, "plan": _plan(ident, incident, fault, job, spare, t_s)}
@@ -209,7 +208,7 @@ def _plan(ident: str, incident: str, fault: Fault, job: str, spare: str, t_s: fl
 
 
 def _noise(noise: Noise, serial: "count[int]") -> Iterator[Event]:
-    """Application noise, which the watchdog passes over and says so."""
+    """Yield the record of application noise that the watchdog suppressed."""
     said = Suppressed(
         t_unix_s=BEGIN_UNIX_S + noise.t,
         node=noise.node,

@@ -1,9 +1,8 @@
-"""A year of a fleet's samples as retention leaves them, a row an hour, for benchmarks of the history.
+"""Generate a year of a fleet's samples, one row per hour as after retention, for the history benchmarks.
 
-Levels and noise are those of the simulator's nodes (`gridctl.simulate.values`), which say each value 60 times
-an hour. Of such an hour mean, lowest, highest and last are drawn from their distributions, not made of 60
-numbers: that would take hours. Ports go down when the journal found them down. The files are written by the
-writer that retention has.
+Levels and noise follow the simulator (`gridctl.simulate.values`), which reports each value 60 times an hour.
+Each hour's mean, minimum, maximum and last value are drawn from their distributions, because aggregating 60
+samples would take hours. Ports go down when the journal says so. Retention's own writer writes the files.
 """
 
 from datetime import UTC, datetime
@@ -46,7 +45,7 @@ ASOF LEFT JOIN down d ON d.node = p.node AND d.t_unix_s <= h.t_unix_s
 
 
 def write(home: Path, nodes: int, seed: str) -> int:
-    """Adds them to the history of a home whose journal has the year. Returns how many rows there are."""
+    """Add the samples to a home whose journal holds the year. Return the number of rows."""
     usual, down = _usual(nodes, seed), History(home / "journal").query(_DOWN)[1]
     place = HistoryPaths.for_home(Home.at(home), Retention())
     with open_writer(place) as (sealer, telemetry, database):
@@ -68,11 +67,11 @@ def write(home: Path, nodes: int, seed: str) -> int:
             rows = f"{_GAUGES} UNION ALL {_COUNTERS}"
             sealer.commit(sealer.write("samples", month, rows, ORDERS["samples"], SPAN_S), [], risen=False)
         telemetry.rises()
-        return sum(file.rows for file in sealer.catalog.of("samples"))
+        return sum(file.rows for file in sealer.catalog.files_for("samples"))
 
 
 def _usual(nodes: int, seed: str) -> list[tuple[str, str, str, int, int]]:
-    """Node, device, metric, its lowest value, and how many different ones there are from there on."""
+    """Return (node, device, metric, lowest value, number of distinct values) for each series."""
     found = []
     for who, node in [(hall, node) for hall in year.halls(nodes, seed) for node in hall.nodes]:
         sound, idle = Sound(node, who.chance(node.name)), not who.job_of(node.name)

@@ -1,13 +1,13 @@
-"""Makes `ecc-storm.jsonl.gz` and its truth: memory of one GPU fails under load, and the driver says so.
+"""Generate `ecc-storm.jsonl.gz` and its ground truth: one GPU's memory fails under load.
 
-After public reports: corrected errors that climb from a few hundred to many thousands a second under load
-while nothing else is said (github.com/NVIDIA/NVSentinel issue 1748), a row that waits for its replacement
+Based on public reports: corrected errors that climb from a few hundred to many thousands a second under load
+with no other symptom (github.com/NVIDIA/NVSentinel issue 1748), a pending row remap
 (github.com/leptonai/gpud pull 987), then a double-bit error with the lines that follow it and the driver's
 advice to drain and reset (github.com/wtdcode/vllm-backport issue 62). All values and addresses are made up.
 
     python recordings/make_ecc_storm.py [FOLDER]
 
-The same bytes each time.
+The output is deterministic.
 """
 
 import gzip
@@ -60,7 +60,7 @@ def header() -> Line:
 
 
 def corrected_per_s(t_s: float) -> float:
-    """Corrected errors of the sick GPU: doubling every 1.6 seconds, up to 17,700 a second."""
+    """Corrected errors of the failing GPU: doubling every 1.6 seconds, up to 17,700 a second."""
     return min(150.0 * math.pow(2.0, t_s / 1.6), 17_700.0)
 
 

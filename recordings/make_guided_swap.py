@@ -1,8 +1,8 @@
 """Records `guided-swap.cast` (asciicast v2): the demo's fleet, a node whose memory fails, and a person who
 moves its rank to the warm spare with the keyboard alone. `asciinema play recordings/guided-swap.cast`.
 
-Everything in it is real: `gridctl demo --console` runs on a terminal of its own here, and keys are pressed
-once what they are the answer to stands on the screen.
+`gridctl demo --console` really runs, on a pty. Each key is pressed once the text that it responds to is on
+the screen.
 
     python recordings/make_guided_swap.py [FILE]
 """
@@ -21,22 +21,22 @@ from pathlib import Path
 
 COLUMNS, ROWS = 100, 30
 DEADLINE_S = 240.0
-#: A person reads before the next key.
+#: Reading time before the next key.
 READS_S = 1.5
-#: What is waited for, and the keys that answer it.
+#: Pairs of a pattern to wait for and the keys to press then.
 PLAY: tuple[tuple[str, str], ...] = (
     (r"1 FAULTY", "2"),
     (r"VERDICT", "j"),
     (r"n2", "a"),
-    (r"what is to be done", "s"),
-    (r"To carry it out", "a"),
-    (r"carry out this plan", "a"),
+    (r"choose an action", "s"),
+    (r"To apply", "a"),
+    (r"apply this plan", "a"),
     (r"Tab to the button", "\t"),
     (r"Cancel", "\r"),
-    (r"type n2: not said yet", "\t"),
+    (r"type n2: required", "\t"),
     (r"Cancel", "n2"),
-    (r"reason: not said yet", "\r"),
-    (r"n2", "its memory fails"),
+    (r"reason: required", "\r"),
+    (r"n2", "failing memory"),
     (r"Tab to the button", "\t"),
     (r"Apply", "\r"),
     (r"DONE", "q"),
@@ -44,7 +44,7 @@ PLAY: tuple[tuple[str, str], ...] = (
 
 
 class Recorder:
-    """A program on a terminal, and what it wrote when."""
+    """Runs a program on a pty and records its output with timestamps."""
 
     def __init__(self, command: list[str]) -> None:
         self.screen = ""
@@ -57,7 +57,7 @@ class Recorder:
         fcntl.ioctl(self._master, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
 
     def read(self, for_s: float) -> bool:
-        """What it writes within that time; False once it has ended."""
+        """Record output for `for_s` seconds. Return False once the program has exited."""
         end_s = time.monotonic() + for_s
         while (left_s := end_s - time.monotonic()) > 0:
             if not select.select([self._master], [], [], left_s)[0]:
@@ -71,15 +71,15 @@ class Recorder:
         return True
 
     def sees(self, pattern: str) -> None:
-        """Waits until it stands there."""
+        """Wait until `pattern` is on the screen."""
         end_s = time.monotonic() + DEADLINE_S
         while not re.search(pattern, self.screen):
             over = not self.read(0.1) or time.monotonic() > end_s
-            if over and not re.search(pattern, self.screen):  # its last words come with its end
+            if over and not re.search(pattern, self.screen):  # the last output arrives as it exits
                 raise SystemExit(f"never saw {pattern!r}:\n{self.screen[-2000:]}")
 
     def presses(self, keys: str) -> None:
-        """Types, after a look."""
+        """Pause for reading, then type `keys`."""
         self.read(READS_S)
         self.screen = ""
         for key in keys:
@@ -87,7 +87,7 @@ class Recorder:
             self.read(0.12)
 
     def save(self, file: Path) -> None:
-        """As asciicast v2: a line of JSON that says how large the terminal was, then one an event."""
+        """Write asciicast v2: a JSON header with the terminal size, then one line per event."""
         head = {"version": 2, "width": COLUMNS, "height": ROWS, "idle_time_limit": 2}
         head["title"] = "gridctl: a guided swap"
         lines = [json.dumps(each, ensure_ascii=False) for each in (head, *self._events)]

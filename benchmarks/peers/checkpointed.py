@@ -1,4 +1,4 @@
-"""The job of checkpoints.py: one rank that trains while each way to save has its turn.
+"""The job of checkpoints.py: one rank that trains while each save method runs in turn.
 
 usage: checkpointed.py FOLDER STEPS MEGABYTES ROWS ROUNDS PEERS_ROUNDS. Writes FOLDER/results.json.
 """
@@ -22,7 +22,7 @@ from gridagent.train.state.inventory import entry_bytes
 
 FOLDER, MEGABYTES, ROWS, ROUNDS, PEERS_ROUNDS = Path(sys.argv[1]), *map(int, sys.argv[3:7])
 OUT = FOLDER / "out"
-#: Begins a save; what it returns says whether that is durable.
+#: Starts a save and returns a function that reports whether it is durable.
 Save = Callable[[], Callable[[], bool]]
 
 dist.init_process_group("grid")
@@ -94,7 +94,7 @@ def alone_s(save: Save) -> float:
 
 
 def measure(save: Save) -> dict[str, float]:
-    """Beside training; and, if it works in the background, once more with the machine to itself."""
+    """Measure a save during training and, if it runs in the background, again without training."""
     clear()
     quiet_s, began_s = [step(), step()], time.perf_counter()
     done = save()

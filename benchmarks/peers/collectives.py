@@ -63,7 +63,7 @@ def main() -> None:
     if rank == 0:
         with open(sys.argv[1], "w") as out:
             json.dump(found, out)
-    python_path(bare, torch.zeros(1))  # nobody ends before the last has measured
+    python_path(bare, torch.zeros(1))  # barrier: wait until all ranks have measured
 
 
 if __name__ == "__main__":

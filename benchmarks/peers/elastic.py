@@ -36,7 +36,7 @@ def save(out: Path, rank: int, step: int, parts: dict[str, Any]) -> None:
 
 
 def load(out: Path, rank: int, parts: dict[str, Any]) -> int:
-    """Puts the newest checkpoint back; returns the step to go on with."""
+    """Load the newest checkpoint and return the step to resume at."""
     if not (out / "newest").exists():
         return 0
     step = int((out / "newest").read_text())

@@ -15,9 +15,9 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 @contextlib.contextmanager
 def processes(log: Path) -> Iterator[Start]:
-    """Gives a function that starts a process (words, and the environment's additions by name).
+    """Yield a function that starts a process, given its arguments and extra environment variables.
 
-    Each is in a session of its own, says what it says to `log`, and computes with one thread.
+    Each process has its own session, writes its output to `log`, and computes with one thread.
     """
     children: list[subprocess.Popen[bytes]] = []
 
@@ -49,7 +49,7 @@ def processes(log: Path) -> Iterator[Start]:
 
 
 def wait(what: str, log: Path, ready: Callable[[], bool]) -> None:
-    """Until `ready()`. Ends the benchmark at the deadline, with what the processes said."""
+    """Wait until `ready()`. At the deadline, exit with the end of the log."""
     until_s = time.monotonic() + DEADLINE_S
     while not ready():
         if time.monotonic() > until_s:

@@ -1,7 +1,6 @@
 """Times the demo's training step over gloo, over "grid", or over both in turns within the same processes.
 
-"both" trains two copies of the job, one over each, one step of each in turn: whatever else the machine does
-meets both.
+"both" trains one copy of the job over each backend, alternating steps, so that other load affects both alike.
 
 usage: steps.py OUT.json gloo|grid|both STEPS [--fsdp], with RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT set
 """

@@ -1,6 +1,6 @@
-"""Makes the pictures of the documentation: the console on the demo's fleet, while a node fails and is left.
+"""Generate the screenshots for the docs: the console on the demo fleet, while a failing node is swapped out.
 
-All of it is real: `gridctl demo` runs, the console is in this process, each picture is what it shows then.
+`gridctl demo` really runs, and the console runs in this process.
 
     python docs/pictures/make.py [FOLDER]
 """
@@ -29,13 +29,13 @@ from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
 
 SIZE = (100, 30)
-#: A picture fetches nothing: what is there of fixed width will do.
+#: Pictures must not fetch fonts: any local monospace font will do.
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
 DEADLINE_S = 120.0
 
 
 class Photographer:
-    """Presses keys in front of the console, and takes pictures of it."""
+    """Drives the console and takes screenshots."""
 
     def __init__(self, pilot: Pilot[None], app: ConsoleApp, folder: Path) -> None:
         self._pilot, self._app, self._folder = pilot, app, folder
@@ -50,11 +50,11 @@ class Photographer:
         end_s = asyncio.get_running_loop().time() + DEADLINE_S
         while not holds():
             if asyncio.get_running_loop().time() > end_s:
-                raise SystemExit(f"never came about: {self.foot()}")
+                raise SystemExit(f"timed out: {self.foot()}")
             await asyncio.sleep(0.05)
 
     async def asked(self) -> None:
-        await self.until(lambda: isinstance(self._app.screen, Confirm) and self._app.screen.listens)
+        await self.until(lambda: isinstance(self._app.screen, Confirm) and self._app.screen.accepts_input)
 
     def foot(self) -> str:
         return str(self._app.query_one("#foot", Static).render())
@@ -71,7 +71,7 @@ class Photographer:
 
 
 async def story(see: Photographer) -> None:
-    """From the fleet to the verified end of the swap."""
+    """Go from the fleet view to the verified end of the swap."""
     await see.presses("2", "j")
     await see.takes("nodes")
     await see.presses("enter")
@@ -80,14 +80,14 @@ async def story(see: Photographer) -> None:
     await see.presses("a")
     await see.takes("acts")
     await see.presses("s")
-    await see.until(lambda: "To carry it out" in see.page("runbook"))
+    await see.until(lambda: "To apply" in see.page("runbook"))
     await see.takes("plan")
     await see.presses("A", "a", "a")
     await see.asked()
     await see.presses("tab")
     await see.types("n2")
     await see.presses("enter")
-    await see.types("its memory fails")
+    await see.types("failing memory")
     await see.takes("question")
     await see.presses("enter", "tab", "enter")
     await see.until(lambda: "DONE" in see.page("runbook"))
@@ -95,7 +95,7 @@ async def story(see: Photographer) -> None:
 
 
 def at_the_console(client: Client, _: Plan, folder: Path) -> str:
-    """What the demo has a person do; the id of their run."""
+    """Perform the operator's part of the demo and return the run's id."""
     home = Home.at(Path(os.environ["GRIDCTL_HOME"]))
 
     def listen() -> Iterator[Live]:

@@ -1,4 +1,4 @@
-"""The menu of acts and the question before one, without a controller: nothing here is ever done."""
+"""The action menu and the confirmation dialog. There is no controller, so no action runs."""
 
 import pytest
 from textual.pilot import Pilot
@@ -23,7 +23,7 @@ def many(count: int) -> Live:
     return Live(t_unix_s=T0, whole=True, health=WHOLE.health, nodes=WHOLE.nodes, incidents=incidents)
 
 
-def test_what_was_typed_before_the_question_stood_there_is_no_answer() -> None:
+def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -43,7 +43,7 @@ def test_what_was_typed_before_the_question_stood_there_is_no_answer() -> None:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
-def test_a_question_is_answered_at_any_size(size: tuple[int, int]) -> None:
+def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -64,24 +64,24 @@ def test_a_question_is_answered_at_any_size(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
-def test_what_cannot_be_done_says_why() -> None:
+def test_an_unavailable_action_shows_the_reason() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "a")
         assert isinstance(world.app.screen, Menu)
-        assert "not now: n2 is ready, not cordoned" in painted(world)
+        assert "unavailable: n2 is ready, not cordoned" in painted(world)
         await pilot.press("u")
         assert "uncordon: n2 is ready, not cordoned" in painted(world)
         await pilot.press("q", "1", "escape")
         assert world.app.current_view.name == "nodes", "the console's keys do nothing under a menu"
         await pilot.press("5", "a")
-        assert "nothing here that can be acted on" in world.text("foot")
+        assert "no actions available here" in world.text("foot")
 
     play(world, test)
 
 
-def test_many_at_once_need_a_second_person_and_too_many_are_refused() -> None:
+def test_bulk_actions_need_a_second_person_and_have_a_limit() -> None:
     world = World(many(BULK_MAX + 1))
 
     async def test(pilot: Pilot[None]) -> None:
@@ -94,27 +94,27 @@ def test_many_at_once_need_a_second_person_and_too_many_are_refused() -> None:
         assert f"and so on, {BLAST_FROM} times" in painted(world)
         await world.until(pilot, lambda: question.accepts_input)
         await pilot.press("escape", "g", "ctrl+@", "G", "ctrl+@", "a")
-        assert f"at most {BULK_MAX} are acted on at once" in painted(world)
+        assert f"the limit for one action is {BULK_MAX}" in painted(world)
 
     play(world, test)
 
 
-def test_a_replay_is_not_acted_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_actions_are_refused_in_a_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ConsoleApp, "replaying", "power-brake")
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("A")
-        assert "this is a replay" in world.text("foot")
+        assert "actions are not available in a replay" in world.text("foot")
         await pilot.press("4", "a")
-        assert "this is a replay" in painted(world)
+        assert "actions are not available in a replay" in painted(world)
         await pilot.press("a", "escape")
         assert not world.app.action_flow.arming.left_s
 
     play(world, test)
 
 
-def test_armed_is_so_for_a_while_only() -> None:
+def test_arming_expires() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -134,7 +134,7 @@ def test_armed_is_so_for_a_while_only() -> None:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10)])
-def test_text_from_outside_in_a_question_shows_and_does_nothing(size: tuple[int, int]) -> None:
+def test_untrusted_text_in_a_confirmation_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state="cordoned", verdict=HOSTILE, ranks=[HOSTILE])
     incident = IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)
     health = Health(fleet="prod", pid=1, version="0", mode="acting")
@@ -167,7 +167,7 @@ def test_every_verb_has_a_key_of_its_own_and_a_command() -> None:
         assert not verb.value or "'$x'" in twin, twin
 
 
-def test_a_plan_and_a_run_in_words_survive_what_others_wrote() -> None:
+def test_plan_and_run_pages_escape_untrusted_text() -> None:
     call = Call(node="n1", url="https://n1", kind=HOSTILE)
     step = Step(name=HOSTILE, text=HOSTILE, calls=[call], inverse=[call], commits=True, stays_after=HOSTILE)
     plan = Plan(id=HOSTILE, runbook="hot-swap", incident=HOSTILE, who=HOSTILE, node=HOSTILE, job=HOSTILE,

@@ -1,5 +1,6 @@
-"""The console, driven with keys; the lines it is told are made here, in the controller's own form."""
+"""The console, driven by keys, with live updates built here in the controller's format."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         assert "1 FAULTY, 1 BLIND" in world.text("top")
-        assert "1 open incidents" in world.text("top")
+        assert re.search(r"\b1 open incident\b", world.text("top"))
         shown = world.lines_of("fleet")
         assert all(word in shown for word in ("r1", "f", "??")), shown
         await pilot.press("2")
@@ -33,7 +34,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
         assert "gridctl jobs llm" in world.text("foot")
         await pilot.press("enter")
         assert world.app.current_view.name == "nodes"
-        assert "0 of 3" in world.text("foot"), "no rank of the job is told of a node"
+        assert "0 of 3" in world.text("foot"), "no node reports a rank of the job"
         await pilot.press("4", "enter")
         assert "gridctl incident show i-1" in world.text("foot")
         await pilot.press("question_mark")
@@ -43,7 +44,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
-def test_first_and_last_line_are_always_in_sight(size: tuple[int, int]) -> None:
+def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -55,7 +56,7 @@ def test_first_and_last_line_are_always_in_sight(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
-def test_a_filter_is_the_command_lines_and_one_that_is_none_changes_nothing() -> None:
+def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -65,7 +66,7 @@ def test_a_filter_is_the_command_lines_and_one_that_is_none_changes_nothing() ->
             await pilot.press("enter")
 
         await pilot.press("slash")
-        assert "nothing to filter" in world.text("foot")
+        assert "only lists (views 2 to 8) can be filtered" in world.text("foot")
         await pilot.press("2")
         await types("/risk>60 & rack~=r1")
         assert "1 of 3" in world.text("foot")
@@ -81,7 +82,7 @@ def test_a_filter_is_the_command_lines_and_one_that_is_none_changes_nothing() ->
         assert "/n3" in world.text("foot")
         await types("/")
         await pilot.press("e")
-        assert "2 of 3" in world.text("foot"), "blind is not well"
+        assert "2 of 3" in world.text("foot"), "an unmonitored node is not healthy"
         await pilot.press("slash", "x", "escape")
         assert "2 of 3" in world.text("foot")
         assert world.app.current_view.name == "nodes"
@@ -89,7 +90,7 @@ def test_a_filter_is_the_command_lines_and_one_that_is_none_changes_nothing() ->
     play(world, test)
 
 
-def test_what_is_old_says_so_until_somebody_answers_again() -> None:
+def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -103,17 +104,17 @@ def test_what_is_old_says_so_until_somebody_answers_again() -> None:
         world.lines.put(None)
         await world.until(pilot, lambda: "STALE 60 s: no controller answers" in world.text("top"))
         assert all(line.rstrip()[-1:] == "~" for line in world.lines_of("nodes").splitlines()[1:4])
-        assert "Xid 48" in world.lines_of("nodes"), "the last picture stays"
+        assert "Xid 48" in world.lines_of("nodes"), "the last state stays visible"
         world.lines.put(Live(t_unix_s=T0 + 61, whole=True, health=HEALTH, nodes=NODES[:1]))
-        await world.until(pilot, lambda: "1 nodes: all healthy" in world.text("top"))
+        await world.until(pilot, lambda: "1 node: all healthy" in world.text("top"))
         world.now_s += 5
-        await world.until(pilot, lambda: "STALE 5 s: the controller is silent" in world.text("top"))
+        await world.until(pilot, lambda: "STALE 5 s: no updates from the controller" in world.text("top"))
 
     play(world, test)
 
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10), (1, 1)])
-def test_text_from_outside_shows_and_does_nothing(size: tuple[int, int]) -> None:
+def test_untrusted_text_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=1,
                    devices="\x1b", ranks=[HOSTILE], driver=HOSTILE, incident=HOSTILE)  # fmt: skip
     job = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE])
@@ -150,13 +151,13 @@ def test_commands_and_themes() -> None:
         await types(":node n3")
         assert "for 60 s" in world.page("node")
         await types(":no [such")
-        assert "there is no 'no [such'" in world.text("foot")
+        assert "unknown command 'no [such'" in world.text("foot")
         await types(":quit")
 
     play(world, test)
 
 
-def test_a_theme_that_is_none_names_its_file(tmp_path: Path) -> None:
+def test_an_invalid_theme_error_names_the_file(tmp_path: Path) -> None:
     ours = themes(tmp_path)
     assert set(ours) >= {"dark", "light", "high-contrast", "colour-blind", "mono", "sixteen"}
     own = tmp_path / "mine.toml"
@@ -174,7 +175,7 @@ def test_a_theme_that_is_none_names_its_file(tmp_path: Path) -> None:
             themes(tmp_path)
 
 
-def test_new_figures_are_shown_and_sorted_by_while_somebody_types() -> None:
+def test_new_metrics_are_shown_and_sorted_while_keys_are_pressed() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:

@@ -1,4 +1,4 @@
-"""Whether one can read it: every theme of ours, by the contrast that WCAG asks of text."""
+"""Every built-in theme meets the WCAG contrast ratio for text."""
 
 from pathlib import Path
 
@@ -24,7 +24,7 @@ def contrast(one: str, other: str) -> float:
 
 
 @pytest.mark.parametrize("name", OURS)
-def test_every_word_and_every_sign_can_be_read(name: str) -> None:
+def test_text_and_symbols_have_enough_contrast(name: str) -> None:
     theme = OURS[name]
     assert theme.background
     assert theme.foreground
@@ -36,5 +36,5 @@ def test_every_word_and_every_sign_can_be_read(name: str) -> None:
         behind = theme.variables[f"heat-{level}"]
         ink = _readable_on(Color.parse(behind).rich_color.get_truecolor())
         assert contrast(ink, behind) >= TEXT, level
-    for level in (6, 7):  # critical and fatal: as loud as blindness
+    for level in (6, 7):  # critical and fatal: as prominent as unmonitored
         assert contrast(theme.variables[f"heat-{level}"], theme.background) >= LOUD, level

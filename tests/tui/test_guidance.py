@@ -1,4 +1,4 @@
-"""The console for somebody who has never seen it: what helps stands there, keys do what they look like."""
+"""The console for a first-time user: hints are visible and keys do what one expects."""
 
 import pytest
 from textual.events import Key
@@ -34,13 +34,13 @@ MANY = [
 
 
 def burst(world: World, *keys: str) -> None:
-    """Keys that arrive all at once, as they do over a slow line."""
+    """Send keys all at once, as they arrive over a slow connection."""
     for key in keys:
         character = " " if key == "space" else key if len(key) == 1 else None
         world.app.post_message(Key(_character_to_key(key) if len(key) == 1 else key, character))
 
 
-def test_keys_that_arrive_at_once_mean_what_they_mean_one_by_one() -> None:
+def test_a_burst_of_keys_acts_like_single_keys() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -62,7 +62,7 @@ def test_keys_that_arrive_at_once_mean_what_they_mean_one_by_one() -> None:
 @pytest.mark.parametrize(
     "keys", [("enter", "enter"), ("escape", "escape"), ("tab", "enter", "enter", "escape")]
 )
-def test_a_key_that_is_pressed_twice_ends_a_question_once(keys: tuple[str, ...]) -> None:
+def test_a_repeated_key_closes_a_dialog_only_once(keys: tuple[str, ...]) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -78,7 +78,7 @@ def test_a_key_that_is_pressed_twice_ends_a_question_once(keys: tuple[str, ...])
     play(world, test)
 
 
-def test_a_question_is_about_what_is_and_not_about_what_was() -> None:
+def test_a_confirmation_follows_the_current_state() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -97,7 +97,7 @@ def test_a_question_is_about_what_is_and_not_about_what_was() -> None:
     play(world, test)
 
 
-def test_answers_that_arrive_at_once_stand_in_their_lines() -> None:
+def test_a_burst_of_answers_fills_the_right_fields() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -111,7 +111,7 @@ def test_answers_that_arrive_at_once_stand_in_their_lines() -> None:
     play(world, test)
 
 
-def test_a_question_takes_what_is_typed_and_no_second_enter() -> None:
+def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -130,7 +130,7 @@ def test_a_question_takes_what_is_typed_and_no_second_enter() -> None:
     play(world, test)
 
 
-def test_the_menu_of_acts_takes_arrows_and_says_how_it_is_left() -> None:
+def test_the_action_menu_accepts_arrows_and_shows_how_to_leave() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -139,7 +139,7 @@ def test_the_menu_of_acts_takes_arrows_and_says_how_it_is_left() -> None:
         await pilot.press("down", "down", "up", "enter")
         assert asked(world).question.title == "reset n2"
         await pilot.press("escape", "a", "down", "down", "down", "down", "enter")
-        assert isinstance(world.app.screen, Menu), "what cannot be done is not chosen"
+        assert isinstance(world.app.screen, Menu), "an unavailable action cannot be chosen"
         assert "uncordon: n2 is ready" in painted(world)
 
     play(world, test)
@@ -170,7 +170,7 @@ def test_no_screen_is_empty_without_a_reason(key: str) -> None:
         await pilot.press(key)
         assert any(
             word in world.text("nothing")
-            for word in ("no node", "No job", "No incident", "No spare", "Nothing was")
+            for word in ("No nodes", "No known jobs", "No incident", "No spare", "No runs")
         )
         assert world.text("nothing")[:20] in painted(world)
         world.lines.put(WHOLE)
@@ -180,12 +180,12 @@ def test_no_screen_is_empty_without_a_reason(key: str) -> None:
     play(world, test)
 
 
-def test_a_filter_that_hides_all_says_how_it_is_lifted() -> None:
+def test_a_filter_that_hides_all_rows_shows_how_to_clear_it() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "slash", *"zzz", "enter")
-        assert "None of 3 is shown: / and Enter lift the filter." in painted(world)
+        assert "0 of 3 shown: press / and Enter to clear the filter." in painted(world)
         await pilot.press("slash", "enter")
         assert not world.app.query_one("#nothing").display
 
@@ -210,7 +210,7 @@ def test_tab_completes_a_command_and_its_name() -> None:
 
 
 @pytest.mark.parametrize("size", [(60, 20), (80, 24), (120, 40)])
-def test_a_scroll_bar_hides_neither_the_last_gpu_nor_what_marks_an_old_row(size: tuple[int, int]) -> None:
+def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tuple[int, int]) -> None:
     world = World(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=MANY))
 
     async def test(pilot: Pilot[None]) -> None:
@@ -222,7 +222,7 @@ def test_a_scroll_bar_hides_neither_the_last_gpu_nor_what_marks_an_old_row(size:
     play(world, test, size)
 
 
-def test_how_old_it_is_and_a_long_answer_are_in_sight_where_it_is_narrow() -> None:
+def test_data_age_and_a_long_message_are_visible_in_a_narrow_terminal() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -266,7 +266,7 @@ def test_colours_by_job_and_by_step_time() -> None:
     assert groups([]) == []
 
 
-def test_gpus_that_nobody_hears_are_not_called_healthy() -> None:
+def test_unmonitored_gpus_are_not_called_healthy() -> None:
     world = World(
         Live(
             t_unix_s=T0,
@@ -277,7 +277,7 @@ def test_gpus_that_nobody_hears_are_not_called_healthy() -> None:
     )
 
     async def test(pilot: Pilot[None]) -> None:
-        assert "1 nodes: 8 GPUs UNHEARD" in world.text("top")
+        assert "1 node: 8 GPUs UNMONITORED" in world.text("top")
 
     play(world, test)
 
@@ -295,7 +295,7 @@ def test_an_incident_leads_to_the_plan_that_was_made_for_it() -> None:
     play(world, test)
 
 
-def test_help_begins_with_what_can_be_done_and_ends_with_keys_that_do_nothing() -> None:
+def test_help_lists_actions_first_and_inactive_keys_last() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -303,7 +303,7 @@ def test_help_begins_with_what_can_be_done_and_ends_with_keys_that_do_nothing() 
         told = world.page("help")
         order = [
             told.index(words)
-            for words in ("a s ", "Keys in nodes", "Keys that do nothing here", "nothing is replayed")
+            for words in ("a s ", "Keys in nodes", "Keys that do nothing here", "no replay is open")
         ]
         assert order == sorted(order)
         assert "Focus Next" not in told
@@ -312,7 +312,7 @@ def test_help_begins_with_what_can_be_done_and_ends_with_keys_that_do_nothing() 
     play(world, test)
 
 
-def test_a_long_line_of_a_page_goes_on_further_in_whatever_the_width() -> None:
+def test_a_long_line_wraps_with_a_hanging_indent_at_any_width() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -330,7 +330,7 @@ def test_a_long_line_of_a_page_goes_on_further_in_whatever_the_width() -> None:
     play(world, test)
 
 
-def test_a_tick_that_comes_while_a_page_is_taken_away_is_no_error() -> None:
+def test_an_update_while_a_page_is_being_removed_is_harmless() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -343,7 +343,7 @@ def test_a_tick_that_comes_while_a_page_is_taken_away_is_no_error() -> None:
     play(world, test)
 
 
-def test_what_waits_for_somebody_is_on_top() -> None:
+def test_rows_that_need_an_operator_come_first() -> None:
     def incident(name: str, state: str, opened_unix_s: float) -> IncidentRow:
         return IncidentRow(
             id=name, state=state, kind="ecc", node="n1", title="t", opened_unix_s=opened_unix_s

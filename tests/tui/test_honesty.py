@@ -1,4 +1,4 @@
-"""What is painted is what holds now, and nothing is done that the screen has not allowed."""
+"""The screen shows the current state, and no action runs that it has not allowed."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from support.console.console_world import NODES, T0, WHOLE, World, play
 
 
 @pytest.mark.parametrize("key", "12")
-def test_what_changed_out_of_sight_is_painted_on_return(key: str) -> None:
+def test_changes_to_a_hidden_view_are_painted_on_return(key: str) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -45,7 +45,7 @@ def test_rows_are_marked_while_the_controller_is_silent() -> None:
     play(world, test)
 
 
-def test_a_question_does_not_outlast_the_arming() -> None:
+def test_a_confirmation_is_disabled_when_arming_expires() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -61,7 +61,7 @@ def test_a_question_does_not_outlast_the_arming() -> None:
     play(world, test)
 
 
-def test_a_filter_ends_and_leaves_no_mark_out_of_sight() -> None:
+def test_a_pathological_filter_terminates_and_unmarks_hidden_rows() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:

@@ -1,4 +1,4 @@
-"""A keymap file, and a console in letters alone."""
+"""The keymap file and ASCII mode."""
 
 from pathlib import Path
 
@@ -12,10 +12,10 @@ from gridctl.tui.views.base import View
 from support.console.console_world import WHOLE, World, play
 
 
-def test_keys_of_ones_own_take_the_place_of_the_usual_ones(tmp_path: Path) -> None:
+def test_custom_keys_replace_the_defaults(tmp_path: Path) -> None:
     file = tmp_path / "keys.toml"
     file.write_text('"view.nodes" = "n,f2"\n"table.down" = "n"\n"view.help" = "0"\n', encoding="utf-8")
-    with pytest.raises(ConfigError, match="n would be both"):
+    with pytest.raises(ConfigError, match="n is bound to both"):
         keymap(file, known_keys())
     file.write_text('"view.nodes" = "x, f2"\n"view.help" = "!"\n', encoding="utf-8")
     world = World(WHOLE, keys=keymap(file, known_keys()))
@@ -36,16 +36,16 @@ def test_keys_of_ones_own_take_the_place_of_the_usual_ones(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('"view.nodse" = "n"', "nothing is called 'view.nodse'; there are console.acts"),
-        ('"view.nodes" = "ctrl+b"', "taken by terminals, tmux or screen"),
-        ('"view.nodes" = "a"', "a would be both"),
-        ('"view.nodes" = 7', "is no key"),
-        ('"view.nodes" = "x,"', "is no key"),
+        ('"view.nodse" = "n"', "unknown binding 'view.nodse'; choose from console.acts"),
+        ('"view.nodes" = "ctrl+b"', "reserved by terminals, tmux or screen"),
+        ('"view.nodes" = "a"', "a is bound to both"),
+        ('"view.nodes" = 7', "invalid key"),
+        ('"view.nodes" = "x,"', "invalid key"),
         ("[view", "keys.toml: "),
         ("\x00", "keys.toml: "),
     ],
 )
-def test_a_file_that_is_wrong_is_refused_by_name(tmp_path: Path, text: str, said: str) -> None:
+def test_an_invalid_keymap_error_names_the_file(tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "keys.toml"
     file.write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError, match=r"keys\.toml") as refused:
@@ -53,12 +53,12 @@ def test_a_file_that_is_wrong_is_refused_by_name(tmp_path: Path, text: str, said
     assert said in str(refused.value)
 
 
-def test_without_a_file_all_is_usual_and_no_usual_key_is_one_that_terminals_take(tmp_path: Path) -> None:
+def test_defaults_apply_without_a_file_and_use_no_reserved_key(tmp_path: Path) -> None:
     assert keymap(tmp_path / "keys.toml", known_keys()) == {}
     assert not RESERVED & {key for binding in known_keys().values() for key in binding.key.split(",")}
 
 
-def test_letters_alone_leave_no_block_and_no_dot() -> None:
+def test_ascii_mode_paints_only_ascii() -> None:
     world = World(WHOLE, ascii=True)
 
     async def test(pilot: Pilot[None]) -> None:

@@ -1,4 +1,4 @@
-"""Back and forth, what lists remember, help, copying and the palette."""
+"""Back and forward, saved list layouts, help, copying and the palette."""
 
 import base64
 from pathlib import Path
@@ -15,12 +15,12 @@ from gridctl.tui.settings.list_layouts import ListLayout, SavedLayouts
 from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
 from support.console.console_world import WHOLE, World, play
 
-#: Of tmux, screen and terminals: a default of ours on them would never arrive, or do something else.
+#: Used by tmux, screen and terminals: a default binding on these would never reach the console.
 TAKEN = {f"ctrl+{letter}" for letter in "basqjoz"}
 
 
 @given(st.lists(st.sampled_from(["a", "b", "c", "back", "forward", "toggle"]), max_size=40))
-def test_the_trail_against_a_slow_twin(moves: list[str]) -> None:
+def test_the_trail_matches_a_reference_implementation(moves: list[str]) -> None:
     trail = Trail(("a", ""))
     been, at = [("a", "")], 0  # a browser's list of pages, and where one is in it
     for move in moves:
@@ -42,7 +42,7 @@ def test_the_trail_against_a_slow_twin(moves: list[str]) -> None:
         assert trail.crumbs == been[max(0, at - 2) : at + 1]
 
 
-def test_a_view_takes_the_focus_at_once_and_not_from_a_line_that_is_typed_ahead() -> None:
+def test_opening_a_view_does_not_steal_focus_from_the_command_line() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -117,7 +117,8 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         assert heading == ["NAME", "RIS▼"]
         for wrong in (":sort grue", ":sort risk state", ":columns name,grue"):
             await types(world, pilot, wrong)
-            assert "is none of name verdict" in world.text("foot"), wrong
+            assert "invalid column" in world.text("foot"), wrong
+            assert "choose from name verdict" in " ".join(world.text("foot").split()), wrong
         await pilot.press("1")
         await types(world, pilot, ":sort risk")
         assert "only lists have columns" in world.text("foot")
@@ -143,39 +144,39 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["{", '{"nodes": 7}', "", '{"nodes": {"sort": "grue", "columns": ["x"]}}'])
-def test_a_file_that_is_broken_keeps_nobody_from_looking(tmp_path: Path, text: str) -> None:
+def test_a_corrupt_layout_file_is_ignored(tmp_path: Path, text: str) -> None:
     file = tmp_path / "console.json"
     file.write_text(text)
     world = World(WHOLE, kept=SavedLayouts(file))
 
     async def test(pilot: Pilot[None]) -> None:
-        assert "grue" in text or "is left aside" in " ".join(world.text("foot").split())
+        assert "grue" in text or "ignoring" in " ".join(world.text("foot").split())
         await pilot.press("2")
         assert "VERDICT" in world.lines_of("nodes")
 
     play(world, test)
 
 
-def test_help_is_about_where_one_was_and_says_why_not() -> None:
+def test_help_describes_the_previous_view_and_why_keys_are_unavailable() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("question_mark")
         told = world.page("help")
         assert "Keys in fleet" in told
-        assert "not now: only lists have columns" in " ".join(told.split())
+        assert "unavailable: only lists have columns" in " ".join(told.split())
         await pilot.press("question_mark", "escape", "4", "question_mark")
         told = " ".join(world.page("help").split())
-        assert "a a ack: say that you have it in hand" in told
-        assert "a o reopen: open it again (not now: i-1 is open)" in told
-        assert "sort by the next column (not now" not in told
+        assert "a a ack: acknowledge it" in told
+        assert "a o reopen: open it again (unavailable: i-1 is open)" in told
+        assert "sort by the next column (unavailable" not in told
         await pilot.press("escape", "1", "w")
         assert "only lists have columns" in world.text("foot")
 
     play(world, test)
 
 
-def test_no_key_of_ours_is_one_that_terminals_take() -> None:
+def test_no_binding_uses_a_key_reserved_by_terminals() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -208,7 +209,7 @@ def test_copies_go_through_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None
     assert len(truncate("é" * BYTES_MAX).encode()) == BYTES_MAX
 
 
-def test_the_palette_finds_by_letters_and_does_it() -> None:
+def test_the_palette_matches_fuzzily_and_runs_the_command() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:

@@ -1,4 +1,4 @@
-"""Only differences are sent, and a terminal (pyte) shows the same as one that is sent everything."""
+"""Sending only the differences gives the same screen (in pyte) as sending everything."""
 
 from typing import Any
 
@@ -28,7 +28,7 @@ def shown(sent: str) -> list[list[Any]]:
 
 
 @given(st.lists(st.dictionaries(st.integers(0, HEIGHT - 1), LINES), max_size=6))
-def test_like_sending_everything(frames: list[dict[int, Strip]]) -> None:
+def test_diffs_match_sending_everything(frames: list[dict[int, Strip]]) -> None:
     glass, little, everything = ScreenDiff(), "", ""
     for frame in frames:
         little += glass.send([(y, 0, strip) for y, strip in frame.items()], CONSOLE)
@@ -37,8 +37,8 @@ def test_like_sending_everything(frames: list[dict[int, Strip]]) -> None:
 
 
 @given(st.lists(LINES, min_size=1, max_size=3), st.data())
-def test_pieces_of_lines_come_and_come_again(lines: list[Strip], data: st.DataObject) -> None:
-    """As where a question lies over a table, and is gone again."""
+def test_partial_lines_can_be_overwritten_repeatedly(lines: list[Strip], data: st.DataObject) -> None:
+    """This happens when a dialog covers a table and closes again."""
     plain = [line for line in lines if line.text.isascii()] or [Strip.blank(WIDTH)]
     pieces = st.tuples(st.sampled_from(plain), st.integers(0, WIDTH - 1), st.integers(1, WIDTH))
     glass, little, everything = ScreenDiff(), "", ""
@@ -49,7 +49,7 @@ def test_pieces_of_lines_come_and_come_again(lines: list[Strip], data: st.DataOb
         assert shown(little) == shown(everything)
 
 
-def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
+def test_unchanged_cells_are_not_resent_until_forget() -> None:
     def line(first: str, last: str) -> str:
         return glass.send(
             [(0, 0, Strip([Segment(first, RED), Segment("node"), Segment(last, RED)]))], CONSOLE
@@ -63,7 +63,7 @@ def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
     assert "node" in line("3", "4")
 
 
-def test_a_name_that_is_wider_on_the_terminal_spoils_nothing_else() -> None:
+def test_a_name_that_the_terminal_draws_wider_does_not_shift_other_text() -> None:
     glass, sent = ScreenDiff(), ""
     for name in ("n1", "👍🏽", "n2"):  # two cells by Rich, four by most terminals
         strip = Strip([Segment(name), Segment(" faulty", RED)])

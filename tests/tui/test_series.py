@@ -1,4 +1,4 @@
-"""What the console keeps of what it has heard: bounded, and a gap stays a gap."""
+"""The console's metric history is bounded and preserves gaps."""
 
 from msgspec.structs import replace
 
@@ -10,7 +10,7 @@ JOB = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=
 T0 = 1_000_000.0
 
 
-def test_one_figure_each_ten_seconds_and_no_more_than_are_kept() -> None:
+def test_one_sample_every_ten_seconds_up_to_the_limit() -> None:
     figures = NodeFigures()
     for at in range(2 * KEPT):
         now_unix_s = T0 + at * EVERY_S
@@ -23,7 +23,7 @@ def test_one_figure_each_ten_seconds_and_no_more_than_are_kept() -> None:
     assert told["util_pct"][1] == [99] * KEPT
 
 
-def test_what_is_not_told_again_has_not_changed_and_what_nobody_heard_is_unknown() -> None:
+def test_values_carry_forward_except_across_a_gap() -> None:
     figures = NodeFigures()
     figures.record(ROW, T0)
     assert figures.history_for(ROW, T0 + 3 * EVERY_S)["temp_c"][0] == [50] * 4
@@ -34,7 +34,7 @@ def test_what_is_not_told_again_has_not_changed_and_what_nobody_heard_is_unknown
     assert len(figures.history_for(ROW, T0 + 2e9)["temp_c"][0]) == KEPT
 
 
-def test_other_gpus_another_clock_and_other_nodes_begin_anew() -> None:
+def test_history_restarts_when_gpus_clock_or_nodes_change() -> None:
     figures = NodeFigures()
     figures.record(ROW, T0)
     more = replace(ROW, gpus=4, temp_c=[1, 2, 3, 4])
@@ -53,7 +53,7 @@ def test_other_gpus_another_clock_and_other_nodes_begin_anew() -> None:
     assert figures.history_for(more, T0)["temp_c"] == [[]] * 4
 
 
-def test_points_of_a_job_reach_back_to_the_first_however_long() -> None:
+def test_job_points_always_include_the_first_step() -> None:
     points = JobPoints(T0)
     for step in range(10 * POINTS_MAX):
         for _ in range(2):
@@ -64,7 +64,7 @@ def test_points_of_a_job_reach_back_to_the_first_however_long() -> None:
     assert points.since_unix_s == T0
 
 
-def test_gaps_stay_while_points_are_let_go_until_there_are_only_gaps() -> None:
+def test_thinning_keeps_gaps_until_only_gaps_are_left() -> None:
     points = JobPoints(T0)
     points.record_gap(T0)
     assert points.points == []
@@ -79,7 +79,7 @@ def test_gaps_stay_while_points_are_let_go_until_there_are_only_gaps() -> None:
     assert points.since_unix_s == points.points[0].t_unix_s > T0
 
 
-def test_what_became_of_a_job_is_kept_in_words() -> None:
+def test_job_state_changes_are_recorded_as_events() -> None:
     points = JobPoints(T0)
     for at, row in enumerate(
         (JOB, replace(JOB, step=9), replace(JOB, step=5, epoch=2, state="standing"),
@@ -87,6 +87,6 @@ def test_what_became_of_a_job_is_kept_in_words() -> None:
     ):  # fmt: skip
         points.record(row, T0 + at)
     assert [text for _, text in points.events] == [
-        "epoch 1 -> 2, at step 5", "went back from step 9 to 5", "training -> standing, at step 5",
+        "generation 1 -> 2, at step 5", "went back from step 9 to 5", "training -> standing, at step 5",
         "standing -> training, at step 5", "world size 2 -> 3",
     ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""What the console looks like, at three sizes and in three themes. After a change that is meant:
+"""Screenshots of the console, at three sizes and in three themes. After an intended change, run:
 
 GRIDCTL_SNAPSHOTS=write python -m pytest tests/tui/test_snapshots.py
 """
@@ -24,7 +24,7 @@ def drawn(world: World) -> str:
 
 @pytest.mark.parametrize("theme", ["dark", "light", "mono"])
 @pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
-def test_nodes_and_what_can_be_done(theme: str, size: tuple[int, int]) -> None:
+def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -35,8 +35,6 @@ def test_nodes_and_what_can_be_done(theme: str, size: tuple[int, int]) -> None:
         now = drawn(world)
         if os.environ.get("GRIDCTL_SNAPSHOTS") == "write":
             file.write_text(now)
-        assert now == file.read_text(), (
-            f"{file} differs; is that meant? The head of this file says what to do"
-        )
+        assert now == file.read_text(), f"{file} differs; if intended, rerun with GRIDCTL_SNAPSHOTS=write"
 
     play(world, test, size)

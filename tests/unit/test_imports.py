@@ -1,4 +1,4 @@
-"""What starting a program costs is decided by what it imports: checked by name, in fresh interpreters."""
+"""Start-up time depends on imports, so these tests check them by name, in fresh interpreters."""
 
 import graphlib
 import json

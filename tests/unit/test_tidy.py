@@ -35,7 +35,7 @@ def python_files(*folders):
 
 
 def sleeps_outside_loops(node, in_loop=False):
-    """Lines of calls of `time.sleep` that are no pause between two looks at a condition."""
+    """Yield the line of each `time.sleep` call that is not inside a polling loop."""
     if isinstance(node, ast.Call) and ast.unparse(node.func) in {"time.sleep", "sleep"} and not in_loop:
         yield node.lineno
     in_loop = in_loop or isinstance(node, ast.While | ast.For)

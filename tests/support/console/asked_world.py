@@ -1,4 +1,4 @@
-"""A world whose console can ask: answers are what a test says, at the boundary of the client."""
+"""A console fixture with a fake client, whose responses the test sets."""
 
 from typing import Any, cast
 
@@ -12,7 +12,7 @@ NOBODY = NoResponse("no controller answers")
 
 
 class Answers:
-    """In the place of a `Client`: by the path of what is asked for. A `GridctlError` is raised."""
+    """Fake `Client` that looks up responses by request path. A stored `GridctlError` is raised."""
 
     def __init__(self) -> None:
         self.known: dict[str, Any] = {}
@@ -39,7 +39,7 @@ class Answers:
 
 
 class AskedWorld(World):
-    """`answers.known` says what the controller answers."""
+    """`answers.known` holds the controller's responses."""
 
     def __init__(self, *lines: Live) -> None:
         self.answers = Answers()

@@ -14,7 +14,7 @@ VARIABLES = {
 
 
 class BareApp(App[None]):
-    """Messages of the widget are kept, in order, as (class name, key or node)."""
+    """Records the widget's messages in order, as (class name, key or node)."""
 
     def __init__(self, widget: Widget) -> None:
         super().__init__()

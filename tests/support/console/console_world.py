@@ -44,7 +44,7 @@ WHOLE = Live(
 
 
 class World:
-    """Tells the app what a test says."""
+    """Feeds the app the live updates that a test queues."""
 
     def __init__(
         self,

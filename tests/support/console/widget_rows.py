@@ -13,7 +13,7 @@ class Rack(NamedTuple):
 
 
 def show(heat: Heat, racks: Sequence[Rack]) -> None:
-    """As the fleet's view does: laid out anew only for other nodes."""
+    """Show racks as the fleet view does: redo the layout only if the nodes changed."""
     cells = dict(row for rack in racks for row in rack.rows)
     groups = [Group(rack.title, [name for name, _ in rack.rows]) for rack in racks]
     if groups == heat._groups:
@@ -32,9 +32,11 @@ class Row(NamedTuple):
 
 TONES = {"faulty": "bad", "blind": "blind"}
 COLUMNS = (
-    Column[Row]("name", "node", lambda row: row.name, room=6, pinned=True),
-    Column[Row]("state", "state", lambda row: row.state, room=7, tone=lambda row: TONES.get(row.state, "")),
-    Column[Row]("temp", "°C", lambda row: row.temp_c, room=4, right=True),
-    Column[Row]("driver", "driver", lambda row: "550.54", room=7, wide=True),
-    Column[Row]("why", "why", lambda row: row.why, room=8, share=1),
+    Column[Row]("name", "node", lambda row: row.name, column_width=6, pinned=True),
+    Column[Row](
+        "state", "state", lambda row: row.state, column_width=7, tone=lambda row: TONES.get(row.state, "")
+    ),
+    Column[Row]("temp", "°C", lambda row: row.temp_c, column_width=4, right=True),
+    Column[Row]("driver", "driver", lambda row: "550.54", column_width=7, wide=True),
+    Column[Row]("why", "why", lambda row: row.why, column_width=8, share=1),
 )

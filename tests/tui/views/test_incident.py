@@ -1,4 +1,4 @@
-"""An incident in words: what is shown, when the controller is asked, and what it says when nobody answers."""
+"""The incident page: its content, when it queries the controller, and what it shows without a response."""
 
 import time
 
@@ -37,14 +37,14 @@ def opened(**known: object) -> AskedWorld:
     return world
 
 
-def test_all_of_an_incident_is_there_and_in_order() -> None:
+def test_all_sections_are_shown_in_order() -> None:
     text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0, runs=[RUN])))
     said = (
-        "state:       OPEN", "severity:    FATAL", "in hand:     ann", "assigned to: bob", "90 s ago",
-        "What ought to be done", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
+        "state:       OPEN", "severity:    FATAL", "acked by:    ann", "assigned to: bob", "90 s ago",
+        "Recommended action", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
         "a close call", "  watch              3.1 GPU-h, 7.75 USD", "REFUSED: no spare for one GPU",
         "> swap_now           0.0125 GPU-h",
-        "Findings", "gpu:1: ecc: FATAL, decisive, told 2 times", "| NVRM: Xid (PCI:0000:9b:00): 48",
+        "Findings", "gpu:1: ecc: FATAL, decisive, reported 2 times", "| NVRM: Xid (PCI:0000:9b:00): 48",
         "Plans and runs", "plan p-1", "run r-1: HELD, by ann", "failed   cut no answer", "run r-0",
         "Evidence", "COLLECTED  n2", "/e/n2.tar.gz", f"4096 bytes, sha256 {'c' * 64}",
         "Notes and links", "link by bob", "https://tickets/1", "note by ann", "      was loud",
@@ -56,7 +56,7 @@ def test_all_of_an_incident_is_there_and_in_order() -> None:
         assert at >= 0, (words, text)
 
 
-def test_times_are_by_utc_and_by_the_clock_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_times_are_shown_in_utc_and_local_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "XYZ-05:30")
     time.tzset()
     try:
@@ -68,13 +68,13 @@ def test_times_are_by_utc_and_by_the_clock_here(monkeypatch: pytest.MonkeyPatch)
     assert "1970-01-12 13:45:10 UTC (19:15:10 +0530)" in text
 
 
-def test_what_is_lacking_is_said() -> None:
+def test_missing_parts_are_stated() -> None:
     bare = Incident(id="i-2", kind="manual", state="open", title="t", node="n2", opened_unix_s=float("inf"))
     text = "\n".join(incident_lines(bare, Picture()))
     for words in (
-        "nobody has it in hand",
-        "nothing was decided",
-        "a person opened it",
+        "acked by:    nobody",
+        "no decision or assessment yet",
+        "opened manually",
         "gridctl collect i-2",
     ):
         assert words in text
@@ -86,7 +86,7 @@ def test_what_is_lacking_is_said() -> None:
     assert "gridctl reset plan n2 --gpu 1" in text
 
 
-def test_what_cannot_be_read_is_counted_and_what_is_long_is_cut() -> None:
+def test_unreadable_entries_are_counted_and_long_text_is_truncated() -> None:
     moments = [TimelineEntry(t_unix_s=T0, kind=HOSTILE, what=HOSTILE) for _ in range(TIMELINE_MAX + 5)]
     worst = Incident(
         id=HOSTILE, kind=HOSTILE, state=HOSTILE, title=HOSTILE, node=HOSTILE, job=HOSTILE, acked_by=HOSTILE,
@@ -99,9 +99,9 @@ def test_what_cannot_be_read_is_counted_and_what_is_long_is_cut() -> None:
     lines = incident_lines(worst, Picture(t_unix_s=T0))
     assert not {"\x1b", "\u202e", "\x07"} & set("".join(lines))
     assert max(map(len, lines)) < 2500
-    assert "what was weighed cannot be read" in "\n".join(lines)
+    assert "cannot read the assessment" in "\n".join(lines)
     assert "1 more cannot be read" in "\n".join(lines)
-    assert "  5 older moments are left out" in "\n".join(lines)
+    assert "  5 older events not shown" in "\n".join(lines)
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
@@ -134,7 +134,7 @@ def test_from_the_list_to_the_incident_through_its_sections_and_on_to_its_node(s
     play(world, test, size)
 
 
-def test_it_is_asked_for_when_its_row_changes_and_not_each_second() -> None:
+def test_the_incident_is_queried_only_when_its_row_changes() -> None:
     world = opened()
 
     async def test(pilot: Pilot[None]) -> None:
@@ -146,47 +146,47 @@ def test_it_is_asked_for_when_its_row_changes_and_not_each_second() -> None:
         assert world.answers.asked == [ASKS]
         world.answers.known[ASKS] = Refused("unknown-incident", "there is no incident i-1")
         world.lines.put(Live(t_unix_s=T0 + 5, incidents=[replace(ROW, state="closed")]))
-        await world.until(pilot, lambda: "OLD: there is no incident i-1" in world.page("incident"))
+        await world.until(pilot, lambda: "STALE: there is no incident i-1" in world.page("incident"))
         assert "moment 2" in world.page("incident"), "the last answer stays"
         assert world.app.current_view.has_class("old")
         assert world.answers.asked == [ASKS] * 2
         world.answers.known[ASKS] = INCIDENT
         world.lines.put(Live(t_unix_s=T0 + 20))
-        await world.until(pilot, lambda: "OLD" not in world.page("incident"))
+        await world.until(pilot, lambda: "STALE" not in world.page("incident"))
         assert not world.app.current_view.has_class("old")
 
     play(world, test)
 
 
-def test_without_a_controller_the_last_answer_stays_and_says_how_old_it_is() -> None:
+def test_without_a_controller_the_last_response_stays_and_shows_its_age() -> None:
     world = opened()
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("4", "enter")
         await world.until(pilot, lambda: "moment 2" in world.page("incident"))
         world.lines.put(None)
-        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("incident"))
-        assert "this was said at 13:46:40Z" in world.page("incident")
+        await world.until(pilot, lambda: "STALE: no controller answers" in world.page("incident"))
+        assert "last updated at 13:46:40Z" in world.page("incident")
         assert "moment 2" in world.page("incident")
         world.lines.put(Live(t_unix_s=T0 + 9, whole=True, health=HEALTH, nodes=NODES))
-        await world.until(pilot, lambda: "OLD" not in world.page("incident"))
+        await world.until(pilot, lambda: "STALE" not in world.page("incident"))
         await world.until(pilot, lambda: world.answers.asked == [ASKS] * 2)
 
     play(world, test)
 
 
-def test_what_the_list_knows_is_shown_while_nobody_answers() -> None:
+def test_the_list_row_is_shown_while_the_controller_does_not_respond() -> None:
     world = opened(incident=NOBODY)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("4", "enter")
-        await world.until(pilot, lambda: "the controller does not say" in world.page("incident"))
+        await world.until(pilot, lambda: "no data from the controller" in world.page("incident"))
         assert "ecc on n2" in world.page("incident")
 
     play(world, test)
 
 
-def test_a_name_of_ten_thousand_letters_is_one_like_others() -> None:
+def test_a_very_long_name_does_not_break_the_layout() -> None:
     world = AskedWorld(WHOLE, Live(t_unix_s=T0, incidents=[
         IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)]))  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""A job in words and plots: what was told of it, since when, and what is asked for."""
+"""The job page: its text and plots, the period they cover, and its queries."""
 
 import math
 
@@ -37,7 +37,7 @@ def world_with(row: JobRow = ROW) -> AskedWorld:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
-def test_plots_ranks_and_hand_overs_and_the_way_to_its_nodes(size: tuple[int, int]) -> None:
+def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) -> None:
     world = world_with()
 
     async def test(pilot: Pilot[None]) -> None:
@@ -47,18 +47,18 @@ def test_plots_ranks_and_hand_overs_and_the_way_to_its_nodes(size: tuple[int, in
         await world.until(pilot, lambda: "lowest 2.25, highest 3" in world.page("job"))
         text = world.page("job")
         for words in (
-            "ranks:       2 of 2 at work",
-            "heard here since 1970-01-12 13:46:40 UTC",
-            "from step 0 on",
+            "ranks:       2 of 2 active",
+            "live data since 1970-01-12 13:46:40 UTC",
+            "from the controller, from step 0",
             "4 s ago",
             "0.250 s",
-            "epoch 1 -> 2, at step 8",
+            "generation 1 -> 2, at step 8",
             "r-1: DONE, from n2, by ann",
-            "commit: epoch 1 from step 60 on, pause 0.125 s",
-            "checkpoint:  not known",
+            "commit: generation 1 from step 60, pause 0.125 s",
+            "checkpoint:  unknown",
         ):
             assert words in text, (words, text)
-        assert text.index("LOST") < text.index("training     "), "what does not train comes first"
+        assert text.index("LOST") < text.index("training     "), "ranks that are not training come first"
         plot = [line for line in text.splitlines() if "─" in line or any("⠀" < c <= "⣿" for c in line)]
         assert len(plot) >= 8
         assert max(map(len, plot)) <= size[0]
@@ -70,7 +70,7 @@ def test_plots_ranks_and_hand_overs_and_the_way_to_its_nodes(size: tuple[int, in
     play(world, test, size)
 
 
-def test_letters_alone_where_the_app_says_so() -> None:
+def test_ascii_mode() -> None:
     world = world_with()
     world.app.views["job"].ascii = True
 
@@ -83,7 +83,7 @@ def test_letters_alone_where_the_app_says_so() -> None:
 
 
 @pytest.mark.parametrize("loss", [None, math.nan, math.inf, -math.inf, 1e308])
-def test_a_loss_that_is_no_number_breaks_nothing(loss: float | None) -> None:
+def test_a_non_finite_loss_breaks_nothing(loss: float | None) -> None:
     world = world_with(replace(ROW, loss=loss))
     world.answers.known["steps/llm"] = [*STEPS, StepEntry(5, T0 - 4, math.inf, loss)]
 
@@ -93,25 +93,25 @@ def test_a_loss_that_is_no_number_breaks_nothing(loss: float | None) -> None:
         world.lines.put(Live(t_unix_s=T0 + 1, jobs=[replace(ROW, step=8, loss=-1.0)]))
         await world.until(pilot, lambda: "lowest -1" in world.page("job"))
         if loss != 1e308:
-            assert "points have none, or what is no number" in world.page("job")
+            assert "points missing or not finite" in world.page("job")
 
     play(world, test)
 
 
-def test_before_a_loss_was_told_there_is_no_plot_of_it() -> None:
+def test_there_is_no_loss_plot_before_a_loss_is_reported() -> None:
     world = world_with(replace(ROW, loss=None, step_s=0.0))
     world.answers.known["steps/llm"] = []
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("3", "enter")
         await world.until(pilot, lambda: "LOST" in world.page("job"))
-        assert "loss: no figure was told yet" in world.page("job")
-        assert "what was before is not known here" in world.page("job")
+        assert "loss: no values reported yet" in world.page("job")
+        assert "for earlier data, use gridctl ask" in world.page("job")
 
     play(world, test)
 
 
-def test_ranks_are_asked_for_now_and_then_and_stay_when_nobody_answers() -> None:
+def test_ranks_are_queried_periodically_and_stay_when_the_query_fails() -> None:
     world = world_with()
 
     async def test(pilot: Pilot[None]) -> None:
@@ -123,20 +123,20 @@ def test_ranks_are_asked_for_now_and_then_and_stay_when_nobody_answers() -> None
         assert world.answers.asked == ["jobs", "steps/llm"]
         world.answers.known["jobs"] = Refused("unknown-job", "nobody trains")
         world.lines.put(Live(t_unix_s=T0 + 5))
-        await world.until(pilot, lambda: "OLD: nobody trains" in world.page("job"))
+        await world.until(pilot, lambda: "STALE: nobody trains" in world.page("job"))
         assert "LOST" in world.page("job")
-        assert not world.app.current_view.has_class("old"), "its row is told as ever"
+        assert not world.app.current_view.has_class("old"), "its row is still updated"
         world.lines.put(None)
-        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("job"))
+        await world.until(pilot, lambda: "STALE: no controller answers" in world.page("job"))
         assert world.app.current_view.has_class("old")
         assert "LOST" in world.page("job")
         world.lines.put(Live(t_unix_s=T0 + 6, jobs=[]))
-        await world.until(pilot, lambda: "There is no job llm (any more)" in world.page("job"))
+        await world.until(pilot, lambda: "Job llm does not exist, or no longer does" in world.page("job"))
 
     play(world, test)
 
 
-def test_a_name_from_outside_is_a_name_in_its_filter_too() -> None:
+def test_a_job_name_is_escaped_in_the_node_filter() -> None:
     name = 'a"b.c/(d'
     nodes = [replace(NODES[0], ranks=[f"{name}/0"]), NODES[1]]
     world = AskedWorld(
@@ -151,7 +151,7 @@ def test_a_name_from_outside_is_a_name_in_its_filter_too() -> None:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10)])
-def test_text_from_outside_breaks_no_job(size: tuple[int, int]) -> None:
+def test_untrusted_text_does_not_break_the_job_page(size: tuple[int, int]) -> None:
     row = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE],
                  missing=[HOSTILE])  # fmt: skip
     rank = replace(RANK, node=HOSTILE, state=HOSTILE)
@@ -168,7 +168,7 @@ def test_text_from_outside_breaks_no_job(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
-def test_points_of_the_console_stand_before_and_after_those_of_the_controller() -> None:
+def test_local_points_are_merged_before_and_after_the_stored_steps() -> None:
     points = JobPoints(T0)
     for at in (-20, -8, 5):
         points.record(replace(ROW, step=at), T0 + at)
@@ -176,7 +176,7 @@ def test_points_of_the_console_stand_before_and_after_those_of_the_controller() 
     assert merged_points(points, []) == points.points
 
 
-def test_what_belongs_to_it_has_keys_as_far_as_there_are_any() -> None:
+def test_related_items_get_keys_until_the_keys_run_out() -> None:
     nodes = [replace(NODES[0], name=f"m{at:02}") for at in range(40)]
     nodes[33] = replace(nodes[33], verdict="faulty")
     row = replace(ROW, nodes=[node.name for node in nodes])
@@ -186,15 +186,15 @@ def test_what_belongs_to_it_has_keys_as_far_as_there_are_any() -> None:
         await pilot.press("3", "enter", "o")
         chooser = world.app.views["job"].query_one(Chooser)
         assert chooser.has_class("open")
-        assert "1  node      m33" in chooser.text, "what is not well comes first"
-        assert "and 9 more: the lists have them" in chooser.text
+        assert "1  node      m33" in chooser.text, "unhealthy nodes come first"
+        assert "and 9 more: see the list views" in chooser.text
         await pilot.press("j", "k", "escape")
         assert not chooser.has_class("open")
         assert world.app.current_view.name == "job", "Esc only closed it"
         await pilot.press("o", "1")
         assert "gridctl nodes m33" in world.text("foot")
         await pilot.press("o", "9")
-        assert "gridctl nodes m33" in world.text("foot"), "a key without a thing does nothing"
+        assert "gridctl nodes m33" in world.text("foot"), "an unassigned key does nothing"
         await pilot.press("escape", "escape")
         assert world.app.current_view.name == "job"
 

@@ -1,4 +1,4 @@
-"""A node in words: its GPUs of late, why its verdict, and what holds no more."""
+"""The node page: recent GPU metrics, the reasons for its verdict, and stale data."""
 
 import msgspec
 import pytest
@@ -47,7 +47,7 @@ def asked(whole: Live = WHOLE) -> AskedWorld:
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
-def test_why_this_verdict_and_what_led_there(size: tuple[int, int]) -> None:
+def test_the_page_explains_the_verdict(size: tuple[int, int]) -> None:
     world = asked()
 
     async def test(pilot: Pilot[None]) -> None:
@@ -58,10 +58,10 @@ def test_why_this_verdict_and_what_led_there(size: tuple[int, int]) -> None:
         await world.until(pilot, lambda: "link_flap" in world.page("node"))
         text = world.page("node")
         for words in (
-            "verdict:  faulty", "f fatal", "90 °C", "GPUs, the last 10 min as far as this console has heard",
+            "verdict:  faulty", "f fatal", "90 °C", "GPUs, last 10 min as received by this console",
             "| NVRM: Xid (PCI:0000:9b:00): 48", "ib:mlx5_0: link_flap: WARNING", "went down 3 times",
-            "node: 97 of 100", "takes 95%: ecc (fatal, decisive) (xid.48)", "base rate 0.01",
-            "REFUSED: no spare for one GPU", "i-1: ecc on n2", "in hand: ann", "sha256",
+            "node: 97 of 100", "weight 95%: ecc (fatal, decisive) (xid.48)", "base rate 0.01",
+            "REFUSED: no spare for one GPU", "i-1: ecc on n2", "acknowledged by: ann", "sha256",
             "i-0  closed", "too hot",
         ):  # fmt: skip
             assert words in text, (words, text)
@@ -74,7 +74,7 @@ def test_why_this_verdict_and_what_led_there(size: tuple[int, int]) -> None:
     play(world, test, size)
 
 
-def test_letters_alone_where_the_app_says_so() -> None:
+def test_ascii_mode() -> None:
     world = asked()
     world.app.views["node"].ascii = True
 
@@ -93,18 +93,18 @@ def test_a_node_that_does_not_answer_is_marked_and_dimmed() -> None:
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "enter")
         await world.until(pilot, lambda: "link_flap" in world.page("node"))
-        assert "OLD: the node does not answer, for 60 s" in world.page("node")
-        assert "OLD, nothing is heard, for 60 s" in world.page("node")
+        assert "STALE: node unreachable for 60 s" in world.page("node")
+        assert "STALE, no data, for 60 s" in world.page("node")
         assert world.app.current_view.has_class("old")
         world.lines.put(Live(t_unix_s=T0 + 1, nodes=[replace(ROW, stale_since_unix_s=T0 - 100)]))
         await world.until(pilot, lambda: "samples:  none, for 101 s" in world.page("node"))
-        assert "OLD, nothing is heard, for 101 s" in world.page("node")
+        assert "STALE, no data, for 101 s" in world.page("node")
         assert not world.app.current_view.has_class("old")
 
     play(world, test)
 
 
-def test_it_is_asked_for_when_something_is_found_and_else_each_half_minute() -> None:
+def test_the_node_is_queried_on_a_new_finding_and_every_30_s() -> None:
     world = asked()
     each = ["incident/i-1", "findings/n2", "risk/n2"]
 
@@ -121,31 +121,31 @@ def test_it_is_asked_for_when_something_is_found_and_else_each_half_minute() -> 
         await world.until(pilot, lambda: world.answers.asked == each * 3)
         world.answers.known["findings/n2"] = Refused("no", "not now")
         world.lines.put(Live(t_unix_s=T0 + 70))
-        await world.until(pilot, lambda: "OLD: not now" in world.page("node"))
+        await world.until(pilot, lambda: "STALE: not now" in world.page("node"))
         assert "link_flap" in world.page("node")
-        assert not world.app.current_view.has_class("old"), "its row is told as ever"
+        assert not world.app.current_view.has_class("old"), "its row is still updated"
         world.lines.put(None)
-        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("node"))
+        await world.until(pilot, lambda: "STALE: no controller answers" in world.page("node"))
         assert "link_flap" in world.page("node")
 
     play(world, test)
 
 
-def test_a_fleet_without_the_node_any_more() -> None:
+def test_a_node_that_is_removed_from_the_fleet() -> None:
     world = asked()
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "enter")
         world.lines.put(Live(t_unix_s=T0 + 1, gone=["n2"]))
-        await world.until(pilot, lambda: "There is no node n2 (any more)" in world.page("node"))
+        await world.until(pilot, lambda: "Node n2 does not exist, or no longer" in world.page("node"))
         await pilot.press("o")
-        assert "nothing is known to belong" in world.text("foot")
+        assert "no related items found" in world.text("foot")
 
     play(world, test)
 
 
 @pytest.mark.parametrize("size", [(80, 24), (40, 10), (1, 1)])
-def test_text_from_outside_breaks_no_node(size: tuple[int, int]) -> None:
+def test_untrusted_text_does_not_break_the_node_page(size: tuple[int, int]) -> None:
     row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,
                   devices="\x1b\u202e.", ranks=[HOSTILE], driver=HOSTILE)  # fmt: skip
     world = asked(replace(WHOLE, nodes=[row], incidents=[]))
@@ -156,7 +156,7 @@ def test_text_from_outside_breaks_no_node(size: tuple[int, int]) -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "enter")
-        await world.until(pilot, lambda: "takes 95%" in world.page("node"))
+        await world.until(pilot, lambda: "weight 95%" in world.page("node"))
         assert not {"\x1b", "\u202e", "\x07"} & set(world.page("node") + world.text("foot"))
         assert max(map(len, world.page("node").splitlines())) < 2500
         await pilot.press("o", "1", "escape", "right_curly_bracket")

@@ -21,11 +21,11 @@ def log(world: World) -> LogView:
     return view
 
 
-def test_what_the_site_says_stands_first_and_is_marked() -> None:
+def test_site_overrides_come_first_and_are_marked() -> None:
     site = Policy(auto=True, xid={79: XidOverride(reason="our racks", severity="critical")})
     first = list(rows(site))[:2]
     assert [(row.rule, row.table) for row in first] == [("auto", SITE), ("xid.79", SITE)]
-    assert first[0].meaning == "yes (delivered: no)"
+    assert first[0].meaning == "yes (default: no)"
     assert "our racks]" in first[1].meaning
     plain = list(rows(Policy()))
     assert not [row for row in plain if row.table == SITE]
@@ -34,7 +34,7 @@ def test_what_the_site_says_stands_first_and_is_marked() -> None:
     assert len(keys) == len(set(keys))
 
 
-def test_the_policy_is_a_list_with_a_filter_and_a_broken_file_is_said() -> None:
+def test_the_policy_can_be_filtered_and_a_broken_file_is_reported() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
@@ -52,35 +52,35 @@ def test_the_policy_is_a_list_with_a_filter_and_a_broken_file_is_said() -> None:
         object.__setattr__(world.app.seat, "policy", broken)
         await pilot.press("1", "7")
         assert "caps is no table" in world.text("foot")
-        assert "caps.node_day" in world.lines_of("policy"), "what was read before stays"
+        assert "caps.node_day" in world.lines_of("policy"), "the previous policy stays visible"
 
     play(world, test)
 
 
-def test_the_log_follows_its_end_and_says_what_is_missing() -> None:
+def test_the_log_follows_new_records_and_reports_gaps() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("8")
-        await world.until(pilot, lambda: "not known from here on" in world.lines_of("log"))
+        await world.until(pilot, lambda: "records may be missing from here" in world.lines_of("log"))
         log(world).on_written(Written([record(1, what="freeze", scope="fleet", who="ann", reason="stop")]))
         log(world).on_written(Written([record(5, what="thaw", scope="fleet", who="ann", reason="go on")]))
         await pilot.pause()
         shown = world.lines_of("log")
         assert "ann freeze fleet: stop" in shown
-        assert "3 records are not shown here" in shown
+        assert "3 records not shown" in shown
         assert log(world).table.cursor == log(world).table.order[-1]
         await pilot.press("k")
         at = log(world).table.cursor
         log(world).on_written(Written([record(6, what="freeze", who="bob")]))
-        assert log(world).table.cursor == at, "who reads is not dragged on"
+        assert log(world).table.cursor == at, "the log stops following once the user scrolls up"
         log(world).on_written(Written([record(n) for n in range(7, 7 + LINES_MAX)]))
         assert len(log(world).table.order) == LINES_MAX
 
     play(world, test)
 
 
-def test_records_of_any_kind_and_version_are_lines() -> None:
+def test_records_of_any_kind_and_version_can_be_shown() -> None:
     odd = {"what": 7, "state": None, "type": "choice", "plan": 3, "why": HOSTILE, "reason": HOSTILE}
     for kind in (*"finding decision plan gate run step incident notice lease note".split(), HOSTILE):
         for data in ({}, odd):
@@ -89,7 +89,7 @@ def test_records_of_any_kind_and_version_are_lines() -> None:
             assert len(line.text) <= 1_000
 
 
-def test_hostile_records_show_and_do_nothing() -> None:
+def test_untrusted_records_are_escaped() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:

@@ -1,4 +1,4 @@
-"""What belongs to what."""
+"""Related items of nodes, jobs, incidents, plans and runs."""
 
 import pytest
 
@@ -65,7 +65,7 @@ def test_related(kind: str, name: str, expected: str) -> None:
     assert ", ".join(f"{its.kind} {its.name}" for its in found) == expected
 
 
-def test_it_leads_back_and_never_to_itself() -> None:
+def test_related_items_are_unique_and_exclude_the_subject() -> None:
     for its in ("node n1", "node n2", "job c", "incident i1", "incident i2", "run r1"):
         subject = Subject(*its.split())
         found = related(PICTURE, subject)

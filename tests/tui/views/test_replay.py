@@ -1,4 +1,4 @@
-"""A recording in the place of the fleet: what the watchdog says of it then, however one came there."""
+"""Replay in the console: the state at a given time does not depend on how one seeks to it."""
 
 import gzip
 import json
@@ -46,17 +46,17 @@ def story(path: Path = ECC) -> SeekableReplay:
     [("start", 0), ("end", END_S), ("+10m", 700), ("-30s", 70), ("-1h", 0), ("90", 90), ("2:14", 134),
      ("1:02:14", 3734), (" +1.5m ", 190)],
 )  # fmt: skip
-def test_moments(text: str, to_s: float) -> None:
+def test_valid_offsets(text: str, to_s: float) -> None:
     assert parse_offset(text, 100.0) == to_s
 
 
 @pytest.mark.parametrize("text", ["", "x", "1:2", "+", "10 m", "\u0661", "1e9"])
-def test_no_moments(text: str) -> None:
+def test_invalid_offsets(text: str) -> None:
     with pytest.raises(UsageError):
         parse_offset(text, 100.0)
 
 
-def test_at_the_end_it_says_what_replay_says() -> None:
+def test_the_final_state_matches_the_replay_command() -> None:
     recording = Recording(ECC)
     header = recording.header
     playback = Playback(POLICY, header.nodes, job_members(header.jobs))
@@ -79,7 +79,7 @@ def test_at_the_end_it_says_what_replay_says() -> None:
 
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.sampled_from([0.0, 1.0, 3.5, 8.4, 12.1, 20.0, 39.0, END_S]), min_size=1, max_size=5))
-def test_forth_and_back_is_the_same_as_straight_there(moments: list[float]) -> None:
+def test_seeking_back_and_forth_equals_seeking_directly(moments: list[float]) -> None:
     jumping, straight = story(), story()
     for to_s in moments:
         jumping.seek(to_s)
@@ -105,8 +105,8 @@ def damaged(tmp_path: Path, content: bytes) -> Path:
 
 
 @pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"{}\n", b'{"recording": "x"}\n', b"\x1f\x8bxx"])
-def test_what_is_no_recording_is_refused(tmp_path: Path, content: bytes) -> None:
-    with pytest.raises(ConfigError, match=r"damaged\.jsonl is no recording"):
+def test_an_invalid_recording_is_refused(tmp_path: Path, content: bytes) -> None:
+    with pytest.raises(ConfigError, match=r"damaged\.jsonl is not a recording"):
         story(damaged(tmp_path, content))
 
 
@@ -130,11 +130,11 @@ def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
     lines = [head, *(json.dumps(each).encode() for each in odd), *rest, rest[-1][:20]]
     told = story(damaged(tmp_path, b"\n".join(lines)))
     told.seek(END_S)
-    assert told.picture().nodes["n9"].state == "unreachable", "it has told nothing for long"
+    assert told.picture().nodes["n9"].state == "unreachable", "it has been silent for too long"
     assert told.picture().nodes["n2"].verdict == "faulty"
 
 
-def test_the_same_twice_is_the_same_line_by_line() -> None:
+def test_playback_is_deterministic() -> None:
     def lines() -> list[object]:
         now_s = [0.0]
         player = Player(story(), "x", clock=lambda: now_s[0])
@@ -172,12 +172,12 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("p")
-        assert "nothing is replayed" in world.text("foot")
+        assert "no replay is open" in world.text("foot")
         await types(pilot, ":seek +1m")
-        assert "nothing is replayed" in world.text("foot")
+        assert "no replay is open" in world.text("foot")
         await types(pilot, ":replay none")
         await world.until(pilot, lambda: "none is no recording" in world.text("foot"))
-        assert "prod" in world.text("top"), "the console is as it was"
+        assert "prod" in world.text("top"), "the console is unchanged"
         await pilot.press("A")
         await types(pilot, ":replay ecc-storm")
         await world.until(pilot, lambda: "REPLAY 2026-11-01 03:12" in world.text("top"))
@@ -191,7 +191,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         assert "n3" in world.lines_of("nodes")
         await pilot.press("j", "a")
         await pilot.press("escape", "A")
-        assert "this is a replay" in world.text("foot")
+        assert "actions are not available in a replay" in world.text("foot")
         await types(pilot, ":seek 0:05")
         await world.until(pilot, lambda: "1 SUSPECT" in world.text("top"))
         await pilot.press("n")
@@ -201,7 +201,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         await pilot.press("greater_than_sign", "p")
         assert "x10" in world.text("top")
         await types(pilot, ":live")
-        for _ in range(2):  # the thread that listened before may take one with it
+        for _ in range(2):  # the previous listener thread may consume one
             world.lines.put(WHOLE)
         await world.until(pilot, lambda: "prod" in world.text("top"))
         assert set(world.app.picture.nodes) == {"n1", "n2", "n3"}

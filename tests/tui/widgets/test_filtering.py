@@ -1,4 +1,4 @@
-"""A filter that keeps rows in words finds what one finds that words them anew."""
+"""A filter that caches row text matches the same rows as one that does not."""
 
 from operator import attrgetter
 
@@ -23,7 +23,7 @@ ROWS = st.builds(
 
 
 @given(st.lists(st.tuples(ROWS, st.booleans())))
-def test_like_wording_every_row_anew(rows: list[tuple[NodeRow, bool]]) -> None:
+def test_cached_text_matches_formatting_every_row_again(rows: list[tuple[NodeRow, bool]]) -> None:
     search = Search(NODES, attrgetter("name"), steady)
     fits = search.test(parse("77", [column.key for column in NODES]), float)
     for row, ahead in rows:

@@ -1,4 +1,4 @@
-"""The heat of a fleet in an app: what it shows, how the cursor goes, and how little it paints."""
+"""The heat map in an app: what it shows, how the cursor moves, and how little it repaints."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -16,7 +16,7 @@ from support.console.widget_rows import Rack, show
 
 
 class Counted(Heat):
-    """Counts the lines it is asked for, and those that are made anew."""
+    """Counts the lines that are requested and those that are rebuilt."""
 
     painted = made = 0
 
@@ -100,7 +100,7 @@ def test_golden(width: int, letters: bool) -> None:
     run(drive, MIXED, (40, 20))
 
 
-def test_equal_neighbours_are_one_segment_and_what_is_found_stands_out() -> None:
+def test_equal_neighbours_are_one_segment_and_findings_stand_out() -> None:
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
         segments = {segment.text: str(segment.style) for segment in Strip(heat.segments(2))}
         assert "reverse" in segments["ffff"]
@@ -219,7 +219,7 @@ def test_only_changed_lines_are_painted() -> None:
     run(drive, groups, (160, 50))
 
 
-def test_a_fleet_of_another_shape_is_laid_anew_and_the_cursor_stays() -> None:
+def test_a_changed_fleet_is_laid_out_again_and_the_cursor_stays() -> None:
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
         heat.move_to("r1n01")
         show(heat, [rack("r9", 5), rack("r1", 2)])

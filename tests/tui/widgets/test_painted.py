@@ -1,4 +1,4 @@
-"""What stands on the screen after any acts is what painting it anew gives: no change is missed."""
+"""After any sequence of operations the screen equals a full repaint: no change is missed."""
 
 import asyncio
 import random
@@ -19,7 +19,7 @@ KEYS = ("j", "k", "g", "G", "pagedown", "pageup", "space", "ctrl+@", "h", "l", "
 
 
 def painted(app: BareApp) -> list[Strip]:
-    """The lines of the screen, from all that is kept of earlier paintings."""
+    """Return the screen's lines, using whatever is cached from earlier paints."""
     return app.screen._compositor.render_strips()
 
 
@@ -34,7 +34,7 @@ async def same_when_painted_anew(app: BareApp, pilot: Pilot[None], act: str) -> 
 
 
 def act_on_table(table: Table[Row], rows: list[Row], chance: random.Random) -> str:
-    """One act that is no key; `rows` is changed with it."""
+    """Apply one random operation other than a key press, updating `rows` to match."""
     act = chance.choice(
         ("change", "change", "change", "add", "remove", "sort", "keep", "freeze", "wide", "unmark")
     )

@@ -1,4 +1,4 @@
-"""Lines of blocks and plots of dots: they fit and say what they are told, whatever the figures are."""
+"""Sparklines and plots fit their size and show their values, for any input."""
 
 import math
 
@@ -51,11 +51,11 @@ def test_levels(values: list[float | None], width: int, line: str) -> None:
     assert sparkline(values, width, ascii=True) == line
 
 
-def test_figures_beyond_the_span_are_at_its_ends() -> None:
+def test_values_outside_the_span_are_clamped() -> None:
     assert sparkline([-5, 50, 500], 3, (0.0, 100.0), ascii=True) == "047"
 
 
-def test_a_plot_says_its_highest_and_lowest_and_where_there_was_no_number() -> None:
+def test_a_plot_labels_its_extremes_and_marks_nan() -> None:
     points = [(0.0, 4.0), (1.0, 3.0), (2.0, math.nan), (3.0, None), (4.0, 2.0), (5.0, 1.0)]
     assert plot(points, 13, 5, ascii=True) == [
         "4 **",

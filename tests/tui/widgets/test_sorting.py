@@ -1,4 +1,4 @@
-"""A table's order beside a slow twin that sorts everything anew, and what holding it promises."""
+"""Row order, compared with a reference that sorts from scratch, and while the order is held."""
 
 from typing import NamedTuple
 
@@ -40,7 +40,7 @@ def changes(before: list[Row], after: list[Row]) -> set[str]:
 
 
 @given(st.lists(ROWS, min_size=1, max_size=6), st.booleans(), st.booleans(), st.booleans())
-def test_like_sorting_all_anew(
+def test_matches_sorting_from_scratch(
     ticks: list[list[Row]], by_risk: bool, descending: bool, only_high: bool
 ) -> None:
     order: Order[Row] = Order(lambda row: row.name)
@@ -53,7 +53,7 @@ def test_like_sorting_all_anew(
         order.take(rows, None, held=False)
         assert order.keys == twin(rows, by_risk, descending, only_high)
         assert order.at == {key: at for at, key in enumerate(order.keys)}
-        # Told what changed, where rows keep the order they came in: the same.
+        # Passing the changed keys gives the same result, if the input order is stable.
         rows = sorted(rows, key=lambda row: row.name)
         touched = told.take(rows, changes(before, rows), held=False)
         assert told.keys == twin(rows, by_risk, descending, only_high)
@@ -79,7 +79,7 @@ def test_held_rows_never_move(start: list[Row], ticks: list[list[Row]]) -> None:
     assert not order.gone
 
 
-def test_choosing_anew_moves_even_what_was_held() -> None:
+def test_a_new_filter_applies_to_held_rows_too() -> None:
     order: Order[Row] = Order(lambda row: row.name)
     order.take([Row("a", 1), Row("b", 3)], None, held=False)
     order.take([Row("b", 3)], None, held=True)

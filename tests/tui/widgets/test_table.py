@@ -113,7 +113,7 @@ def test_state_is_never_colour_alone() -> None:
         }
         assert "bold" in styles["faulty"]
         assert "bold" in styles["blind"]
-        assert "dim" not in styles["blind"]  # as loud as a fault, however old
+        assert "dim" not in styles["blind"]  # as prominent as a fault, even if stale
         assert "dim" in styles["n2"]
         assert Strip(table.segments(2)).text.endswith("~")
         table.ascii = True
@@ -124,7 +124,7 @@ def test_state_is_never_colour_alone() -> None:
     run(drive, SHOWN)
 
 
-def test_hostile_text_in_every_cell_is_shown_and_never_obeyed() -> None:
+def test_untrusted_text_in_every_cell_is_escaped() -> None:
     hostile = [Row(f"{at}{text}", text, at, text) for at, text in enumerate(HOSTILE)]
 
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
@@ -186,7 +186,7 @@ def test_keys_move_the_cursor_and_it_stays_in_sight() -> None:
     run(drive, fleet(100))
 
 
-def test_the_cursor_follows_its_row_and_survives_its_end() -> None:
+def test_the_cursor_follows_its_row_and_survives_its_removal() -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
         table.sort_by("temp", descending=True)
         table.move_to("n003")
@@ -345,7 +345,7 @@ def test_only_changed_lines_are_painted() -> None:
     run(drive, fleet(10_000), size=(160, 50))
 
 
-def test_the_bar_says_where_one_is_and_the_mouse_moves_it() -> None:
+def test_the_scroll_bar_shows_the_position_and_follows_the_mouse() -> None:
     def thumb(table: Counted) -> list[int]:
         strips = table.render_lines(table.size.region)
         return [y for y, strip in enumerate(strips) if "reverse" in str(list(strip)[-1].style)]
@@ -379,7 +379,7 @@ def test_a_theme_repaints_everything() -> None:
     run(drive, fleet(5))
 
 
-def test_keys_can_be_given_other_keys() -> None:
+def test_keys_can_be_rebound() -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
         app.set_keymap({"table.down": "s"})
         await pilot.press("s")

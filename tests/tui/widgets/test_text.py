@@ -1,4 +1,4 @@
-"""Text from outside in so many cells: any text, any width."""
+"""Fitting untrusted text into a number of cells: any text, any width."""
 
 import pytest
 from hypothesis import given
@@ -12,7 +12,9 @@ from support.console.hostile_text import HOSTILE
 @given(
     st.text() | st.sampled_from(HOSTILE), st.integers(-1, 40), st.booleans(), st.sampled_from(["…", ">", ""])
 )
-def test_always_as_wide_as_asked_and_nothing_that_acts(text: str, width: int, right: bool, cut: str) -> None:
+def test_the_result_has_the_exact_width_and_is_printable(
+    text: str, width: int, right: bool, cut: str
+) -> None:
     shown = fitted(text, width, right=right, ellipsis=cut)
     assert cell_len(shown) == max(0, width)
     assert shown.isprintable()
@@ -20,7 +22,7 @@ def test_always_as_wide_as_asked_and_nothing_that_acts(text: str, width: int, ri
 
 
 @given(st.text(st.characters(max_codepoint=126, min_codepoint=32), max_size=20), st.integers(20, 30))
-def test_what_fits_is_whole(text: str, width: int) -> None:
+def test_text_that_fits_is_not_truncated(text: str, width: int) -> None:
     assert fitted(text, width) == text.ljust(width)
     assert fitted(text, width, right=True) == text.rjust(width)
 
@@ -38,12 +40,12 @@ def test_what_fits_is_whole(text: str, width: int) -> None:
         ("a\nb", 6, "a\\x0ab"),
     ],
 )
-def test_cut_at_the_cell(text: str, width: int, shown: str) -> None:
+def test_truncation_counts_cells(text: str, width: int, shown: str) -> None:
     assert fitted(text, width) == shown
 
 
 class Counting(str):
-    """A text that knows how much of it was read."""
+    """A string that counts how much of it was read."""
 
     read = 0
 

@@ -1,4 +1,4 @@
-"""Lines that go on under where their text begins."""
+"""Wrapping with a hanging indent."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,7 +15,7 @@ def test_every_letter_is_kept_in_order_and_lines_fit_where_words_can_be_broken(
     assert all(len(line) <= max(room, len(head) + 1) for line in lines)
 
 
-def test_by_hand() -> None:
+def test_examples() -> None:
     assert hanging("a long head", "  ab", 2) == ["a long heada", " b"]
     assert hanging("now: ", "a pause of two steps", 22) == ["now: a pause of two", "     steps"]
     assert table([("a", "x"), ("", "y"), ("b", "")], 80) == ["a:         x", "           y"]

@@ -1,4 +1,4 @@
-"""The command tree: documented, with help, refused where it must be, in every documented way."""
+"""The command tree: documentation, help, exit codes and every way to set read-only mode."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from gridctl.cli.exits import MEANINGS, Exit
 
 ROOT = Path(__file__).parents[3]
 
-#: From the issue that asked for them; a command that goes away must be missed.
+#: Required commands: removing one must fail a test.
 EXPECTED = """
 init, enroll, revoke, fleet, nodes, jobs, spares, swap plan, swap apply, run list, run show, run attach,
 risk, run abort, run rollback, run resume, freeze, thaw, uncordon, incidents, incident show, journal verify,
@@ -71,7 +71,7 @@ def test_the_document_names_every_command_of_the_agent() -> None:
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
-def test_a_closed_stream_is_no_accident(closed: str, tmp_path: Path) -> None:
+def test_a_closed_standard_stream_causes_no_crash(closed: str, tmp_path: Path) -> None:
     command = f'exec "{sys.executable}" -c "from gridctl.cli import main; main()" doctor -o json {closed}'
     done = subprocess.run(
         ["bash", "-c", command],
@@ -86,7 +86,7 @@ def test_a_closed_stream_is_no_accident(closed: str, tmp_path: Path) -> None:
     assert (done.stdout == "") is (">&- 2" in closed or closed == ">&-")
 
 
-def test_a_narrator_s_reader_may_go_away(tmp_path: Path) -> None:
+def test_a_closed_stderr_pipe_exits_with_broken_pipe(tmp_path: Path) -> None:
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-c", "from gridctl.cli import main; main()", "fleet"]
@@ -97,7 +97,7 @@ def test_a_narrator_s_reader_may_go_away(tmp_path: Path) -> None:
     assert done.returncode == Exit.BROKEN_PIPE
 
 
-def test_a_full_disk_below_the_narration_does_not_change_how_a_command_ends(tmp_path: Path) -> None:
+def test_a_full_disk_on_stderr_does_not_change_the_exit_code(tmp_path: Path) -> None:
     command = [sys.executable, "-c", "from gridctl.cli import main; main()", "--read-only", "freeze"]
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
@@ -113,7 +113,7 @@ def test_without_a_fleet_nothing_is_started_and_nothing_is_left(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("path", COMMANDS)
-def test_every_option_and_argument_says_what_it_is(path: str) -> None:
+def test_every_option_and_argument_has_help(path: str) -> None:
     command = COMMANDS[path]
     assert command.help
     silent = [p.name for p in command.params if not getattr(p, "help", None)]
@@ -121,7 +121,7 @@ def test_every_option_and_argument_says_what_it_is(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", COMMANDS)
-def test_a_command_that_asks_takes_yes_with_a_reason(path: str) -> None:
+def test_yes_and_reason_options_come_together(path: str) -> None:
     options = {option for p in COMMANDS[path].params for option in p.opts}
     assert ("--yes" in options) == ("--reason" in options)
 
@@ -170,19 +170,19 @@ def test_read_only_mode_refuses_every_effect(tmp_path: Path, effect: str, way: s
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_bytes_that_are_no_text_are_shown_and_harm_nothing(tmp_path: Path) -> None:
+def test_invalid_utf8_in_an_argument_is_a_usage_error(tmp_path: Path) -> None:
     done = gridctl("enroll", os.fsdecode(b"n\xff"), home=tmp_path)
     assert done.returncode == Exit.USAGE, done.stderr
     assert "Traceback" not in done.stderr
 
 
-def test_a_home_that_cannot_be_found_is_said(tmp_path: Path) -> None:
+def test_an_unresolvable_home_is_reported(tmp_path: Path) -> None:
     done = gridctl("version", home=Path("~nobody-of-this-name/x"))
     assert done.returncode == Exit.USAGE
     assert done.stderr.startswith("gridctl: GRIDCTL_HOME=~nobody-of-this-name/x")
 
 
-def test_a_reader_that_goes_away_ends_it_quietly(tmp_path: Path) -> None:
+def test_a_closed_stdout_pipe_exits_quietly(tmp_path: Path) -> None:
     read, write = os.pipe()
     os.close(read)
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Evidence at the controller: kept only if it is what the node said, and known to its incident."""
+"""Evidence is stored only if it matches what the node declared, and is linked to its incident."""
 
 import hashlib
 import io
@@ -44,7 +44,7 @@ def take(path: Path, about: Evidence, data: bytes) -> None:
         archive.discard()
 
 
-def test_what_is_as_told_is_kept(tmp_path: Path) -> None:
+def test_a_matching_archive_is_stored(tmp_path: Path) -> None:
     data = packed()
     take(tmp_path / "new" / "a.tar.gz", told(data), data)
     assert (tmp_path / "new" / "a.tar.gz").read_bytes() == data
@@ -54,21 +54,21 @@ def test_what_is_as_told_is_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("about", "data", "why"),
     [
-        (told(packed()), packed()[:-1], "came, the node spoke of"),
+        (told(packed()), packed()[:-1], "but the node declared"),
         (told(packed()), packed() + b"x", "more than the"),
         (told(packed()), packed()[:-9] + b"123456789", "with digest"),
-        (told(packed(), b"other"), packed(), "is another than"),
-        (told(packed("x")), packed("x"), "kernel.log is not in it"),
-        (told(b"no archive"), b"no archive", "it is no archive"),
+        (told(packed(), b"other"), packed(), "differs from what the node declared"),
+        (told(packed("x")), packed("x"), "missing from the archive: kernel.log"),
+        (told(b"no archive"), b"no archive", "invalid archive"),
     ],
 )
-def test_what_is_not_as_told_leaves_nothing(tmp_path: Path, about: Evidence, data: bytes, why: str) -> None:
+def test_a_mismatching_archive_leaves_no_file(tmp_path: Path, about: Evidence, data: bytes, why: str) -> None:
     with pytest.raises(ArchiveMismatch, match=why):
         take(tmp_path / "a.tar.gz", about, data)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_is_full_keeps_no_part(tmp_path: Path) -> None:
+def test_a_full_disk_leaves_no_partial_file(tmp_path: Path) -> None:
     data = packed()
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (len(data) - 1, limits[1]))
@@ -92,11 +92,11 @@ def test_two_may_fetch_one_archive_at_once(tmp_path: Path) -> None:
 
 
 def test_a_node_cannot_fill_this_disk(tmp_path: Path) -> None:
-    with pytest.raises(ArchiveMismatch, match="taken from nobody"):
+    with pytest.raises(ArchiveMismatch, match="is out of range"):
         ArchiveFile(tmp_path / "a", Evidence(id="e", bytes=1 << 40, sha256="", t_unix_s=1.0))
 
 
-def test_an_incident_knows_its_evidence_and_the_rule_asks_for_it() -> None:
+def test_an_incident_tracks_its_evidence_and_destructive_actions_require_it() -> None:
     incidents = Incidents()
 
     def add(seq: int, kind: str, /, **data: object) -> Incident:

@@ -1,4 +1,4 @@
-"""Completion: live names within a bound, the last answer where nobody answers, and never an error."""
+"""Completion: live names within a timeout, cached names without a controller, and never an error."""
 
 import json
 import os
@@ -82,12 +82,12 @@ def test_names_come_from_the_controller_then_from_the_last_answer(home: Path) ->
     assert complete.nodes("o") == []
 
 
-def test_a_second_tab_does_not_ask_again(home: Path) -> None:
+def test_a_second_tab_uses_the_cache(home: Path) -> None:
     (home / "completion-runs.json").write_text('["r1"]')
     assert complete.runs("") == ["r1"]
 
 
-def test_names_that_a_shell_would_read_as_something_else_are_left_out(home: Path) -> None:
+def test_names_with_shell_metacharacters_are_left_out(home: Path) -> None:
     names = ["ok-1", "a b", "$(reboot)", "x;y", "\x1b[2J", "`id`", ""]
     with Answering(home, answer([{"id": name} for name in names])):
         assert complete.plans("") == ["ok-1"]
@@ -97,7 +97,9 @@ def test_names_that_a_shell_would_read_as_something_else_are_left_out(home: Path
     "garbage",
     [b"", b"HTTP/1.0 500 no\r\n\r\n[]", b"HTTP/1.0 200 OK\r\n\r\n{]", answer({"x": 1}), answer([1])],
 )
-def test_garbage_is_silence(home: Path, garbage: bytes, capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_response_completes_nothing(
+    home: Path, garbage: bytes, capfd: pytest.CaptureFixture[str]
+) -> None:
     with Answering(home, garbage):
         assert complete.jobs("") == []
     assert capfd.readouterr() == ("", "")

@@ -1,4 +1,4 @@
-"""The gate on a real terminal (a pty), and where there is none."""
+"""Confirmation, with a terminal (a pty) and without."""
 
 import os
 import pty
@@ -64,7 +64,7 @@ def test_anything_else_is_refused(terminal: Terminal, typed: str) -> None:
     assert code_for(caught.value) is Exit.REFUSED
 
 
-def test_a_script_says_yes_and_why(no_terminal: None) -> None:
+def test_yes_with_a_reason_needs_no_terminal(no_terminal: None) -> None:
     agreed = consent("node-b", yes=True, reason=" drill ")
     assert (agreed.yes, agreed.reason, agreed.typed) == (True, "drill", "")
 
@@ -75,7 +75,7 @@ def test_yes_without_a_reason_is_wrong_usage(no_terminal: None, reason: str) -> 
         consent("node-b", yes=True, reason=reason)
 
 
-def test_without_a_terminal_nobody_is_asked(no_terminal: None) -> None:
+def test_without_a_terminal_or_yes_it_is_refused(no_terminal: None) -> None:
     with pytest.raises(Refused, match="--yes --reason"):
         consent("node-b", yes=False, reason="drill")
 

@@ -1,4 +1,4 @@
-"""Output: what came from outside cannot act on a terminal, tables fit it, scripts find every member."""
+"""Output: untrusted text is escaped, tables fit the terminal, and scripts get every field."""
 
 import csv
 import io
@@ -37,12 +37,12 @@ def acts_on_a_terminal(text: str) -> set[str]:
 
 
 @given(TEXT)
-def test_clean_text_has_nothing_that_acts(text: str) -> None:
+def test_escaped_text_has_no_control_characters(text: str) -> None:
     assert acts_on_a_terminal(escape(text)) == set()
     assert "\n" not in escape(text)
 
 
-def test_clean_shows_what_was_there() -> None:
+def test_escaping_keeps_the_original_readable() -> None:
     assert escape(HOSTILE) == r"\x1b]0;owned\x07\x1b[2J\x0d\x0a\u202egnp.exe[/red]\x9b31m{}%s"
     assert escape("rück naïve 節點") == "rück naïve 節點"
 
@@ -60,14 +60,14 @@ def test_every_form_is_inert_and_the_data_survives(items: list[tuple[str, int]],
 
 
 @given(TEXT, st.integers(1, 50))
-def test_cut_text_fits(text: str, room: int) -> None:
+def test_truncated_text_fits(text: str, room: int) -> None:
     short = truncate(text, room)
     assert display_width(short) <= room
     assert short == text or short.endswith("…")
 
 
 def fit_slowly(widths: list[int], room: int) -> list[int]:
-    """The slow twin: lowers one common ceiling; the leftmost of the widest give way first."""
+    """Reference for `fit`: lower one common ceiling; the leftmost of the widest columns shrink first."""
     for ceiling in range(max(widths, default=0), CELL_MIN - 1, -1):
         capped = [min(width, max(ceiling, CELL_MIN)) for width in widths]
         spare = room - sum(capped) - len(GAP) * (len(widths) - 1)
@@ -81,7 +81,7 @@ def fit_slowly(widths: list[int], room: int) -> list[int]:
 
 
 @given(st.lists(st.integers(1, 60), max_size=6), st.integers(0, 200))
-def test_fit_agrees_with_its_slow_twin(widths: list[int], room: int) -> None:
+def test_fit_matches_the_reference(widths: list[int], room: int) -> None:
     assert fit(widths, room) == fit_slowly(widths, room)
 
 
@@ -101,7 +101,7 @@ def test_wrapped_text_fits_and_nothing_is_lost(text: str, room: int) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 10**9), TEXT), min_size=1, max_size=4), st.integers(30, 120))
-def test_the_last_column_may_go_on_below(items: list[tuple[int, str]], width: int) -> None:
+def test_the_last_column_can_wrap(items: list[tuple[int, str]], width: int) -> None:
     columns = (Column("n", lambda item: item[0]), Column("text", lambda item: item[1], wraps=True))
     text = table(columns, items, width=width, colour=False)
     assert all(display_width(line) <= width for line in text.splitlines())
@@ -122,26 +122,26 @@ def test_a_table_aligns_numbers_to_the_right_and_counts_wide_characters() -> Non
     assert text == "NAME        N\n節點        7\nnode-b  12345\n"
 
 
-def test_colour_is_a_word_s_and_never_the_only_sign() -> None:
+def test_only_state_words_are_coloured_and_the_text_is_unchanged() -> None:
     items = [("open", "lost"), ("done", "training")]
     columns = (COLUMNS[0], Column("state", lambda item: item[1]))
     plain = table(columns, items, width=40, colour=False)
     painted = table(columns, items, width=40, colour=True)
-    assert painted.count("\x1b[0m") == 2, "a name is no state, whatever it is called"
+    assert painted.count("\x1b[0m") == 2, "names are never coloured as states"
     assert "\x1b[31mlost\x1b[0m" in painted
     assert "\x1b[32mtraining\x1b[0m" in painted
     assert painted.replace("\x1b[31m", "").replace("\x1b[32m", "").replace("\x1b[0m", "") == plain
 
 
 class Thing(msgspec.Struct, omit_defaults=True):
-    """A struct that a wire would send without its defaults."""
+    """A struct that is encoded without its defaults."""
 
     name: str
     inner: list["Thing"] = []
     note: str = ""
 
 
-def test_scripts_find_every_member_also_defaults() -> None:
+def test_output_for_scripts_includes_default_fields() -> None:
     page = listing([Thing("a", [Thing("b")])], (), "nothing")
     inner = {"name": "b", "inner": [], "note": ""}
     assert page.data == [{"name": "a", "inner": [inner], "note": ""}]

@@ -25,7 +25,7 @@ def test_the_incidents_are_named_without_a_file() -> None:
     assert isinstance(CliRunner().invoke(root, ["simulate"]).exception, UsageError)
 
 
-def test_an_unknown_incident_is_refused_with_those_there_are(tmp_path: Path) -> None:
+def test_an_unknown_incident_is_refused_with_the_valid_names(tmp_path: Path) -> None:
     done = CliRunner().invoke(root, ["simulate", "--incident", "list", "--out", str(tmp_path / "x.jsonl")])
     assert isinstance(done.exception, ConfigError)
     assert any("crash-churn" in line for line in done.exception.__notes__)
