@@ -50,7 +50,7 @@ def test_evidence_of_a_node_is_fetched_checked_and_journaled(fleet: SwapFleet) -
     fleet.agents["n2"].end()
     gone = gridctl(fleet.root, "collect", "n2", "--out", str(out), expect=5)
     assert "n2 does not answer" in gone.stderr
-    assert "nobody tries again" in gone.stderr
+    assert "no automatic retry" in gone.stderr
     assert audits(fleet)[-1]["code"] == "node-unreachable"
     assert "n9" in gridctl(fleet.root, "collect", "n9", expect=4).stderr
     assert "read-only" in gridctl(fleet.root, "--read-only", "collect", "n1", expect=3).stderr
@@ -59,7 +59,7 @@ def test_evidence_of_a_node_is_fetched_checked_and_journaled(fleet: SwapFleet) -
     assert "choose another --out" in refused.stderr
 
 
-def test_an_incidents_evidence_is_taken_once_and_what_is_recorded_replays_as_it_was_live(
+def test_an_incidents_evidence_is_collected_once_and_a_recording_replays_the_live_findings(
     fleet: SwapFleet,
 ) -> None:
     fleet.nodes("n1")
@@ -87,7 +87,7 @@ def test_an_incidents_evidence_is_taken_once_and_what_is_recorded_replays_as_it_
         wait_for("it is decided", lambda: client.get("incident", incident.id, Incident).decision)
         told = findings(fleet)
         seen = fleet.agents["n2"].client().status().stream_seq
-        wait_for("the stream is heard to here", lambda: client.health()["followed"]["n2"] > seen)
+        wait_for("the stream is read up to here", lambda: client.health()["followed"]["n2"] > seen)
         recorder.send_signal(signal.SIGINT)
         assert recorder.wait(DEADLINE_S) == 0, recorder.stderr.read()
     with gzip.open(file, "rt") as lines:
@@ -98,7 +98,7 @@ def test_an_incidents_evidence_is_taken_once_and_what_is_recorded_replays_as_it_
         capture_output=True,
         check=True,
     )
-    assert b"could not be read" not in replayed.stderr
+    assert b"unreadable line" not in replayed.stderr
     lines = [json.loads(line) for line in replayed.stdout.splitlines()]
     found = [(x["node"], x["kind"], x["device"]) for x in lines if x["type"] == "finding"]
     assert found[: len(told)] == told
@@ -106,7 +106,7 @@ def test_an_incidents_evidence_is_taken_once_and_what_is_recorded_replays_as_it_
 
 
 def findings(fleet: SwapFleet) -> list[tuple[str, str, str]]:
-    """What the watchdog has found, live."""
+    """Return the findings of the live watchdog."""
     records = [
         r.data for r in read(fleet.home.journal) if r.kind == "finding" and r.data["type"] == "finding"
     ]
@@ -141,7 +141,7 @@ def test_a_recording_ends_after_its_time_and_has_the_nodes_that_were_named(fleet
     wait_for("the line ended no stream", lambda: client.health()["followed"]["n1"] > seen)
 
 
-def test_a_controller_that_dies_ends_the_recording_well(fleet: SwapFleet) -> None:
+def test_a_recording_is_closed_properly_when_the_controller_dies(fleet: SwapFleet) -> None:
     fleet.nodes("n1")
     client = fleet.controller()
     wait_for("it is followed", lambda: "n1" in client.health()["followed"])
@@ -158,4 +158,4 @@ def test_a_controller_that_dies_ends_the_recording_well(fleet: SwapFleet) -> Non
         assert recorder.wait(DEADLINE_S) == 5
         assert "no controller answers" in recorder.stderr.read()
     with gzip.open(file, "rt") as lines:
-        assert len(lines.readlines()) > 1, "the file was closed, to its last byte"
+        assert len(lines.readlines()) > 1, "the file is complete"

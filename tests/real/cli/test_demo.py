@@ -52,7 +52,7 @@ def folder() -> Iterator[Path]:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def test_a_node_leaves_and_nothing_differs(folder: Path) -> None:
+def test_the_demo_swap_is_bit_identical(folder: Path) -> None:
     child = demo(folder, "--yes", "--reason", "a test", "-o", "json")
     output, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.OK, narration
@@ -80,7 +80,7 @@ def test_a_node_leaves_and_nothing_differs(folder: Path) -> None:
 
 
 @pytest.mark.matrix  # as long as the demo itself; train/test_damage.py has all kinds of damage
-def test_a_spoilt_transfer_is_found_and_training_goes_on(folder: Path) -> None:
+def test_a_corrupted_transfer_is_detected_and_training_continues(folder: Path) -> None:
     child = demo(folder, "--yes", "--reason", "a drill", "--sabotage", "moment", "-o", "json")
     output, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.OK, narration
@@ -95,11 +95,11 @@ def test_a_spoilt_transfer_is_found_and_training_goes_on(folder: Path) -> None:
     ("words", "code", "says"),
     [
         (("--yes",), Exit.USAGE, "--yes needs --reason"),
-        ((), Exit.REFUSED, "nobody to ask"),
-        (("--yes", "--reason", "x", "--evacuate", "gpu:7"), Exit.USAGE, "no such device"),
+        ((), Exit.REFUSED, "cannot prompt"),
+        (("--yes", "--reason", "x", "--evacuate", "gpu:7"), Exit.USAGE, "the device must exist"),
     ],
 )
-def test_what_cannot_be_confirmed_is_not_begun(
+def test_the_demo_does_not_start_without_confirmation_or_with_bad_options(
     folder: Path, words: tuple[str, ...], code: Exit, says: str
 ) -> None:
     child = demo(folder, *words)
@@ -125,7 +125,7 @@ def test_a_missing_package_is_named_before_anything_starts(folder: Path, missing
     _, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.ERROR
     (line,) = narration.splitlines()
-    assert [name for name in ("torch", "numpy") if f"no {name}" in line] == missing
+    assert f"is missing {' and '.join(missing)};" in line
     assert "'.[demo]'" in line
     assert list(folder.iterdir()) == []
 
@@ -138,7 +138,7 @@ def test_the_traceback_of_a_child_is_printed_as_lines(folder: Path, tmp_path: Pa
     assert child.returncode == Exit.ERROR
     lines = narration.splitlines()
     assert "  Traceback (most recent call last):" in lines, narration
-    assert "  RuntimeError: a broken numpy \\x1b[2J" in lines, narration  # controls still act on nothing
+    assert "  RuntimeError: a broken numpy \\x1b[2J" in lines, narration  # control codes stay escaped
     assert left_over(folder) == []
 
 
@@ -174,7 +174,7 @@ def test_the_demo_gives_up_when_every_port_is_taken(
     monkeypatch.setattr(fleet, "free_port", lambda: taken_port)
     monkeypatch.setattr(fleet, "PORT_ATTEMPTS", 2)
     agents.start_job("demo", fsdp=False)
-    with pytest.raises(DemoError, match=f"ports {taken_port}, {taken_port} taken") as raised:
+    with pytest.raises(DemoError, match=f"ports {taken_port}, {taken_port} were all in use") as raised:
         agents.stop_job("demo", 2)
     assert "EADDRINUSE" in raised.value.__notes__[0]
 
@@ -198,7 +198,7 @@ def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
-def test_with_a_framework_nothing_differs_either(folder: Path, framework: str) -> None:
+def test_the_demo_is_bit_identical_with_a_framework(folder: Path, framework: str) -> None:
     child = demo(folder, "--framework", framework, "--yes", "--reason", "a test", "-o", "json")
     output, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.OK, narration

@@ -1,4 +1,4 @@
-"""Every command prints real values of a real fleet in every form of output."""
+"""Every command prints real values of a real fleet in every output format."""
 
 import csv
 import io
@@ -19,7 +19,7 @@ from support.fleets.command_line import data
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training
 
 BECAUSE = ["--yes", "--reason", "a test"]
-#: They need no name of anything in the fleet.
+#: Commands that need no name from the fleet.
 PLAIN = (
     ("audit verify",),
     ("audit show",),
@@ -35,7 +35,7 @@ PLAIN = (
     ("doctor",),
     ("version",),
 )
-#: Their output is that of `run attach` or `swap plan`, or goes through its forms in the tests of its own.
+#: These print like `run attach` or `swap plan`, or their own tests cover their formats.
 ELSEWHERE = {
     "run abort",
     "run rollback",
@@ -64,7 +64,7 @@ ELSEWHERE = {
 
 
 def commands(found: Any, *path: str) -> Iterator[str]:
-    """All that have a form of output."""
+    """Yield all commands that have an --output option."""
     for name, inner in getattr(found, "commands", {}).items():
         yield from commands(inner, *path, name)
     if any(option.name == "output" for option in found.params):
@@ -72,7 +72,7 @@ def commands(found: Any, *path: str) -> Iterator[str]:
 
 
 def printed(fleet: SwapFleet, capsys: pytest.CaptureFixture[str], form: Format, *arguments: str) -> str:
-    """What a command prints, whose controller and agents are real; only its process is this one."""
+    """Run a command in this process, against a real controller and agents, and return its output."""
     capsys.readouterr()
     root([*arguments, "-o", form.value], standalone_mode=False)
     out = capsys.readouterr().out
@@ -89,7 +89,7 @@ def printed(fleet: SwapFleet, capsys: pytest.CaptureFixture[str], form: Format, 
 
 
 def cordon_again(fleet: SwapFleet, name: str) -> None:
-    """As after another swap."""
+    """Cordon the node as another swap would."""
     agent = fleet.agents[name]
     agent.end()
     (agent.home / "node.json").write_bytes(msgspec.json.encode(CordonState("gridctl", "after a swap")))
@@ -114,7 +114,7 @@ def upkeep(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
 
 
 @pytest.mark.quick
-def test_every_command_prints_real_values_in_every_form(
+def test_every_command_prints_real_values_in_every_format(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with swap_fleet() as fleet:

@@ -1,4 +1,4 @@
-"""A stop always works: with a full disk, without a controller, and across two operators' homes."""
+"""A freeze always works: with a full disk, without a controller, and across two operators' homes."""
 
 import contextlib
 import json
@@ -79,14 +79,14 @@ def test_where_no_controller_can_start_the_freeze_goes_straight_to_the_agents(fl
         home.journal.write_text("no folder")
         done = gridctl(home.config, "freeze", *REASON, "-o", "json")
         assert json.loads(done.stdout) == [{"node": "n1", "answer": "ok"}, {"node": "n2", "answer": "ok"}]
-        assert "is in no journal" in done.stderr
+        assert "is not recorded in the journal" in done.stderr
         assert "fleet: frozen" in done.stderr
         assert [by["fleet"].endswith("(smoke)") for by in frozen(fleet)] == [True, True]
         done = gridctl(home.config, "thaw", *REASON, expect=Exit.UNKNOWN)
-        assert all("fleet" in by for by in frozen(fleet)), "to set going again needs a controller"
+        assert all("fleet" in by for by in frozen(fleet)), "a thaw needs a controller"
         fleet.agents["n2"].end()
         done = gridctl(home.config, "freeze", *REASON, expect=Exit.UNKNOWN)
-        assert "NOT on n2, or not for good: freeze again once they answer" in done.stderr
+        assert "NOT on n2, or not persistently: freeze again when they respond" in done.stderr
         fleet.agents["n2"].start()
 
 
@@ -94,7 +94,7 @@ def test_a_full_disk_and_no_controller(fleet: SwapFleet, small: Path) -> None:
     with home_in(fleet, small) as home:
         fill(small)
         done = gridctl(home.config, "freeze", *REASON)
-        assert "is in no journal" in done.stderr
+        assert "is not recorded in the journal" in done.stderr
         assert all("fleet" in by for by in frozen(fleet))
 
 
@@ -105,8 +105,8 @@ def test_a_full_disk_and_a_controller_that_passes_the_freeze_on(fleet: SwapFleet
         fleet.agents["n2"].end()
         long = "longer than what is left of a block " * 120 + "disk"
         done = gridctl(home.config, "freeze", "--yes", "--reason", long, expect=Exit.UNKNOWN)
-        assert "the journal cannot be written now" in done.stderr
-        assert "NOT on n2, or not for good: it is passed on once they answer" in done.stderr
+        assert "cannot write the journal now" in done.stderr
+        assert "NOT on n2, or not persistently: it is sent again when they respond" in done.stderr
         assert data(home.config, "fleet")["journal_owed"] == ["fleet"]
         fleet.agents["n2"].start()
         wait_for("the freeze is passed on", lambda: all("fleet" in by for by in frozen(fleet)))
@@ -123,7 +123,7 @@ def test_a_viewer_sees_and_freezes_nothing(fleet: SwapFleet) -> None:
         assert [node["reachable"] for node in data(home.config, "nodes")] == [True, True]
         for verb in ("freeze", "thaw"):
             done = gridctl(home.config, verb, *REASON, expect=Exit.REFUSED)
-            assert "is that of viewer viewer-1" in done.stderr
+            assert "belongs to viewer viewer-1" in done.stderr
         assert relays(home) == []
     with home_in(fleet, fleet.root / "lost-viewer", fleet.trust_of("viewer")) as home:
         home.journal.write_text("no folder")
@@ -132,7 +132,7 @@ def test_a_viewer_sees_and_freezes_nothing(fleet: SwapFleet) -> None:
     assert frozen(fleet) == [{}, {}]
 
 
-def test_what_is_refused_to_a_revoked_operator_is_not_tried_again(fleet: SwapFleet) -> None:
+def test_a_revoked_operators_freeze_is_not_retried(fleet: SwapFleet) -> None:
     trust = fleet.root / "trust-eve"
     fleet.authority.write_identity(trust, "operator", "eve")
     with home_in(fleet, fleet.root / "eve", trust) as home:
@@ -145,14 +145,14 @@ def test_what_is_refused_to_a_revoked_operator_is_not_tried_again(fleet: SwapFle
         answers = {row["node"]: row for row in json.loads(done.stdout)}
         assert (answers["n1"]["refused"], "is revoked" in answers["n1"]["answer"]) == ("forbidden", True)
         assert answers["n2"] == {"node": "n2", "answer": "ok"}
-        assert "NOT on n1: refused to this certificate, and not asked again" in done.stderr
+        assert "NOT on n1: this certificate was refused; no retry" in done.stderr
         fleet.agents["n2"].client().request("PUT", "/v1/crl", pem)
         done = gridctl(home.config, "thaw", *REASON, expect=Exit.REFUSED)
-        assert "NOWHERE" in done.stderr
+        assert "on NO node" in done.stderr
         assert relays(home) == [([], ["n1"]), ([], ["n1", "n2"])]
 
 
 def relays(home: Home) -> list[tuple[list[str], list[str]]]:
-    """Whom a freeze or thaw has missed, and who refused it, as the journal has it."""
+    """Return the nodes that each journaled freeze or thaw missed, and those that refused it."""
     records = [record.data for record in read(home.journal)]
     return [(data["missed"], data["refused"]) for data in records if data.get("what") == "relayed"]

@@ -30,7 +30,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.quick
-def test_four_forms_say_the_same(home: Path) -> None:
+def test_all_four_output_formats_agree(home: Path) -> None:
     query = (
         "SELECT incident, title, 1 / 3 AS x, NULL AS nothing, [1, 2] AS list, 2 AS incident FROM incidents"
     )
@@ -42,11 +42,11 @@ def test_four_forms_say_the_same(home: Path) -> None:
     ((one),) = list(csv.DictReader(io.StringIO(gridctl(home, "sql", query, "-o", "csv").stdout)))
     assert one["list"] == "1 2"
     for text in (shown, one["title"], gridctl(home, "sql", query, "-o", "json").stdout):
-        assert not set(text) & set("\x1b\x07\r\u202e"), "what is in the journal is shown, never obeyed"
+        assert not set(text) & set("\x1b\x07\r\u202e"), "control characters are escaped"
 
 
 @pytest.mark.parametrize("form", ["table", "csv", "json", "yaml"])
-def test_a_column_s_name_is_obeyed_by_no_terminal(home: Path, form: str) -> None:
+def test_control_characters_in_a_column_name_are_escaped(home: Path, form: str) -> None:
     query = 'SELECT 1 AS "=owned\x1b[2J\r\n\u202e"'
     shown = gridctl(home, "sql", query, "-o", form).stdout
     assert "OWNED" in shown.upper()
@@ -54,7 +54,7 @@ def test_a_column_s_name_is_obeyed_by_no_terminal(home: Path, form: str) -> None
     assert form != "csv" or shown.startswith("'=owned")
 
 
-def test_values_that_json_has_not(home: Path) -> None:
+def test_values_that_json_cannot_represent(home: Path) -> None:
     query = (
         "SELECT 'nan'::DOUBLE AS nan, '-inf'::DOUBLE AS inf, 'a'::BLOB AS blob, DATE '2026-01-01' AS day, "
         "1.5::DECIMAL(5, 2) AS money, MAP {1: 'x'} AS map, 170141183460469231731687303715884105727 AS huge"
@@ -73,7 +73,7 @@ def test_values_that_json_has_not(home: Path) -> None:
 
 def test_a_select_comes_from_stdin_and_its_output_is_bounded(home: Path) -> None:
     found = gridctl(home, "sql", "-o", "csv", types="SELECT range AS n FROM range(5000)")
-    assert (found.stdout.count("\n"), "there are more" in found.stderr) == (1001, True)
+    assert (found.stdout.count("\n"), "output truncated" in found.stderr) == (1001, True)
     assert gridctl(home, "sql", "FROM range(5000)", "--limit", "0", "-o", "csv").stdout.count("\n") == 5001
     exact = gridctl(home, "sql", "FROM range(3)", "--limit", "3")
     assert (exact.stdout.count("\n"), exact.stderr) == (4, "")
@@ -104,10 +104,10 @@ def test_sql_reads_the_views_and_nothing_else(home: Path, query: str) -> None:
     assert (home / "journal/00000001.jsonl").read_bytes() == before
 
 
-def test_a_question_takes_neither_all_memory_nor_a_terminal(home: Path) -> None:
+def test_a_query_has_a_memory_limit_and_can_be_interrupted(home: Path) -> None:
     large = "SELECT * FROM (SELECT random() AS r FROM range(100000000)) ORDER BY r LIMIT 1 OFFSET 50000000"
     refused = gridctl(home, "sql", large, expect=Exit.ERROR)
-    assert "more than the 1GB" in refused.stderr
+    assert "memory limit of 1GB" in refused.stderr
     assert "gridctl history export" in refused.stderr
     endless = "SELECT count(*) FROM range(100000000000) a, range(100000) b"
     for presses in ("\x03", "\x03\x03\x03"):
@@ -123,12 +123,12 @@ def test_a_wrong_select_shows_where(home: Path) -> None:
     assert "LINE 1: SELECT node, nosuch FROM nodes" in refused.stderr.splitlines()
 
 
-def test_the_schema_is_told(home: Path) -> None:
+def test_the_schema_is_printed(home: Path) -> None:
     every = data(home, "sql", "--schema")
     assert {
         "view": "incidents",
         "column": "duration_s",
-        "meaning": "from opened to closed; null where a clock was set back in between",
+        "meaning": "time from opened to closed; null if a clock was set back in between",
     }.items() <= next(c for c in every if c["column"] == "duration_s").items()
     assert {c["view"] for c in data(home, "sql", "--schema", "spares")} == {"spares"}
     gridctl(home, "sql", "--schema", "nosuch", expect=Exit.USAGE)
@@ -146,14 +146,14 @@ def test_questions_are_listed_and_answered(home: Path) -> None:
     assert found["rows"][0]["faults"] == 1
     assert found["unknown"]
     shown = gridctl(home, "ask", "mtbf").stdout
-    assert "not known:" in shown
-    assert "look at the interval" in shown
+    assert "limitations:" in shown
+    assert "check the interval" in shown
     (row,) = csv.DictReader(io.StringIO(gridctl(home, "ask", "mttr", "-o", "csv").stdout))
     assert (row["scope"], row["closed"]) == ("fleet", "1")
-    assert gridctl(home, "ask", "mttr", "--until", "2000-01-01").stderr == "nothing to count\n"
+    assert gridctl(home, "ask", "mttr", "--until", "2000-01-01").stderr == "no matching data\n"
 
 
-def test_what_explain_prints_can_be_asked(home: Path) -> None:
+def test_the_output_of_explain_runs_as_sql(home: Path) -> None:
     told = gridctl(home, "ask", "mttr", "--where", "node = 'n1'", "--explain").stdout
     assert told.startswith("-- Mean time to repair\n-- meaning: ")
     (row,) = json.loads(gridctl(home, "sql", "-o", "json", types=told).stdout)
@@ -171,7 +171,7 @@ def test_what_explain_prints_can_be_asked(home: Path) -> None:
         ("mtbf", "--where", "n1"),
     ],
 )
-def test_what_is_no_question_is_refused(home: Path, arguments: tuple[str, ...]) -> None:
+def test_an_invalid_question_is_refused(home: Path, arguments: tuple[str, ...]) -> None:
     refused = gridctl(home, "ask", *arguments, expect=Exit.USAGE)
     assert (refused.stdout, refused.stderr.count("\n")) == ("", 1)
 
@@ -192,7 +192,7 @@ def test_a_site_s_question_and_a_broken_one(home: Path) -> None:
     assert data(home, "ask", "ours")["rows"] == [{"n": 1}]
     assert "\x1b" not in gridctl(home, "ask", "ours", "--explain").stdout + gridctl(home, "ask").stdout
     (folder / "broken.sql").write_text("SELECT 1")
-    assert "its header lacks title" in gridctl(home, "ask", expect=Exit.USAGE).stderr
+    assert "the header is missing title" in gridctl(home, "ask", expect=Exit.USAGE).stderr
     (folder / "broken.sql").unlink()
 
 

@@ -30,7 +30,7 @@ def fleet() -> Iterator[SwapFleet]:
 
 
 @pytest.mark.quick
-def test_what_nodes_are_is_in_the_history(fleet: SwapFleet) -> None:
+def test_node_facts_are_in_the_history(fleet: SwapFleet) -> None:
     gridctl(fleet.root, "nodes")
     query = "SELECT node, rack, serial, spare FROM nodes WHERE serial IS NOT NULL ORDER BY node"
     wait_for("facts of both nodes", lambda: len(data(fleet.root, "sql", query)) == 2)
@@ -59,7 +59,7 @@ READING = [
 
 
 @pytest.mark.parametrize("command", READING)
-def test_a_reading_command_has_four_forms(fleet: SwapFleet, command: str) -> None:
+def test_a_read_only_command_has_four_output_formats(fleet: SwapFleet, command: str) -> None:
     arguments = command.split()
     shown = gridctl(fleet.root, *arguments)
     rows = list(csv.DictReader(io.StringIO(gridctl(fleet.root, *arguments, "-o", "csv").stdout)))
@@ -95,8 +95,11 @@ def test_where_leaves_the_rows_that_match(fleet: SwapFleet) -> None:
     assert [its["node"] for its in data(fleet.root, "risk", "--where", "node=n1 & index<=100")] == ["n1"]
     assert {row["preempt"] for row in data(fleet.root, "policy", "list", "--where", "preempt=yes")} == {"yes"}
     none = gridctl(fleet.root, "nodes", "--where", "state=nosuch")
-    assert (none.stdout, none.stderr) == ("", "none of 2 matches state=nosuch\n")
-    for wrong, said in (("stat=ready", "no column 'stat'; there are: name, state, rack"), ("[n", "no regex")):
+    assert (none.stdout, none.stderr) == ("", "no match for state=nosuch in 2 rows\n")
+    for wrong, said in (
+        ("stat=ready", "unknown column 'stat'; columns: name, state, rack"),
+        ("[n", "invalid regex"),
+    ):
         told = gridctl(fleet.root, "nodes", "--where", wrong, expect=Exit.USAGE)
         assert (told.stdout, told.stderr.count("\n")) == ("", 1)
         assert said in told.stderr
@@ -124,7 +127,7 @@ def test_where_leaves_the_rows_that_match(fleet: SwapFleet) -> None:
         ("uncordon n1 --yes", Exit.USAGE),
     ],
 )
-def test_every_no_has_its_exit_code(fleet: SwapFleet, command: str, code: Exit) -> None:
+def test_every_refusal_has_its_exit_code(fleet: SwapFleet, command: str, code: Exit) -> None:
     done = gridctl(fleet.root, *command.split(), expect=code)
     assert done.stdout == ""
     assert done.stderr
@@ -153,7 +156,7 @@ def test_every_no_has_its_exit_code(fleet: SwapFleet, command: str, code: Exit) 
         ([HOSTILE], Exit.USAGE),
     ],
 )
-def test_what_somebody_typed_is_shown_in_an_error_and_never_obeyed(
+def test_control_characters_in_arguments_are_escaped_in_errors(
     fleet: SwapFleet, arguments: list[str], code: Exit
 ) -> None:
     said = gridctl(fleet.root, *arguments, expect=code).stderr
@@ -193,7 +196,7 @@ def test_a_freeze_that_misses_a_node_says_so_and_is_passed_on(fleet: SwapFleet) 
     gridctl(fleet.root, "thaw", "--yes", "--reason", "over")
 
 
-def test_a_freeze_that_an_agent_cannot_write_is_in_force_and_passed_on_until_it_is(fleet: SwapFleet) -> None:
+def test_a_freeze_that_an_agent_cannot_save_holds_and_is_resent_until_saved(fleet: SwapFleet) -> None:
     agent = fleet.agents["n2"]
     in_the_way = agent.home / "freeze.json" / "in the way"
     (agent.home / "freeze.json").unlink(missing_ok=True)
@@ -210,17 +213,17 @@ def test_a_freeze_that_an_agent_cannot_write_is_in_force_and_passed_on_until_it_
         return [record for record in records if record.data.get("event") == "freeze"]
 
     done = gridctl(fleet.root, "freeze", "--yes", "--reason", "a test", "-o", "json", expect=Exit.UNKNOWN)
-    assert "NOT on n2, or not for good" in done.stderr
-    assert "a restart of this agent would undo it" in json.loads(done.stdout)[1]["answer"]
+    assert "NOT on n2, or not persistently" in done.stderr
+    assert "an agent restart would undo it" in json.loads(done.stdout)[1]["answer"]
     assert frozen(fleet) == [["fleet"], ["fleet"]]
     wait_for("it is passed on again and again", lambda: len(freezes()) > 2)
-    assert relayed() == [["n2"]], "what is known already is not written down again"
+    assert relayed() == [["n2"]], "an unchanged result is not journaled again"
     shutil.rmtree(in_the_way.parent)
     wait_for("the agent has written it", lambda: relayed() == [["n2"], []])
     gridctl(fleet.root, "thaw", "--yes", "--reason", "over")
 
 
-def test_a_slip_at_the_gate_changes_nothing(fleet: SwapFleet) -> None:
+def test_a_typo_in_the_confirmation_changes_nothing(fleet: SwapFleet) -> None:
     person = OnTerminal(fleet.root, "freeze")
     person.sees("name: ")
     person.types("flet")
@@ -228,7 +231,7 @@ def test_a_slip_at_the_gate_changes_nothing(fleet: SwapFleet) -> None:
     assert frozen(fleet) == [[], []]
 
 
-def test_what_a_node_says_cannot_act_on_the_terminal(fleet: SwapFleet) -> None:
+def test_control_characters_from_a_node_are_escaped(fleet: SwapFleet) -> None:
     agent = fleet.agents["n2"].client()
     agent.lease(fence=1000)
     agent.op("node.cordon", {"reason": HOSTILE}, fence=1000)
@@ -239,7 +242,9 @@ def test_what_a_node_says_cannot_act_on_the_terminal(fleet: SwapFleet) -> None:
     assert "\x07" not in person.screen
     assert r"\x1b" in person.screen
     assert len(person.screen.splitlines()) == 3
-    assert data(fleet.root, "nodes", "n2")[0]["status"]["cordon_reason"] == HOSTILE, "data stays what it is"
+    assert data(fleet.root, "nodes", "n2")[0]["status"]["cordon_reason"] == HOSTILE, (
+        "JSON keeps the raw value"
+    )
     agent.op("node.uncordon", fence=1000)
     agent.lease(fence=1000, ttl_s=0)
 
@@ -251,7 +256,7 @@ def test_somebody_elses_cordon_is_not_lifted(fleet: SwapFleet) -> None:
     agent.lease(fence=2000, ttl_s=0)
     wait_for("the controller sees it", lambda: data(fleet.root, "nodes", "n2")[0]["status"]["cordoned"])
     said = gridctl(fleet.root, "uncordon", "n2", "--yes", "--reason", "x", expect=Exit.REFUSED).stderr
-    assert "only scheduler lifts that" in said
+    assert "only scheduler can uncordon it" in said
     agent.lease(fence=3000)
     agent.op("node.uncordon", {"owner": "scheduler"}, fence=3000)
     agent.lease(fence=3000, ttl_s=0)
@@ -316,7 +321,7 @@ def test_a_controller_that_hangs_is_named_and_does_not_hold_up_a_freeze(fleet: S
             looked = both.submit(gridctl, fleet.root, "nodes", expect=Exit.UNKNOWN)
             stopped = both.submit(gridctl, fleet.root, "freeze", "--yes", "--reason", "a test")
         assert f"kill -CONT {pid}" in looked.result().stderr
-        assert "it goes from here to the agents instead" in stopped.result().stderr
+        assert "sending the freeze directly to the agents" in stopped.result().stderr
         assert frozen(fleet) == [["fleet"], ["fleet"]]
     finally:
         os.kill(pid, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""The console line by line: in a pipe, and on a terminal that can nothing."""
+"""The line-based console: in a pipe, and on a dumb terminal."""
 
 from collections.abc import Iterator
 
@@ -18,7 +18,7 @@ def fleet() -> Iterator[SwapFleet]:
 
 
 @pytest.mark.quick
-def test_words_of_the_console_and_commands_in_a_pipe(fleet: SwapFleet) -> None:
+def test_console_commands_and_cli_commands_work_in_a_pipe(fleet: SwapFleet) -> None:
     typed = "\n".join(
         ["nodes", "nodes name=n2", "node n1", "incidents", "", "policy show 79", "nodes grue>1", "node n9",
          "gridctl fleet", "freeze fleet", "say 'x", "help", "quit", "nodes"]
@@ -26,13 +26,13 @@ def test_words_of_the_console_and_commands_in_a_pipe(fleet: SwapFleet) -> None:
     done = gridctl(fleet.root, "tui", "--plain", types=typed)
     assert "\x1b" not in done.stdout + done.stderr
     assert done.stdout.count("n2 ") >= 2
-    assert "the GPU has left the PCIe bus" in done.stdout
-    assert "anything else is a command of gridctl" in done.stdout
+    assert "the GPU has fallen off the PCIe bus" in done.stdout
+    assert "other input runs as a gridctl command" in done.stdout
     for said in (
         "filter, character",
-        "ended with 2",
-        "ended with 4",
-        "nobody to ask",
+        "exit code 2",
+        "exit code 4",
+        "cannot prompt",
         "No closing quotation",
     ):
         assert said in done.stderr, done.stderr
@@ -40,11 +40,11 @@ def test_words_of_the_console_and_commands_in_a_pipe(fleet: SwapFleet) -> None:
 
 
 def test_the_end_of_the_input_ends_it(fleet: SwapFleet) -> None:
-    assert "n1 " in gridctl(fleet.root, "tui", "--plain", types="nodes").stdout, "the last line needs no end"
+    assert "n1 " in gridctl(fleet.root, "tui", "--plain", types="nodes").stdout, "a final newline is optional"
     gridctl(fleet.root, "tui", "--plain", types="")
 
 
-def test_a_terminal_that_can_nothing_asks_before_it_acts(fleet: SwapFleet) -> None:
+def test_a_dumb_terminal_asks_for_confirmation(fleet: SwapFleet) -> None:
     terminal = OnTerminal(fleet.root, "tui", "--plain", TERM="dumb")
     terminal.sees(r"gridctl> ")
     terminal.types("freeze fleet")
@@ -64,7 +64,7 @@ def test_a_terminal_that_can_nothing_asks_before_it_acts(fleet: SwapFleet) -> No
     [("run r-1", "run show r-1"), ("run abort r-1", "run abort r-1"), ("incident i-1", "incident show i-1"),
      ("gridctl", ""), ("runs", "run list"), ("nodes risk>60 & rack~=r1", "nodes --where risk>60 & rack~=r1")],
 )  # fmt: skip
-def test_what_words_stand_for(typed: str, meant: str) -> None:
+def test_console_commands_map_to_cli_commands(typed: str, meant: str) -> None:
     assert " ".join(command(typed.split())) == meant
 
 

@@ -1,6 +1,6 @@
-"""What the facts of real agents forbid, asked on the command line; nothing changes at any of them.
+"""Commands that are refused because of what real agents report; no agent's state changes.
 
-Ranks and spares are sessions without torch: every one of these refusals comes before one is asked.
+Ranks and spares are sessions without torch: every one of these refusals comes before any of them is queried.
 """
 
 import shutil
@@ -21,7 +21,7 @@ from support.fleets.command_line import gridctl
 from support.fleets.swap_fleet import JOB, SwapFleet, swap_fleet
 from support.services.trust_parties import forge
 
-#: Members of a status that change by themselves.
+#: Status fields that change by themselves.
 PASSING = {"now_unix_s", "stream_seq", "complete"}
 SKEW_S = 3600
 
@@ -49,7 +49,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwapFleet]:
 
 
 def change(agent: Agent, old: str, new: str) -> None:
-    """Starts the agent anew with another configuration."""
+    """Restart the agent with a changed configuration."""
     agent.end()
     config = agent.home / "agent.toml"
     text = config.read_text()
@@ -59,14 +59,14 @@ def change(agent: Agent, old: str, new: str) -> None:
 
 
 def other_clock(folder: Path) -> Path:
-    """A folder in whose company Python's wall clock is an hour ahead."""
+    """Return a folder that, on PYTHONPATH, sets Python's wall clock an hour ahead."""
     text = f"import time\n\nright = time.time\ntime.time = lambda: right() + {SKEW_S}\n"
     (folder / "sitecustomize.py").write_text(text)
     return folder
 
 
 def told(fleet: SwapFleet) -> dict[str, Any]:
-    """All that the agents say of themselves, and all that they have written down."""
+    """Return every agent's status and journal."""
     found: dict[str, Any] = {}
     for name, agent in fleet.agents.items():
         status = msgspec.to_builtins(agent.client().status())
@@ -79,10 +79,10 @@ def told(fleet: SwapFleet) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("spare", "policy", "words"),
     [
-        ("twin", "", "the spare on twin is on the machine of n2 (both say chassis serial SN-n2)"),
+        ("twin", "", "the spare on twin is on the same machine as n2 (both report chassis serial SN-n2)"),
         ("n2", "", "no spare"),
-        ("driver560", "", "driver560 runs driver 560, n2 555: the policy asks for the same"),
-        ("rack9", "require_same_rack = true", "rack9 stands in rack r9, n2 in r1"),
+        ("driver560", "", "driver560 runs driver 560, n2 555: the policy requires the same"),
+        ("rack9", "require_same_rack = true", "rack9 is in rack r9, n2 in r1"),
         ("h200", "", "h200 has GPUs of model H200, n2 of unknown"),
         ("late", "", "the clock of late is +3"),
         ("rack9", "require_attestation = true", "n2 is not_attested"),
@@ -103,12 +103,12 @@ def test_a_plan_is_refused_and_nothing_has_changed(
 @pytest.mark.parametrize(
     ("who", "words"),
     [
-        ("stranger", "shows no certificate that this home's CA vouches for"),
-        ("late", "has expired, a new one comes from `gridctl grant`"),
-        ("early", "is not valid yet, or the clock is wrong here"),
+        ("stranger", "has no certificate that verifies against this home's CA"),
+        ("late", "has expired; get a new one with `gridctl grant`"),
+        ("early", "is not valid yet, or the local clock is wrong"),
     ],
 )
-def test_a_certificate_that_no_agent_takes_is_named_and_not_the_network(
+def test_a_rejected_certificate_is_reported_as_such_and_not_as_a_network_error(
     fleet: SwapFleet, tmp_path: Path, who: str, words: str
 ) -> None:
     if who == "stranger":

@@ -1,4 +1,4 @@
-"""A whole hand-over from the command line, as a person on a terminal and as a script go through it."""
+"""A whole handover from the command line, by a person on a terminal and by a script."""
 
 import csv
 import io
@@ -13,7 +13,7 @@ from support.fleets.swap_fleet import parked, swap_fleet, training
 
 
 def looks_at_its_report(home: Path, incident: str) -> None:
-    """Reads it, says what the incident was, and finds that in the page."""
+    """Read the report, close the incident with a verdict, and find the verdict in the HTML report."""
     shown = gridctl(home, "incident", "report", incident).stdout
     for words in ("corrected errors climb", "parameters", "uncordon n2", "before step"):
         assert words in shown, words
@@ -41,7 +41,7 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
 
         first = data(root, "swap", "plan", "n2", "--to", "n4")
         plan = data(root, "swap", "plan", "n2", "--to", "n4")
-        assert plan["incident"] == first["incident"], "one wish is one incident"
+        assert plan["incident"] == first["incident"], "the same request reuses its incident"
         assert [move["target"]["node"] for move in plan["moves"]] == ["n4"]
         rows = csv.DictReader(
             io.StringIO(gridctl(root, "swap", "apply", plan["id"], "--dry-run", "-o", "csv").stdout)
@@ -72,7 +72,7 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
         for again, words in (
             (["swap", "apply", plan["id"]], f"was applied as run {run['id']}"),
             (["run", "rollback", run["id"]], "was committed and is done"),
-            (["run", "abort", run["id"]], "the way back is a new hand-over"),
+            (["run", "abort", run["id"]], "to reverse it, start a new handover"),
         ):
             said = gridctl(root, *again, "--yes", "--reason", "a second time", expect=Exit.REFUSED).stderr
             assert words in said

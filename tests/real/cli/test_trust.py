@@ -38,7 +38,7 @@ def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def end_controllers(folder: Path) -> None:
-    """Of all homes below it; returns when they have ended."""
+    """Stop the controllers of all homes below `folder` and wait until they have exited."""
     for lock in folder.rglob("controller.lock"):
         with contextlib.suppress(ProcessLookupError, ValueError):
             os.kill(int(lock.read_text()), signal.SIGTERM)
@@ -90,9 +90,9 @@ def serials(home: Path) -> list[str]:
 
 @pytest.mark.parametrize(
     ("typed", "why"),
-    [("", "is empty"), ("short\n", "at least 12 characters"), ("\udcff" * 12, "no UTF-8 text")],
+    [("", "is empty"), ("short\n", "at least 12 characters"), ("\udcff" * 12, "is not UTF-8")],
 )
-def test_what_is_no_passphrase(home: Path, typed: str, why: str) -> None:
+def test_an_invalid_passphrase_is_refused(home: Path, typed: str, why: str) -> None:
     secret = home / "passphrase"
     secret.write_bytes(typed.encode(errors="surrogateescape"))
     secret.chmod(0o600)
@@ -100,20 +100,20 @@ def test_what_is_no_passphrase(home: Path, typed: str, why: str) -> None:
     assert list(home.iterdir()) == [secret]
 
 
-def test_a_colleague_may_look_until_that_is_taken_back(home: Path) -> None:
+def test_a_viewer_certificate_is_granted_and_revoked(home: Path) -> None:
     make_fleet(home)
     his = home / "his"
     given = ["grant", "bob", str(his / "trust"), "--yes", "--reason", "on call"]
     assert "7 to 90" in gridctl(home, *given, "--days", "1000", expect=Exit.USAGE).stderr
     serial = gridctl(home, *given).stdout.strip()
-    assert "is there already" in gridctl(home, *given, expect=Exit.ERROR).stderr
+    assert "already exists" in gridctl(home, *given, expect=Exit.ERROR).stderr
     assert (his / "trust/operator.key").stat().st_mode & 0o777 == 0o600
     (his / "fleet.toml").write_text((home / "fleet.toml").read_text())
     assert {check["what"]: check["state"] for check in data(his, "doctor")}["trust"] == "ok"
     refused = gridctl(his, "freeze", "--yes", "--reason", "a try", expect=Exit.REFUSED)
     assert "viewer bob" in refused.stderr
     denied = gridctl(his, "grant", "eve", str(his / "eve"), "--yes", "--reason", "x", expect=Exit.ERROR)
-    assert "in the home where `gridctl init` ran" in denied.stderr
+    assert "in the home where `gridctl init` was run" in denied.stderr
     assert gridctl(home, "revoke", "viewer/bob", "--yes", "--reason", "he left").stdout.split() == [serial]
     told = [(act.what, act.target, act.reason, act.serials) for _, act in read_acts(home / "trust")]
     assert told[1:] == [
@@ -122,16 +122,16 @@ def test_a_colleague_may_look_until_that_is_taken_back(home: Path) -> None:
     ]
 
 
-def test_nobody_grants_to_himself(home: Path) -> None:
+def test_a_grant_of_ones_own_identity_is_refused(home: Path) -> None:
     make_fleet(home)
     me = own_identity(home / "trust")
     given = ["grant", me.name, str(home / "mine"), "--yes", "--reason", "a second laptop"]
-    assert "is you" in gridctl(home, *given, "--role", "operator", expect=Exit.ERROR).stderr
+    assert "is your own identity" in gridctl(home, *given, "--role", "operator", expect=Exit.ERROR).stderr
     assert not (home / "mine").exists()
     gridctl(home, *given)
 
 
-def test_the_journal_has_every_act_once_whoever_restarts(home: Path) -> None:
+def test_every_trust_action_is_journaled_once_across_restarts(home: Path) -> None:
     make_fleet(home)
     token = data(
         home, "enroll", "n1", "--address", "127.0.0.9:7001", "--controller", "https://127.0.0.1:7000"
@@ -193,7 +193,7 @@ def test_a_controller_whose_home_is_deleted_ends(home: Path) -> None:
     wait_for("the controller ends", ended)
 
 
-def test_the_doctor_ends_with_7_where_something_must_be_put_right(home: Path) -> None:
+def test_the_doctor_exits_with_7_if_something_needs_fixing(home: Path) -> None:
     make_fleet(home)
     (home / "trust/operator.key").chmod(0o644)
     done = gridctl(home, "doctor", expect=Exit.NOT_VERIFIED)
@@ -215,7 +215,7 @@ def test_a_node_joins_is_seen_and_is_revoked(home: Path) -> None:
             wait_for("the controller sees it", lambda: data(home, "nodes", "n1")[0]["reachable"])
             serials = gridctl(home, "revoke", "n1", "--yes", "--reason", "stolen").stdout.split()
             assert len(serials) == 1
-            wait_for("its certificate counts no more", lambda: not data(home, "nodes", "n1")[0]["reachable"])
+            wait_for("its certificate is rejected", lambda: not data(home, "nodes", "n1")[0]["reachable"])
         finally:
             serving.terminate()
     watchman.interrupts()

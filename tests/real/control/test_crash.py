@@ -39,14 +39,14 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[SwapFleet]:
 
 
 def started(fleet: SwapFleet, client: Client) -> tuple[Plan, Run, Iterator[Record]]:
-    """A run in hand, and the journal's records from its start on."""
+    """Start a run; also return the journal's records from its start on."""
     plan = client.plan(Request(node="n2", who="ann"))
     tail = Tail(fleet.home.journal, client.health()["journal_seq"])
     return plan, client.apply(plan.id, gate(plan)), records(tail)
 
 
 def moved_once(fleet: SwapFleet, client: Client, run: Run) -> None:
-    """Rank 1 trains on n4, and no agent did anything of the run twice."""
+    """Check that rank 1 trains on n4, and that no agent ran an operation twice."""
     job = training(client, step=max(fleet.steps(0)) + 5)
     assert (job.epoch, job.ranks[1].node) == (1, "n4")
     for node in fleet.agents:
@@ -55,13 +55,13 @@ def moved_once(fleet: SwapFleet, client: Client, run: Run) -> None:
 
 
 def ops(fleet: SwapFleet, node: str) -> list[str]:
-    """The operations that a node has accepted, by id."""
+    """Return the ids of the operations that a node has accepted."""
     found = [record.data for record in read(fleet.agents[node].home / "ops") if record.kind == "step"]
     return [data["request"]["id"] for data in found if data["event"] == "accepted"]
 
 
 def untouched(fleet: SwapFleet, client: Client) -> None:
-    """The old members train on in the old epoch and the node is as it was."""
+    """Check that the original ranks still train in generation 0 and that n2 is not cordoned."""
     job = training(client, step=max(fleet.steps(0)) + 5)
     assert (job.epoch, [rank.node for rank in job.ranks]) == (0, ["n1", "n2", "n3"])
     assert fleet.agents["n2"].client().status().cordoned is False
@@ -77,19 +77,19 @@ def test_a_controller_killed_three_times_in_one_run_does_nothing_twice(fleet: Sw
         client = fleet.kill_controller()
         found = client.get("run", run.id, Run)
         assert found.state == "interrupted"
-        with pytest.raises(Refused, match="wait for its end, or end it"):
+        with pytest.raises(Refused, match="wait for it to finish, or end it"):
             client.apply(second.id, gate(second))
         client.resume(run.id, YES)
     found = ended(client, run.id)
     assert found.state == "done", found
     moved_once(fleet, client, run)
-    with pytest.raises(Refused, match="a new hand-over"):
+    with pytest.raises(Refused, match="a new handover"):
         client.rollback(run.id, YES)
     fleet.finish_job()
     assert verify(fleet.home.journal).ok
 
 
-def test_a_run_of_its_own_is_resumed_by_each_next_controller_and_does_nothing_twice(
+def test_an_automatic_run_is_resumed_by_each_new_controller_and_does_nothing_twice(
     fleet: SwapFleet,
 ) -> None:
     fleet.home.policy_file.write_text("auto = true\n")
@@ -110,7 +110,7 @@ def test_a_run_of_its_own_is_resumed_by_each_next_controller_and_does_nothing_tw
     assert verify(fleet.home.journal).ok
 
 
-def test_an_abort_before_the_cut_leaves_everything_as_it_was(fleet: SwapFleet) -> None:
+def test_an_abort_before_the_cutover_changes_nothing(fleet: SwapFleet) -> None:
     client = fleet.controller()
     plan, run, journal = started(fleet, client)
     until(journal, "specialise")
@@ -130,8 +130,8 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     until(journal, "join")
     fleet.home.policy_file.write_text("auto = true\n")
     client = fleet.kill_controller()
-    wait_for("it is told that the run waits", lambda: waits(client, run))
-    assert client.get("run", run.id, Run).state == "interrupted", "a person began it"
+    wait_for("the timeline says that the run is waiting", lambda: waits(client, run))
+    assert client.get("run", run.id, Run).state == "interrupted", "an operator started it"
     client.rollback(run.id, YES)
     found = ended(client, run.id)
     assert found.state == "rolled-back", found
@@ -140,7 +140,7 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
 
 
 @pytest.mark.parametrize("fleet", [True], indirect=True, ids=["executed"])  # as the agent starts a spare
-def test_a_spare_that_dies_turns_the_run_back_and_the_next_plan_works(fleet: SwapFleet) -> None:
+def test_the_death_of_the_spare_rolls_the_run_back_and_the_next_plan_works(fleet: SwapFleet) -> None:
     client = fleet.controller()
     plan, run, journal = started(fleet, client)
     until(journal, "join")
@@ -171,7 +171,7 @@ def test_a_rank_that_never_acknowledges_ends_in_an_abort(fleet: SwapFleet) -> No
     fleet.finish_job()
 
 
-def test_the_death_of_the_chair_s_agent_does_not_reach_into_the_cut(fleet: SwapFleet) -> None:
+def test_the_cutover_is_consistent_when_the_coordinators_agent_dies(fleet: SwapFleet) -> None:
     client = fleet.controller()
     plan, run, journal = started(fleet, client)
     agent = fleet.agents[plan.chair.node]

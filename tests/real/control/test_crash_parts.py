@@ -1,4 +1,4 @@
-"""What a killed agent leaves undone, seen from both ends of its socket."""
+"""Requests that are pending when an agent is killed, seen from both ends of its socket."""
 
 import signal
 import socket
@@ -31,7 +31,7 @@ def messages(connection: socket.socket) -> Iterator[wire.Message]:
 
 
 @pytest.mark.quick
-def test_what_a_dying_agent_was_asked_fails_at_once_and_the_link_finds_the_next_agent() -> None:
+def test_a_request_to_a_dying_agent_fails_at_once_and_the_link_reconnects() -> None:
     with tempfile.TemporaryDirectory(prefix="g") as folder, ThreadPoolExecutor(1) as pool:
         path = Path(folder) / "agent.sock"
         server = socket.socket(socket.AF_UNIX)
@@ -44,7 +44,7 @@ def test_what_a_dying_agent_was_asked_fails_at_once_and_the_link_finds_the_next_
         asked = pool.submit(link.request, "meet", {}, 10 * DEADLINE_S)
         next(m for m in messages(connection) if isinstance(m, wire.Ask))
         connection.close()
-        with pytest.raises(LinkError, match="ended meanwhile"):
+        with pytest.raises(LinkError, match="exited before replying"):
             asked.result(DEADLINE_S)
         connection, _ = server.accept()
         assert isinstance(next(messages(connection)), wire.Hello)
@@ -53,7 +53,7 @@ def test_what_a_dying_agent_was_asked_fails_at_once_and_the_link_finds_the_next_
         server.close()
 
 
-def test_a_new_agent_does_not_say_of_a_session_that_it_is_gone_before_it_can_be_back(world: Fleet) -> None:
+def test_a_restarted_agent_lets_sessions_reconnect_before_reporting_them_missing(world: Fleet) -> None:
     agent = world.agent("n1").start()
     client = agent.client()
     client.lease()

@@ -29,5 +29,5 @@ def fleet() -> Iterator[CrashFleet]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("point", "victim"), CELLS, ids=lambda word: word.replace(" ", "-"))
-def test_somebody_is_killed_in_a_swap(fleet: CrashFleet, point: str, victim: str) -> None:
+def test_a_process_is_killed_during_a_swap(fleet: CrashFleet, point: str, victim: str) -> None:
     Cell(fleet, next(p for p in POINTS if p.id == point), victim).check()

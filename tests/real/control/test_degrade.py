@@ -1,4 +1,4 @@
-"""Between healthy and swapped: shares of a real job, and power limits through the real nvidia-ml-py."""
+"""`gridctl degrade`: uneven batch shares in a real job, and power limits through the real nvidia-ml-py."""
 
 import signal
 
@@ -17,7 +17,7 @@ __all__ = ["library", "stub"]  # fixtures
 
 
 def shares(it: Drill) -> list[list[int]]:
-    """By step and rank. In each the gradient must have been the exact one."""
+    """Return the micro-batch counts by step and rank, and check that every gradient was exact."""
     it.hold()
     ranks = [(it.run.folder / f"shares-{rank}.txt").read_text().splitlines() for rank in range(3)]
     it.release()
@@ -26,16 +26,16 @@ def shares(it: Drill) -> list[list[int]]:
 
 
 @pytest.mark.quick
-def test_a_slow_rank_gets_less_and_the_gradient_stays_exact(crashing: CrashFleet) -> None:
+def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(crashing: CrashFleet) -> None:
     with drill(crashing, Job("-", script="portioned.py"), spares=2, policy="watch_steps = 2\n") as it:
         command = (it.home.state, "degrade", "shares", it.run.name)
-        assert "expected loss of throughput" in gridctl(*command, "--rank", "1", "--dry-run").stdout
+        assert "expected throughput loss" in gridctl(*command, "--rank", "1", "--dry-run").stdout
         assert shares(it)[-1] == [4, 4, 4]
         gridctl(*command, "--rank", "1", "--speed", "0.4", *YES)
         assert shares(it)[-1] == [5, 2, 5]
         shown = (it.home.state, "jobs", it.run.name)
         wait_for("it is shown", lambda: "rank 1 has 2 micro-batches" in gridctl(*shown).stdout)
-        it.do(node="n1")  # the rank that was told
+        it.do(node="n1")  # the rank that received the request
         assert shares(it)[-1] == [5, 2, 5]
         it.hold()
         it.kill(2)
@@ -49,7 +49,7 @@ def test_a_slow_rank_gets_less_and_the_gradient_stays_exact(crashing: CrashFleet
         gridctl(*command, "--restore", *YES, expect=Exit.REFUSED)
 
 
-def test_a_power_cap_is_of_all_or_none_and_is_restored_after_a_restart(stub: Stub) -> None:
+def test_a_power_cap_applies_to_all_gpus_or_none_and_is_restored_after_a_restart(stub: Stub) -> None:
     def limits_w() -> list[float]:
         return [int(stub.lines(f"{gpu}/power_limit_mw")[0]) / 1000 for gpu in range(2)]
 
@@ -59,12 +59,12 @@ def test_a_power_cap_is_of_all_or_none_and_is_restored_after_a_restart(stub: Stu
         stub.set(f"{gpu}/power_mw", 600_000)
     with site_of(1) as site:
         site.reconfigure("n1", "rack =", 'sources = ["nvml"]\nrack =')
-        wait_for("both are heard of", lambda: site.data("topology")[0]["power_w"] == 1200)
+        wait_for("both GPUs report their power", lambda: site.data("topology")[0]["power_w"] == 1200)
         cap = ("degrade", "power", "n1", "--watts")
-        assert "throughput: 21% to 50%" in gridctl(site.home.state, *cap, "300", "--dry-run").stdout
-        assert "from 200 to 700 W" in site.do(*cap, "100", expect=Exit.RUN_ABORTED)
+        assert "throughput loss: 21% to 50%" in gridctl(site.home.state, *cap, "300", "--dry-run").stdout
+        assert "between 200 and 700 W" in site.do(*cap, "100", expect=Exit.RUN_ABORTED)
         stub.set("1/set_limit", "!4")
-        assert "only root" in site.do(*cap, "300", expect=Exit.RUN_ABORTED)
+        assert "requires root" in site.do(*cap, "300", expect=Exit.RUN_ABORTED)
         assert limits_w() == [700, 650]
         stub.clear("1/set_limit")
         site.do(*cap, "400")
@@ -72,6 +72,6 @@ def test_a_power_cap_is_of_all_or_none_and_is_restored_after_a_restart(stub: Stu
         assert limits_w() == [300, 300]
         site.fleet.node(1).end(signal.SIGKILL)
         site.reconfigure("n1", "", "")
-        stub.set("0/power_limit_mw", 500_000)  # somebody else's
+        stub.set("0/power_limit_mw", 500_000)  # set by someone else
         site.do("degrade", "power", "n1", "--restore")
         assert (limits_w(), site.fleet.node(1).client().status().power_caps) == ([500, 650], [])

@@ -1,4 +1,4 @@
-"""What people do to an incident, through a real controller, while detection goes on."""
+"""Operator actions on an incident, through a real controller, while detection continues."""
 
 import json
 import random
@@ -41,7 +41,7 @@ def kernel_log(fleet: SwapFleet) -> Path:
 
 
 def fails(fleet: SwapFleet, gpu: int, xid: int = 63) -> None:
-    """The node's kernel says that a GPU fails."""
+    """Write an Xid for a GPU to the node's kernel log."""
     stamp = f"Dec  1 01:31:{gpu:02d} n1 kernel: [ 1000.{gpu:06d}]"
     with kernel_log(fleet).open("a") as log:
         log.write(f"{stamp} NVRM: Xid (PCI:0000:{gpu:02x}:00): {xid}, pid=1, name=x, Row remapping event\n")
@@ -52,7 +52,7 @@ def open_ones(fleet: SwapFleet) -> list[Incident]:
 
 
 def begin(fleet: SwapFleet, gpu: int) -> Incident:
-    """A fresh incident."""
+    """Close all open incidents and cause a new one."""
     for old in open_ones(fleet):
         gridctl(fleet.root, "incident", "close", old.id, "--verdict", "unknown", *YES)
     fails(fleet, gpu)
@@ -60,7 +60,7 @@ def begin(fleet: SwapFleet, gpu: int) -> Incident:
 
 
 @pytest.mark.quick
-def test_an_incident_from_its_first_line_to_its_verdict(fleet: SwapFleet) -> None:
+def test_an_incident_from_its_first_log_line_to_its_verdict(fleet: SwapFleet) -> None:
     root, name = fleet.root, begin(fleet, 1).id
     assert data(root, "incidents")[0]["acked_by"] == ""
     gridctl(root, "incident", "ack", name, "--yes", "--reason", "on it")
@@ -79,7 +79,7 @@ def test_an_incident_from_its_first_line_to_its_verdict(fleet: SwapFleet) -> Non
     assert (more.id, more.acked_by) == (name, who)
     gridctl(root, "incident", "close", name, "--verdict", "false-alarm", "--yes", "--reason", "a bad cable")
     fails(fleet, 3)
-    (fresh,) = wait_for("what comes then opens another", lambda: open_ones(fleet))
+    (fresh,) = wait_for("a later finding opens another incident", lambda: open_ones(fleet))
     assert fresh.id != name
     told = data(root, "incident", "show", name)
     assert (told["state"], told["verdict"]) == ("closed", "false_alarm")
@@ -95,7 +95,7 @@ def test_an_incident_from_its_first_line_to_its_verdict(fleet: SwapFleet) -> Non
     assert "Xid 63" in text
 
 
-def test_the_same_twice_is_once(fleet: SwapFleet) -> None:
+def test_repeating_an_action_writes_nothing_more(fleet: SwapFleet) -> None:
     root, name = fleet.root, begin(fleet, 4).id
 
     def twice(*arguments: str) -> None:
@@ -115,7 +115,7 @@ def test_the_same_twice_is_once(fleet: SwapFleet) -> None:
     gridctl(root, "incident", "merge", other, "--into", name, *YES, expect=Exit.REFUSED)
 
 
-def test_two_people_at_once_and_a_controller_that_is_killed_lose_nothing(fleet: SwapFleet) -> None:
+def test_no_action_is_lost_with_two_operators_and_a_killed_controller(fleet: SwapFleet) -> None:
     name = begin(fleet, 6).id
 
     def writes(who: str) -> None:
@@ -130,11 +130,11 @@ def test_two_people_at_once_and_a_controller_that_is_killed_lose_nothing(fleet: 
     notes = {(note["who"], note["reason"]) for note in found.notes}
     assert notes == {(who, f"word {number}") for who in ("ann", "bob") for number in range(20)}
     assert found.acked_by in ("ann", "bob")
-    assert sum("has it in hand" in moment.what for moment in found.timeline) == 2
+    assert sum("acknowledged it" in moment.what for moment in found.timeline) == 2
     assert verify(fleet.home.journal).ok
 
 
-def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) -> None:
+def test_conflicting_actions_of_two_operators_leave_a_consistent_state(fleet: SwapFleet) -> None:
     names = [begin(fleet, gpu).id for gpu in (7, 8, 9)]
     before = sum(1 for _ in read(fleet.home.journal))
 
@@ -161,7 +161,7 @@ def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) ->
     folded = Incidents()
     for record in read(fleet.home.journal):
         folded.take(record)
-    assert {name: folded.get(name) for name in names} == told, "the journal says all of it"
+    assert {name: folded.get(name) for name in names} == told, "the journal reproduces the state"
     history = {row["incident"]: row for row in History(fleet.home.journal).incidents()}
     for name, incident in told.items():
         its = history[name]
@@ -169,28 +169,28 @@ def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) ->
         assert (its["verdict"] or "", its["merged_into"] or "") == (incident.verdict, incident.merged_into)
         seen, whole = {name}, incident.merged_into
         while whole:
-            assert whole not in seen, "nothing is a part of itself"
+            assert whole not in seen, "merges form no cycle"
             seen.add(whole)
             whole = told[whole].merged_into
         assert all(told[part].merged_into == name for part in incident.merged)
         for verb, kept in (("note", incident.notes), ("link", incident.links)):
-            assert len(kept) == done.count((name, verb)), "each that was accepted, once"
+            assert len(kept) == done.count((name, verb)), "each accepted action is stored once"
     written = [record for record in read(fleet.home.journal, before) if "who" in record.data]
-    assert len(written) <= len(done), "one record an act, or none where it was so already"
+    assert len(written) <= len(done), "at most one record per action"
     assert verify(fleet.home.journal).ok
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "word"),
     [
-        (["ack", "i-zz", *YES], Exit.NOT_FOUND, "no incident i-zz"),
-        (["ack", HOSTILE, *YES], Exit.NOT_FOUND, "no incident"),
+        (["ack", "i-zz", *YES], Exit.NOT_FOUND, "unknown incident i-zz"),
+        (["ack", HOSTILE, *YES], Exit.NOT_FOUND, "unknown incident"),
         (["report", HOSTILE], Exit.NOT_FOUND, "no incident"),
         (["compare", "i-zz", "i-zz"], Exit.NOT_FOUND, "i-zz"),
         (["ack", "ID"], Exit.REFUSED, "--yes --reason"),
         (["ack", "ID", "--yes"], Exit.USAGE, "--reason"),
         (["ack", "ID", "--yes", "--reason", "  "], Exit.USAGE, "--reason"),
-        (["note", "ID", " "], Exit.REFUSED, "words"),
+        (["note", "ID", " "], Exit.REFUSED, "needs text"),
         (["link", "ID", "javascript:alert(1)", *YES], Exit.REFUSED, "https://"),
         (["close", "ID", "--verdict", "maybe", *YES], Exit.USAGE, "true-fault"),
         (["close", "ID", *YES], Exit.USAGE, "--verdict"),
@@ -198,7 +198,7 @@ def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) ->
         (["merge", "ID", "--into", "i-zz", *YES], Exit.NOT_FOUND, "i-zz"),
     ],
 )
-def test_every_no_is_clear_and_writes_nothing(
+def test_an_invalid_action_is_refused_clearly_and_writes_nothing(
     fleet: SwapFleet, arguments: list[str], code: Exit, word: str
 ) -> None:
     name = (open_ones(fleet) or [begin(fleet, 7)])[0].id
@@ -210,7 +210,7 @@ def test_every_no_is_clear_and_writes_nothing(
     assert len([r for r in read(fleet.home.journal) if "who" in r.data]) == before
 
 
-def test_a_note_of_a_megabyte_is_refused_and_says_how_much_is_taken(fleet: SwapFleet) -> None:
+def test_an_oversized_note_is_refused_and_the_limit_is_named(fleet: SwapFleet) -> None:
     name = (open_ones(fleet) or [begin(fleet, 8)])[0].id
     done = subprocess.run(
         [*COMMAND, "incident", "note", name, "-"],
@@ -224,10 +224,10 @@ def test_a_note_of_a_megabyte_is_refused_and_says_how_much_is_taken(fleet: SwapF
     assert b"65536" in done.stderr
     with pytest.raises(Refused):
         fleet.clients[-1].act(name, "note", IncidentAction(who="ann", reason="x" * (2 << 20)))
-    assert fleet.clients[-1].health()["pid"], "the controller goes on"
+    assert fleet.clients[-1].health()["pid"], "the controller is still running"
 
 
-def test_hostile_words_act_nowhere(fleet: SwapFleet) -> None:
+def test_control_characters_and_markup_are_escaped_in_all_output(fleet: SwapFleet) -> None:
     name = (open_ones(fleet) or [begin(fleet, 9)])[0].id
     gridctl(fleet.root, "incident", "note", name, "-", types=HOSTILE)
     gridctl(fleet.root, "incident", "assign", name, HOSTILE, *YES)
@@ -239,7 +239,7 @@ def test_hostile_words_act_nowhere(fleet: SwapFleet) -> None:
         assert not set(text) & set("\x1b\x07\r")
     assert "<b>ok" not in text
     told = json.loads(gridctl(fleet.root, "incident", "report", name, "-f", "json").stdout)
-    assert told["incident"]["assigned_to"] == HOSTILE, "data stays what it is"
+    assert told["incident"]["assigned_to"] == HOSTILE, "JSON keeps the raw value"
 
 
 def test_a_person_is_asked_for_a_reason(fleet: SwapFleet) -> None:
@@ -257,16 +257,16 @@ def test_read_only_changes_nothing(fleet: SwapFleet) -> None:
     gridctl(fleet.root, "--read-only", "incident", "report", name)
 
 
-def test_of_many_incidents_the_newest_are_listed_and_the_rest_is_said_to_be_there(fleet: SwapFleet) -> None:
+def test_a_limit_lists_the_newest_incidents_and_reports_the_truncation(fleet: SwapFleet) -> None:
     older, newer = begin(fleet, 21).id, begin(fleet, 22).id
     shown = gridctl(fleet.root, "incidents", "--all", "--limit", "1")
     assert newer in shown.stdout
     assert older not in shown.stdout
-    assert "the newest 1 and there are more: --limit 0 prints all" in shown.stderr
+    assert "truncated to the newest 1 incident; --limit 0 prints all" in shown.stderr
     everything = [its["id"] for its in data(fleet.root, "incidents", "--all", "--limit", "0")]
     assert everything[-2:] == [older, newer]
     (found,) = data(fleet.root, "incidents", "--all", "--limit", "1", "--where", f"id={older}")
-    assert found["id"] == older, "a filter looks through all"
+    assert found["id"] == older, "the filter applies before the limit"
     refused = fleet.clients[-1]
     with pytest.raises(Refused, match="whole number"):
         refused.view("incidents?limit=x&", Incident)

@@ -28,7 +28,7 @@ def site() -> Iterator[Site]:
 
 @pytest.fixture
 def tickets(site: Site) -> Iterator[list[Any]]:
-    """What a ticket system's webhook gets."""
+    """Collect the requests to a ticket system's webhook."""
     taken: list[Any] = []
 
     class Hook(BaseHTTPRequestHandler):
@@ -53,7 +53,7 @@ def cordoned(site: Site) -> list[str]:
 def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> None:
     with site.holding("renew"):
         name = site.begin("n[1-3]", "--max-parallel", "3")
-        wait_for("one of each rack is renewed", lambda: len(site.called("renew")) == 2)
+        wait_for("one of each rack is serviced", lambda: len(site.called("renew")) == 2)
         site.kill_controller()
         site.do("maintain", "pause", name)
         site.do("uncordon", "n1", expect=Exit.REFUSED)
@@ -65,10 +65,10 @@ def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> N
     site.do("maintain", "apply", name, expect=Exit.REFUSED)
     again = site.data("maintain", "replan", name)
     assert [visit["node"] for visit in again["visits"]] == ["n2"]
-    assert "1 renewed" in site.do("maintain", "apply", again["id"])
+    assert "1 serviced" in site.do("maintain", "apply", again["id"])
     site.until(name, "ended")
     assert (sorted(site.called("renew")), cordoned(site)) == (["n1", "n2", "n3"], [])
-    assert site.data("incidents") == [], "nobody was woken"
+    assert site.data("incidents") == [], "no incident was opened"
 
 
 def test_it_stops_at_the_end_of_its_window(site: Site) -> None:
@@ -83,8 +83,8 @@ def test_it_stops_at_the_end_of_its_window(site: Site) -> None:
     assert (site.called("renew"), cordoned(site)) == (["n1"], [])
 
 
-def test_a_node_that_fails_in_its_own_window(site: Site, tickets: list[Any]) -> None:
-    """The rest waits for a person, a ticket is opened, and no restart gives a further attempt."""
+def test_a_node_that_fails_its_acceptance_test_is_quarantined(site: Site, tickets: list[Any]) -> None:
+    """The maintenance pauses, a ticket is opened, and a controller restart grants no extra attempt."""
     (site.root / "load.n1").write_text("printf 'gpu 3 \\033[2J[b]miscomputes'; exit 1")
     name = site.begin("n[1-2]")
     assert site.until(name, "paused") == {"n1": "quarantined", "n2": "waiting"}
@@ -99,7 +99,7 @@ def test_a_node_that_fails_in_its_own_window(site: Site, tickets: list[Any]) -> 
     for _ in range(2):
         site.do(*back, expect=Exit.RUN_ABORTED)
         site.kill_controller()
-    assert "has had its 2 attempts" in site.do(*back, expect=Exit.REFUSED)
+    assert "has used up its 2 attempts" in site.do(*back, expect=Exit.REFUSED)
     assert "same machine" in site.do(*back, "--replaced", expect=Exit.REFUSED)
     site.reconfigure("n1", "SN-n1", "SN-new")
     (site.root / "load.n1").unlink()
@@ -110,22 +110,22 @@ def test_a_node_that_fails_in_its_own_window(site: Site, tickets: list[Any]) -> 
 
 
 def kernel_says(site: Site, node: str, line: str) -> None:
-    """From now on its /proc and its kernel log lie in the site's folder."""
+    """Point the node's /proc and kernel log at the site's folder, then log an Xid."""
     (site.root / "kern.log").touch()
     site.reconfigure(node, "rack =", f'sysroot = "{site.root}"\nsources = ["log:/kern.log?as=kmsg"]\nrack =')
-    wait_for("it reads", lambda: list((site.fleet.agents[node].home / "cursors").glob("*")))
+    wait_for("the agent reads the log", lambda: list((site.fleet.agents[node].home / "cursors").glob("*")))
     (site.root / "kern.log").write_text(f"NVRM: Xid (PCI:0000:1a:00): {line}\n")
 
 
 def test_a_repeat_offender_goes_into_quarantine(site: Site) -> None:
     site.home.policy_file.write_text("auto = true\n[quarantine]\nfaults_30d = 1\n")
     kernel_says(site, "n2", "79, GPU has fallen off the bus.")
-    (case,) = wait_for("it is in", lambda: site.data("quarantine", "list"))
-    assert (case["node"], case["reason"]) == ("n2", "1 faults in 30 days (gpu_lost)")
+    (case,) = wait_for("the node is quarantined", lambda: site.data("quarantine", "list"))
+    assert (case["node"], case["reason"]) == ("n2", "1 fault in 30 days (gpu_lost)")
     wait_for("its agent knows", lambda: site.fleet.node(2).client().status().quarantined)
 
 
-def test_a_repair_that_is_overdue_is_told_again(site: Site, tickets: list[Any]) -> None:
+def test_an_overdue_repair_is_escalated(site: Site, tickets: list[Any]) -> None:
     site.home.policy_file.write_text("[quarantine]\nrepair_h = 0.0001\n")
     site.do("quarantine", "add", "n2")
     wait_for("it is escalated", lambda: "after its deadline" in json.dumps(tickets))
@@ -134,10 +134,10 @@ def test_a_repair_that_is_overdue_is_told_again(site: Site, tickets: list[Any]) 
     assert not site.fleet.node(2).client().status().quarantined
 
 
-def test_work_by_hand_while_the_agent_is_away(site: Site) -> None:
-    """Who has begun may finish, also when the rest is called off."""
+def test_manual_work_while_the_agent_is_down(site: Site) -> None:
+    """Work that has started can be finished even after the maintenance is cancelled."""
     name = site.begin("n[1-2]", "--work", "replace")
-    site.says(name, "n1", "it is yours")
+    site.says(name, "n1", "ready for manual work")
     site.says(name, "n2", "after n1")
     site.do("maintain", "cancel", name)
     assert "same machine" in site.do("maintain", "done", name, "n1", expect=Exit.REFUSED)
@@ -147,14 +147,14 @@ def test_work_by_hand_while_the_agent_is_away(site: Site) -> None:
     assert (site.called("load"), site.data("incidents")) == (["n1"], [])
 
 
-def test_a_node_that_leaves_the_fleet_holds_nobody_up(site: Site) -> None:
+def test_a_node_removed_from_the_fleet_does_not_block_the_maintenance(site: Site) -> None:
     name = site.begin("n3", "--work", "repair")
-    site.says(name, "n3", "it is yours")
+    site.says(name, "n3", "ready for manual work")
     site.home.fleet_file.write_text(site.home.fleet_file.read_text().rpartition("[[node]]")[0])
     assert site.until(name, "ended") == {"n3": "left"}
 
 
-def test_an_agent_that_dies_in_the_work_leaves_its_node_out(site: Site) -> None:
+def test_a_node_whose_agent_dies_during_the_work_is_quarantined(site: Site) -> None:
     with site.holding("renew"):
         name = site.begin("n[1-2]")
         wait_for("the work begins", lambda: site.called("renew"))
@@ -166,12 +166,15 @@ def test_an_agent_that_dies_in_the_work_leaves_its_node_out(site: Site) -> None:
     assert (site.called("renew"), cordoned(site)) == (["n1"], ["n1"])
 
 
-def test_a_reset_that_was_put_off_lands_in_the_window_after_the_renewal(site: Site) -> None:
+def test_a_deferred_reset_runs_in_the_window_after_the_service(site: Site) -> None:
     boot = site.root / "proc/sys/kernel/random/boot_id"
     boot.parent.mkdir(parents=True)
     boot.write_text("boot-1\n")
     kernel_says(site, "n1", "63, Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate.")
-    wait_for("it is put off", lambda: [its for its in site.data("incidents") if its["choice"].get("action")])
+    wait_for(
+        "the reset is deferred",
+        lambda: [its for its in site.data("incidents") if its["choice"].get("action")],
+    )
     name = site.begin("n1")
     wait_for("it reboots", lambda: site.called("reboot"))
     assert (site.called("renew"), site.called("load")) == (["n1"], [])
@@ -183,8 +186,8 @@ def test_a_reset_that_was_put_off_lands_in_the_window_after_the_renewal(site: Si
 
 
 @pytest.mark.matrix
-def test_what_firmware_counts_in_the_last_moment_of_a_load_is_seen(site: Site, stub: Stub) -> None:
-    """Meanwhile n2 passes under our own load."""
+def test_an_error_counted_at_the_very_end_of_the_load_test_is_detected(site: Site, stub: Stub) -> None:
+    """Meanwhile n2 passes the built-in load test."""
     for name in ("processes", "sram_parity", "remap_unc"):
         stub.set(f"0/{name}", 0)
     site.reconfigure("n1", "rack =", 'sources = ["nvml"]\ngpus = 1\nrack =')
@@ -196,7 +199,7 @@ def test_what_firmware_counts_in_the_last_moment_of_a_load_is_seen(site: Site, s
 
 
 @pytest.mark.matrix
-def test_the_job_file_of_slurm_runs_without_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_slurm_job_script_runs_without_slurm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two ranks and a spare, whose processes are started by hand."""
     monkeypatch.chdir(site.root)
     job = Job(world=3, steps=100_000, options=("--spares", "1"))

@@ -1,4 +1,4 @@
-"""Receivers that hang, flood, trickle or are written down wrongly hold nobody up and take nothing."""
+"""Receivers that hang, flood, trickle or are misconfigured block no other receiver."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ HEADERS = b"HTTP/1.1 %d OK\r\nContent-Length: 1000000000000\r\n\r\n"
 @pytest.mark.quick
 @pytest.mark.parametrize("how", [trickles, floods])
 @pytest.mark.parametrize("status", [200, 500])
-def test_an_answer_without_an_end_is_not_read_to_its_end(
+def test_an_endless_response_body_is_not_read_in_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: Evil, status: int
 ) -> None:
     monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 2.0)
@@ -30,7 +30,7 @@ def test_an_answer_without_an_end_is_not_read_to_its_end(
     asyncio.run(play())
 
 
-def test_a_receiver_that_never_comes_to_an_answer_is_not_waited_for(
+def test_a_receiver_that_never_completes_its_response_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 1.0)
@@ -52,7 +52,7 @@ def test_a_receiver_that_never_comes_to_an_answer_is_not_waited_for(
     asyncio.run(play())
 
 
-def test_many_notices_to_one_that_hangs_keep_no_place_of_another(tmp_path: Path) -> None:
+def test_many_notifications_to_a_hung_receiver_do_not_block_another(tmp_path: Path) -> None:
     async def play() -> None:
         async with evil(trickles, b"HTTP/1.1 200 ") as port, served() as server:
             hung = f'kind = "webhook"\nurl = "http://127.0.0.1:{port}"'
@@ -78,7 +78,7 @@ def test_many_notices_to_one_that_hangs_keep_no_place_of_another(tmp_path: Path)
     ],
 )
 @pytest.mark.parametrize("url", ["http://127.0.0.1:SECRET", "smtp://[SECRET", "SECRET", "smtp://"])
-def test_whatever_is_wrong_with_a_receiver_is_said_and_waits(
+def test_a_misconfigured_receiver_is_reported_and_retried_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str, url: str
 ) -> None:
     monkeypatch.setenv("NOTIFY_URL", url)
@@ -96,7 +96,7 @@ def test_whatever_is_wrong_with_a_receiver_is_said_and_waits(
     asyncio.run(play())
 
 
-def test_a_receiver_that_wants_to_be_asked_next_year_is_asked_before(tmp_path: Path) -> None:
+def test_a_huge_retry_after_does_not_drop_the_notification(tmp_path: Path) -> None:
     async def play() -> None:
         async with evil(floods, b"HTTP/1.1 503 no\r\nRetry-After: 999999\r\n\r\n") as port:
             world = World(tmp_path, config(f'kind = "webhook"\nurl = "http://127.0.0.1:{port}/"'))

@@ -1,4 +1,4 @@
-"""Notices to real receivers: web servers, a mail server, Alertmanager; over restarts and failures."""
+"""Notifications to real web servers, a mail server and Alertmanager, across restarts and failures."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,7 @@ ALERTMANAGER = shutil.which("prometheus-alertmanager")
 
 
 @pytest.mark.quick
-def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
+def test_each_receiver_is_notified_once_and_gets_the_acknowledgement(tmp_path: Path) -> None:
     async def play() -> None:
         async with served() as server:
             world = World(
@@ -51,7 +51,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             for _ in range(3):
                 world.finding("critical")
                 await world.notifier.tick()
-            assert len(world.told()) == len(server.taken) == 3, "symptoms are no news"
+            assert len(world.told()) == len(server.taken) == 3, "repeated findings send nothing"
             by_path = {path: (body, headers, raw) for path, body, headers, raw in server.taken}
             body, headers, raw = by_path["/hook"]
             assert headers["X-Gridctl-Signature"] == f"sha256={hmac.digest(b'k', raw, 'sha256').hex()}"
@@ -59,7 +59,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             assert "gridctl incident ack i-1" in by_path["/chat"][0]["text"]
             event = by_path["/v2/enqueue"][0]
             assert (event["routing_key"], event["event_action"]) == ("ROUTING", "trigger")
-            world.ledger.append(
+            world.state.append(
                 "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
             )
             await world.until(lambda: len(world.told()) == 6)
@@ -74,7 +74,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
+def test_a_failed_notification_is_retried_even_by_the_next_controller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gridctl.control.incidents.notifier.RETRY_S", 0.05)
@@ -85,7 +85,7 @@ def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
         world = World(tmp_path, text)
         world.incident()
         await world.until(lambda: any(trial.count > 2 for trial in world.notifier.retries.values()))
-        assert world.told() == [("to0", "opened", "failed")], "said once, not at each attempt"
+        assert world.told() == [("to0", "opened", "failed")], "journaled once, not per attempt"
         (late,) = world.notifier.status().late
         assert "SECRET" not in late.why
         assert "SECRET" not in "".join(str(r.data) for r in journal.read(world.home.journal))
@@ -106,7 +106,7 @@ def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
     asyncio.run(play())
 
 
-def test_a_receiver_that_hangs_holds_up_nobody(tmp_path: Path) -> None:
+def test_a_hung_receiver_does_not_block_the_others(tmp_path: Path) -> None:
     async def play() -> None:
         heard: list[asyncio.StreamWriter] = []
         hung = await asyncio.start_server(lambda _, writer: heard.append(writer), "127.0.0.1", 0)
@@ -122,7 +122,7 @@ def test_a_receiver_that_hangs_holds_up_nobody(tmp_path: Path) -> None:
             world.incident()
             await world.until(lambda: len(server.taken) == 1 and bool(heard))
             await world.close()
-        assert heard, "it was asked as well"
+        assert heard, "the hung receiver was contacted too"
         hung.close()
         for writer in heard:
             writer.close()
@@ -134,7 +134,7 @@ def test_a_receiver_that_hangs_holds_up_nobody(tmp_path: Path) -> None:
 
 @contextlib.contextmanager
 def running(command: list[str], ready: Callable[[], bool]) -> Iterator[None]:
-    """A program, from when it answers."""
+    """Run a program and wait until it is ready."""
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         wait_for("it answers", ready)
@@ -221,7 +221,7 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
         (alert,) = alerts()
         assert alert["status"]["state"] in ("active", "unprocessed")
         assert alert["labels"]["incident"] == "i-1"
-        world.ledger.append(
+        world.state.append(
             "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
         )
         await world.until(lambda: [a["status"]["state"] for a in alerts()] == ["suppressed"])
@@ -239,8 +239,8 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
     asyncio.run(play())
 
 
-def test_a_receiver_with_another_certificate_is_told_nothing(tmp_path: Path) -> None:
-    """With a certificate of a private CA: only where notify.toml names that CA."""
+def test_a_receiver_with_an_untrusted_certificate_is_sent_nothing(tmp_path: Path) -> None:
+    """A certificate of a private CA is accepted only if notify.toml names that CA."""
     certificate, key = self_signed(tmp_path)
 
     async def play() -> None:
@@ -285,7 +285,9 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def test_secrets_may_lie_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secrets_can_come_from_the_environment_or_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KEY", " k \n")
     (tmp_path / "key").write_text("f\n")
     assert [send.resolve(text) for text in ("env:KEY", f"file:{tmp_path}/key", "plain")] == [

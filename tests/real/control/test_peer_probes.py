@@ -1,4 +1,4 @@
-"""A node falls silent: its neighbours tell a dead agent from a dead machine."""
+"""When a node goes silent, its peers distinguish a dead agent from a dead machine."""
 
 import signal
 import socket
@@ -14,7 +14,7 @@ from support.fleets.swap_fleet import swap_fleet, wait_for
 
 @contextmanager
 def nobody_at(url: str) -> Iterator[None]:
-    """The kernel drops what is sent there without a word, as a dead machine does: the queue is full."""
+    """Imitate a dead machine: the listen queue is full, so the kernel silently drops connections."""
     address = (urlsplit(url).hostname, urlsplit(url).port)
     with socket.create_server(address, backlog=0), socket.socket() as waiting:
         waiting.setblocking(False)
@@ -23,11 +23,11 @@ def nobody_at(url: str) -> Iterator[None]:
 
 
 @pytest.mark.quick
-def test_a_machine_that_answers_nobody_is_given_up_and_one_without_its_agent_is_not() -> None:
+def test_a_dead_machine_is_declared_failed_and_a_dead_agent_is_not() -> None:
     with swap_fleet() as fleet:
         witness, _, alive, dead = fleet.nodes("n1", "n2", "n3", "n4")
         client = fleet.controller()
-        wait_for("all are heard", lambda: len(client.health()["followed"]) == 4)
+        wait_for("all nodes are followed", lambda: len(client.health()["followed"]) == 4)
         alive.end(signal.SIGKILL)
         with witness.client().stream(0) as records:
             probe = next(record["v"] for record in records if record.get("v", {}).get("target") == "n3")

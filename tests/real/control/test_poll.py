@@ -1,4 +1,4 @@
-"""A controller beside nodes that do not answer: real agents, and listeners that accept and never speak."""
+"""Polling unresponsive nodes: real agents, and listeners that accept but never reply."""
 
 import contextlib
 import socket
@@ -22,7 +22,7 @@ YES = Gate(who="ann", reason="a test", yes=True)
 
 
 class Mute:
-    """Accepts connections, says nothing, and remembers when each came."""
+    """Accepts connections, never replies, and records when each arrived."""
 
     def __init__(self, host: str) -> None:
         self._server = socket.create_server((host, 0))
@@ -53,7 +53,7 @@ def fleet() -> Iterator[SwapFleet]:
 
 @contextlib.contextmanager
 def beside(fleet: SwapFleet, **urls: str) -> Iterator[Client]:
-    """The controller of a fleet that has these nodes too."""
+    """Yield the controller of the fleet with these nodes added."""
     fleet.write_fleet_file()
     text = fleet.home.fleet_file.read_text()
     more = "".join(f'[[node]]\nname = "{name}"\nurl = "{url}"\n' for name, url in urls.items())
@@ -69,13 +69,13 @@ def node(client: Client, name: str) -> Node:
 
 
 @pytest.mark.quick
-def test_a_node_that_never_speaks_is_asked_ever_more_rarely_and_holds_up_nobody(fleet: SwapFleet) -> None:
+def test_a_silent_node_is_polled_with_backoff_and_does_not_delay_the_others(fleet: SwapFleet) -> None:
     mute = Mute("127.0.0.201")
     with contextlib.closing(mute), beside(fleet, x1=mute.url) as client:
         for attempts in (1, 2, 3):
-            wait_for(f"it was asked {attempts} times", lambda n=attempts: len(mute.came_s) >= n)
+            wait_for(f"it was polled {attempts} times", lambda n=attempts: len(mute.came_s) >= n)
             seen = node(client, "n1").seen_unix_s
-            wait_for("n1 is asked meanwhile", lambda seen=seen: node(client, "n1").seen_unix_s > seen)
+            wait_for("n1 is polled meanwhile", lambda seen=seen: node(client, "n1").seen_unix_s > seen)
         came_s = list(mute.came_s)
         shortest_s = [pause_s(silences, 1.0) for silences in range(1, len(came_s))]
         pauses_s = [later - earlier for earlier, later in pairwise(came_s)]
@@ -84,17 +84,17 @@ def test_a_node_that_never_speaks_is_asked_ever_more_rarely_and_holds_up_nobody(
         with pytest.raises(Refused) as caught:
             client.plan(Request(node="x1"))
         assert caught.value.code == "node-unreachable"
-        assert len(mute.came_s) > len(came_s), "a plan asks at once"
+        assert len(mute.came_s) > len(came_s), "planning polls at once"
 
 
-def test_a_node_that_cannot_be_asked_at_all_says_why_and_the_others_are_asked(fleet: SwapFleet) -> None:
+def test_an_invalid_node_url_is_reported_and_the_other_nodes_are_polled(fleet: SwapFleet) -> None:
     with beside(fleet, x1="https://[::1", x2="https://127.0.0.9:99999", x3="nowhere") as client:
         for name in ("x1", "x2", "x3"):
-            found = wait_for(f"{name} was asked", lambda name=name: asked(client, name))
+            found = wait_for(f"{name} was polled", lambda name=name: asked(client, name))
             assert not found.reachable
             assert found.error
         seen = node(client, "n1").seen_unix_s
-        wait_for("n1 is asked", lambda: node(client, "n1").seen_unix_s > seen)
+        wait_for("n1 is polled", lambda: node(client, "n1").seen_unix_s > seen)
 
 
 def asked(client: Client, name: str) -> Node | None:
@@ -102,13 +102,13 @@ def asked(client: Client, name: str) -> Node | None:
     return found if found.polled else None
 
 
-def test_a_node_that_comes_back_is_found_and_one_that_is_taken_out_is_forgotten(fleet: SwapFleet) -> None:
+def test_a_returning_node_is_found_and_a_removed_node_is_forgotten(fleet: SwapFleet) -> None:
     with beside(fleet) as client:
         wait_for("n1 answers", lambda: node(client, "n1").reachable)
         fleet.agents["n1"].end()
         wait_for("n1 is silent", lambda: not node(client, "n1").reachable)
         last = node(client, "n1").status
-        assert last is not None, "what it said last is kept"
+        assert last is not None, "its last status is kept"
         fleet.agents["n1"].start()
         wait_for("n1 is back", lambda: node(client, "n1").reachable)
         wait_for("its stream is read", lambda: client.health()["followed"].get("n1", 0) > last.stream_seq)
@@ -117,15 +117,15 @@ def test_a_node_that_comes_back_is_found_and_one_that_is_taken_out_is_forgotten(
     assert [found.name for found in client.view("nodes", Node)] == ["n1"]
 
 
-def test_a_certificate_that_cannot_be_read_lets_nothing_begin_until_it_can(fleet: SwapFleet) -> None:
+def test_an_unreadable_certificate_blocks_planning_until_it_is_repaired(fleet: SwapFleet) -> None:
     client = fleet.controller()
     certificate = fleet.home.trust / "operator.crt"
     before = certificate.read_bytes()
     certificate.write_text("half of one")
     try:
-        wait_for("it is said", lambda: "operator.crt" in said(client))
+        wait_for("the error is reported", lambda: "operator.crt" in said(client))
         assert [found.name for found in client.view("nodes", Node)] == ["n1"]
-        client.freeze("fleet", YES)  # with the certificate that it has
+        client.freeze("fleet", YES)  # uses the certificate loaded earlier
         assert fleet.agents["n1"].client("viewer").status().frozen == ["fleet"]
     finally:
         certificate.write_bytes(before)

@@ -85,7 +85,7 @@ def home_of(fleet: SwapFleet, root: Path, who: str = "operator", head: str = "")
 
 
 @pytest.mark.quick
-def test_a_gate_that_does_not_fit(client: Client, plan: Plan) -> None:
+def test_an_invalid_confirmation_is_refused(client: Client, plan: Plan) -> None:
     assert apply(client, plan, digest="f" * 64).code == "wrong-digest"
     assert apply(client, plan, reason="").code == "not-confirmed"
     assert apply(client, plan, typed="n1").code == "not-confirmed"
@@ -98,7 +98,7 @@ def test_a_dry_run_names_every_call_and_makes_none(fleet: SwapFleet, client: Cli
     calls = client.dry_run(plan.id)
     assert {call.kind for call in calls} >= {"handover.specialise", "handover.cut", "node.uncordon"}
     assert "small_training" not in msgspec.json.encode(calls).decode()
-    # The controller writes down what it learns of nodes whenever it does.
+    # The controller may journal facts about nodes at any time.
     assert not [r for r in read(fleet.home.journal) if r.seq > before and r.data.keys() & {"plan", "run"}]
     assert fleet.agents["n2"].client().status().cordoned is False
 
@@ -112,7 +112,7 @@ def test_frozen(fleet: SwapFleet, client: Client, plan: Plan) -> None:
             assert "the fleet is frozen on n2 by ann (a test)" in text, "the other operator is told by whom"
             wait_for("it is shown too", lambda: frozen_by(other) == ["ann (a test)"] * len(NAMES))
         found = apply(client, plan)
-        assert (found.code, "frozen by ann (a test)" in found.text) == ("frozen", True)
+        assert (found.code, "frozen from this home by ann (a test)" in found.text) == ("frozen", True)
         assert fleet.agents["n3"].client().status().frozen == ["fleet"]
     finally:
         client.thaw("fleet", YES)
@@ -124,7 +124,7 @@ def frozen_by(client: Client) -> list[str]:
     return [node.status.frozen_by["fleet"] for node in nodes if node.status and node.status.frozen]
 
 
-def test_what_has_changed_since_the_plan(fleet: SwapFleet, client: Client, plan: Plan) -> None:
+def test_a_plan_is_stale_once_the_fleet_has_changed(fleet: SwapFleet, client: Client, plan: Plan) -> None:
     agent = fleet.agents["n2"].client()
     fence = agent.status().fence + 1
     agent.lease("slurm", fence)
@@ -153,23 +153,23 @@ def test_an_expired_plan(fleet: SwapFleet, client: Client) -> None:
     wait_for("the policy is read", lambda: not short_lived())
 
 
-def test_another_controller_acts(fleet: SwapFleet, client: Client, plan: Plan) -> None:
+def test_another_controller_holds_the_lease(fleet: SwapFleet, client: Client, plan: Plan) -> None:
     agents = [agent.client() for agent in fleet.agents.values()]
     fence = max(agent.status().fence for agent in agents) + 1
     for agent in agents:
         agent.lease("rival", fence)
     try:
         found = apply(client, plan)
-        assert (found.code, "rival acts on" in found.text) == ("fenced", True)
+        assert (found.code, "rival holds the lease on" in found.text) == ("fenced", True)
     finally:
         for agent in agents:
             agent.lease("rival", fence, 0.0)
 
 
-def test_a_node_that_cannot_take_the_lease_lets_no_run_begin(
+def test_no_run_starts_if_an_involved_node_cannot_grant_the_lease(
     fleet: SwapFleet, client: Client, plan: Plan
 ) -> None:
-    """A majority would do for the lease, and the spare's node would then refuse what the run asks of it."""
+    """A majority would suffice for the lease, but the spare's node would then refuse the run's operations."""
     lease, runs = fleet.agents["n4"].home / "lease.json", client.view("runs", dict)
     lease.unlink(missing_ok=True)
     (lease / "in the way").mkdir(parents=True)
@@ -200,7 +200,7 @@ def test_a_viewer_sees_and_does_not_act(fleet: SwapFleet) -> None:
     with home_of(fleet, fleet.root / "viewer-home", "viewer") as viewer:
         assert len(viewer.view("nodes", Node)) == 4
         found = refusal(lambda: viewer.plan(Request(node="n2")))
-        assert (found.code, "for operator" in found.text) == ("forbidden", True)
+        assert (found.code, "needs the operator role" in found.text) == ("forbidden", True)
 
 
 def test_a_read_only_controller_changes_nothing(fleet: SwapFleet) -> None:
@@ -210,9 +210,7 @@ def test_a_read_only_controller_changes_nothing(fleet: SwapFleet) -> None:
         assert refusal(lambda: other.apply("p", YES)).code == "read-only"
 
 
-def test_a_policy_that_cannot_be_read_lets_nothing_begin(
-    fleet: SwapFleet, client: Client, plan: Plan
-) -> None:
+def test_an_invalid_policy_blocks_planning_and_applying(fleet: SwapFleet, client: Client, plan: Plan) -> None:
     fleet.home.policy_file.write_text('require_same_rack = "perhaps"\n')
     try:
         wait_for("the controller has read it", lambda: said_no(client) or None)
@@ -231,25 +229,25 @@ def said_no(client: Client) -> bool:
     return False
 
 
-def test_a_journal_that_was_changed_lets_nothing_begin(fleet: SwapFleet) -> None:
+def test_a_modified_journal_blocks_planning(fleet: SwapFleet) -> None:
     with home_of(fleet, fleet.root / "changed") as other:
         other.plan(Request(node="n2"))
         home = Home.at(fleet.root / "changed")
         kill_controller(home)
         (segment,) = home.journal.glob("*.jsonl")
-        segment.write_bytes(segment.read_bytes().replace(b"wants lm to leave", b"wants xx to leave", 1))
+        segment.write_bytes(segment.read_bytes().replace(b"a swap of lm off", b"a swap of xx off", 1))
         with controller_of(home) as again:
             found = refusal(lambda: again.plan(Request(node="n2")))
-            assert (found.code, "the record was changed" in found.text) == ("journal", True)
-            assert len(again.view("nodes", Node)) == 4, "it still shows"
+            assert (found.code, "the record was modified" in found.text) == ("journal", True)
+            assert len(again.view("nodes", Node)) == 4, "views still work"
 
 
-def test_a_rank_that_says_nothing(fleet: SwapFleet, client: Client) -> None:
+def test_a_hung_rank_cannot_be_moved(fleet: SwapFleet, client: Client) -> None:
     source = next(r for r in fleet.agents["n2"].client().status().ranks)
     os.kill(source.pid, signal.SIGSTOP)
     try:
         found = refusal(lambda: client.plan(Request(node="n2")))
-        assert (found.code, "a process that hangs cannot be moved live" in found.text) == (
+        assert (found.code, "a hung process cannot be moved live" in found.text) == (
             "rank-silent",
             True,
         )
@@ -285,7 +283,7 @@ def test_a_full_disk(fleet: SwapFleet) -> None:
             assert other.view("runs", dict) == []
             assert fleet.agents["n2"].client().status().cordoned is False
             assert refusal(lambda: other.plan(Request(node="n2"))).code == "disk-full"
-            other.freeze("lm", YES)  # a stop works all the same
+            other.freeze("lm", YES)  # a freeze still works
             assert fleet.agents["n1"].client().status().frozen == ["lm"]
             (root / "ballast").unlink()
             other.thaw("lm", YES)
@@ -303,13 +301,13 @@ def fill(folder: Path) -> None:
 def test_one_controller_for_a_home(fleet: SwapFleet, client: Client) -> None:
     from gridctl.control import main
 
-    with pytest.raises(GridctlError, match="another controller works in"):
+    with pytest.raises(GridctlError, match="another controller is running in"):
         main(fleet.home)
     assert client.health()["pid"] == fleet.controller_pid()
 
 
 def test_two_operators_at_once(fleet: SwapFleet, client: Client) -> None:
-    """The second is told who steers; the first one's run is held up so long by a spare that sleeps."""
+    """The second learns who holds the lease; a suspended spare keeps the first one's run going."""
     (spare,) = fleet.agents["n4"].client().status().spares
     with home_of(fleet, fleet.root / "second") as other:
         theirs = other.plan(Request(node="n3", who="bob"))
@@ -319,15 +317,15 @@ def test_two_operators_at_once(fleet: SwapFleet, client: Client) -> None:
             run = client.apply(ours.id, gate(ours))
             holder = client.health()["holder"]
             found = apply(other, theirs)
-            assert (found.code, f"{holder} acts on" in found.text) == ("fenced", True), found.text
-            assert "holds the lease for" in found.text
+            assert (found.code, f"{holder} holds the lease on" in found.text) == ("fenced", True), found.text
+            assert "for another" in found.text
             os.kill(spare.pid, signal.SIGCONT)  # it takes the start-up recording while it is still parked
             agent = fleet.agents["n4"].client()
             wait_for("it gets the rank", lambda: agent.status().spares[0].state == "specialising")
             os.kill(spare.pid, signal.SIGSTOP)
             wait_for("the spare is asked", lambda: spare_state(other) == "specialising")
             found = refusal(lambda: other.plan(Request(node="n3")))
-            assert f"the one on n4 is specialising, {holder} steers there" in found.text
+            assert f"the one on n4 is specialising, {holder} holds the lease there" in found.text
             client.abort(run.id, YES)
         finally:
             os.kill(spare.pid, signal.SIGCONT)
@@ -339,7 +337,7 @@ def spare_state(client: Client) -> str:
     return "".join(spare.state for spare in client.view("spares", Spare))
 
 
-def test_after_all_of_it_the_job_is_whole(fleet: SwapFleet, client: Client) -> None:
+def test_the_job_is_intact_after_all_refusals(fleet: SwapFleet, client: Client) -> None:
     job = training(client)
     assert (job.epoch, [rank.node for rank in job.ranks]) == (0, ["n1", "n2", "n3"])
     fleet.finish_job()

@@ -1,5 +1,5 @@
-"""`gridctl reset` with a real controller and real agents. What resets or reboots is a script on the node that
-writes down what it was called with: hardware that nobody has here begins behind it."""
+"""`gridctl reset` with a real controller and real agents. The reset or reboot command is a script
+that records its arguments and stands in for the hardware."""
 
 import os
 import signal
@@ -22,7 +22,7 @@ from support.services.nvml_stub import Stub, library, stub
 
 __all__ = ["library", "stub"]  # fixtures
 
-#: What the site has put on the node. It tells of itself, waits while it is held, and heals the GPU.
+#: The site's reset command. It records its call, waits while `hold` exists, and clears the GPU's fault.
 SCRIPT = """#!/bin/sh
 cd {folder}
 echo "$*" >> called
@@ -36,7 +36,7 @@ echo 0 > {stub}/new && mv {stub}/new {stub}/1/field230
 
 
 class Site:
-    """A node with two GPUs, of which the driver wants one to be reset."""
+    """A node with two GPUs; the driver requests a reset of one."""
 
     def __init__(self, fleet: SwapFleet, stub: Stub) -> None:
         self.fleet, self.folder, self.stub = fleet, fleet.root / "site", stub
@@ -97,7 +97,7 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
     assert "gridctl reset plan n1 --gpu 1" in gridctl(root, "incident", "show", incident.id).stdout
     plan = data(root, "reset", "plan", "n1", "--gpu", "1")
     assert plan["incident"] == incident.id
-    assert any("no way back" in note and "error counters" in note for note in plan["notes"])
+    assert any("cannot be undone" in note and "error counters" in note for note in plan["notes"])
     assert site.calls == []
     assert f"gridctl reset apply {plan['id']}" in gridctl(root, "swap", "apply", plan["id"], expect=3).stderr
     dry = data(root, "reset", "apply", plan["id"], "--dry-run")
@@ -128,13 +128,13 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
     status = site.agent.client().status()
     assert (status.cordoned, status.running_op) == (True, "")
     assert site.client.get("incident", incident.id, Incident).state == "closed"
-    with pytest.raises(Refused, match="its evidence is of then"):
+    with pytest.raises(Refused, match="its evidence is out of date"):
         site.client.plan(
             Request(node="n1", devices=["gpu:1"], who="ann", runbook="reset", incident=incident.id)
         )
 
 
-def test_without_evidence_nothing_is_reset_but_on_a_persons_word(site: Site) -> None:
+def test_a_reset_without_evidence_needs_a_waiver(site: Site) -> None:
     (site.agent.home / "evidence").write_text("no folder")
     plan = site.plan("gpu:1")
     run = ended(site.client, site.client.apply(plan.id, gate(plan)).id)
@@ -148,7 +148,7 @@ def test_without_evidence_nothing_is_reset_but_on_a_persons_word(site: Site) -> 
     assert (run.state, run.code) == ("aborted", "reset-failed"), run
     assert "ended with status 3: api_key=[redacted]" in run.text
     assert len(site.calls) == 1
-    assert site.agent.client().status().cordoned, "nobody knows what the command has done to the GPU"
+    assert site.agent.client().status().cordoned, "the state of the GPU is unknown"
     assert [d["plan"]["waiver"] for d in site.journal() if d["kind"] == "plan"] == ["", "it burns"]
     peer = site.fleet.peer(site.agent, role="spare")
     with pytest.raises(Refused, match="a spare is parked on n1") as refused:
@@ -156,27 +156,27 @@ def test_without_evidence_nothing_is_reset_but_on_a_persons_word(site: Site) -> 
     assert refused.value.code == "not-idle"
     peer.end()
     wait_for("the spare is gone", lambda: not site.agent.client().status().spares)
-    with pytest.raises(Refused, match="tells nothing of gpu:7"):
+    with pytest.raises(Refused, match="does not report gpu:7"):
         site.plan("gpu:7")
 
 
-def test_another_gpu_that_has_got_the_number_since_is_not_reset(site: Site) -> None:
+def test_another_gpu_that_now_has_the_same_index_is_not_reset(site: Site) -> None:
     plan = site.plan("gpu:0", waiver="a drill")
     assert any("gpu:0 is GPU-00000000-0000-4000-8000-000000000000" in note for note in plan.notes)
     site.agent.end()
-    site.stub.set("0/bus", 0x2A)  # the first has fallen off the bus, and the driver counts anew
+    site.stub.set("0/bus", 0x2A)  # the first has fallen off the bus, and the driver renumbers
     site.stub.set("0/uuid", 1)
     site.stub.set("count", 1)
     site.agent.start()
     wait_for("it knows its processes", lambda: site.agent.client().status().complete)
     run = ended(site.client, site.client.apply(plan.id, gate(plan)).id)
     assert (run.state, run.code) == ("aborted", "bad-request"), run
-    assert "meant was" in run.text
+    assert ", expected " in run.text
     assert site.calls == []
     assert not site.agent.client().status().cordoned
 
 
-def test_neither_the_end_of_the_controller_nor_that_of_the_agent_resets_twice(site: Site) -> None:
+def test_a_gpu_is_not_reset_twice_when_controller_and_agent_are_killed(site: Site) -> None:
     site.hold()
     plan = site.plan("gpu:1", waiver="a drill")
     run = site.client.apply(plan.id, gate(plan)).id
@@ -184,14 +184,14 @@ def test_neither_the_end_of_the_controller_nor_that_of_the_agent_resets_twice(si
     site.client = site.fleet.kill_controller()
     assert ended(site.client, run).state == "interrupted"
     site.client.resume(run, gate(plan))
-    with pytest.raises(Refused, match="may have destroyed already"):
+    with pytest.raises(Refused, match="may already have run its destructive step"):
         site.client.rollback(run, gate(plan))
     site.agent.end(signal.SIGKILL)
     site.agent.start()
     site.let()
     held = ended(site.client, run)
     assert (held.state, held.code) == ("held", "outcome-unknown"), held
-    assert "whether gpu:1 of n1 was reset is not known" in held.text
+    assert "it is unknown whether gpu:1 of n1 was reset" in held.text
     site.client.resume(run, gate(plan))
     done = ended(site.client, run)
     assert done.state == "done", done
@@ -199,7 +199,7 @@ def test_neither_the_end_of_the_controller_nor_that_of_the_agent_resets_twice(si
     assert len(site.calls) == 1
 
 
-def test_while_the_command_of_a_dead_agent_runs_nobody_says_that_the_gpu_is_back(site: Site) -> None:
+def test_the_gpu_is_not_reported_back_while_a_dead_agents_reset_command_runs(site: Site) -> None:
     site.hold()
     plan = site.plan("gpu:1", waiver="a drill")
     run = site.client.apply(plan.id, gate(plan)).id
@@ -213,23 +213,23 @@ def test_while_the_command_of_a_dead_agent_runs_nobody_says_that_the_gpu_is_back
     def told(words: str) -> bool:
         return any(words in path.read_text() for path in notes.glob("*.jsonl"))
 
-    wait_for("the new agent sees it", lambda: told("still runs"))
+    wait_for("the new agent sees it", lambda: told("started by a previous agent is still running"))
     site.client.resume(run, gate(plan))
     assert ended(site.client, run).code == "outcome-unknown"
     site.client.resume(run, gate(plan))
     back = wait_for(
-        "somebody waits for the GPU",
+        "the run waits for the GPU",
         lambda: next((s for s in site.client.get("run", run, Run).steps if s.name == "back"), None),
     )
     assert back.state != "done"
     site.let()
-    wait_for("the command has ended", lambda: told("has ended: GPUs are read again"))
+    wait_for("the command has ended", lambda: told("has ended: GPU telemetry resumed"))
     assert ended(site.client, run).state == "done"
     assert len(site.calls) == 1
 
 
-def test_a_reboot_is_done_when_the_node_answers_in_another_boot(site: Site) -> None:
-    site.fleet.nodes("n2", "n3")  # the lease is of a majority, which must outlive the node
+def test_a_reboot_is_done_when_the_node_reports_a_new_boot_id(site: Site) -> None:
+    site.fleet.nodes("n2", "n3")  # the lease needs a majority while n1 is down
     wait_for("they answer", lambda: all(node.reachable for node in site.client.view("nodes", Node)))
     site.hold()
     plan = site.plan(waiver="a drill")
@@ -248,14 +248,14 @@ def test_a_reboot_is_done_when_the_node_answers_in_another_boot(site: Site) -> N
     assert (node.status.boot_id, node.status.cordoned) == ("boot-2", True)
     site.agent.end(signal.SIGKILL)
     op = site.agent.start().client().get(f"/v1/ops/{run}.reset.0?wait_s=0")
-    assert (op["state"], op["value"]["text"]) == ("done", "the node has booted since")
+    assert (op["state"], op["value"]["text"]) == ("done", "the node has since rebooted")
     assert site.calls == ["reboot"]
 
 
-def test_the_agent_itself_refuses_while_anything_is_there_and_acts_once(
+def test_the_agent_refuses_a_reset_unless_the_node_is_idle_and_runs_it_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    slow = tmp_path / "ipmitool"  # which collections ask
+    slow = tmp_path / "ipmitool"  # evidence collection calls it
     slow.write_text(
         f"#!/bin/sh\ntouch {tmp_path}/asked\nwhile ! [ -e {tmp_path}/told ]; do sleep 0.02; done\n"
     )
@@ -299,7 +299,7 @@ def test_the_agent_itself_refuses_while_anything_is_there_and_acts_once(
         assert client.op("node.reset", args, id="op-1") == once
         assert refusal(client, run="run-2", **args) == "busy"
         late = client.op("node.reset", {**args, "device": "gpu:3"}, deadline_s=0.5)
-        assert (late.state, "was killed: what it has done is not known" in late.error) == ("failed", True)
+        assert (late.state, "was killed: its effect is unknown" in late.error) == ("failed", True)
         assert (tmp_path / "called").read_text().splitlines() == ["now", "sleeps 3"]
 
 

@@ -1,7 +1,7 @@
 """The controller's hourly signature: with a real keyring, with one that never answers, on a bad disk.
 
-Each play is a process of its own, as a controller is: a keyring is chosen once for a process. Hours pass by
-a clock that the play sets.
+Each scenario runs in its own process, because a process chooses its keyring only once. The scenario
+advances a fake clock.
 """
 
 import os
@@ -20,7 +20,7 @@ from support.services.secret_service import clean_environment, secret_service
 _WORLD = """
 import asyncio, os, sys, time
 from gridctl.journal.state import JournalState
-from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, JournalSigner
+from gridctl.control.archive.signer import EVERY_S, FIRST_S, KEYRING_WARN_S, JournalSigner
 from gridctl.home import Home
 from gridctl.trust.checkpoints import AuditKey, account
 
@@ -40,7 +40,7 @@ async def until(true):
     end_s = time.monotonic() + 60
     while not true():
         assert time.monotonic() < end_s, signer.problem
-        await signer.turn()
+        await signer.tick()
         await asyncio.sleep(0.01)
 
 def signed():
@@ -52,7 +52,7 @@ _RUN = "asyncio.run(play())\nledger.close()\n"
 
 
 def played(environment: dict[str, str], home: Path, play: str) -> str:
-    """What a play says on stderr. It ends by itself: also where a keyring still has not answered."""
+    """Run a scenario and return its stderr. It must exit even if the keyring has not answered."""
     lines = "".join(f"    {line}\n" for line in play.strip().splitlines())
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", _WORLD + lines + _RUN, str(home)],
@@ -76,7 +76,7 @@ def in_journal(home: Path) -> list[Record]:
     return [r for r in read(home / "journal") if r.data.get("what") == "checkpoint"]
 
 
-KEY = "AuditKey.of(account(home.trust, home.journal), make=True)"
+KEY = "AuditKey.from_keyring(account(home.trust, home.journal), make=True)"
 
 
 @pytest.mark.quick
@@ -88,7 +88,7 @@ def test_signs_soon_after_the_start_and_every_hour_if_anything_was_written(
         tmp_path,
         f"""
 write()
-await signer.turn()
+await signer.tick()
 assert signed() == 0, "not at once"
 later(FIRST_S)
 await until(lambda: signer.problem)
@@ -99,13 +99,13 @@ await until(lambda: signed() == 1)
 assert signer.problem == ""
 later(10 * EVERY_S)
 for _ in range(3):
-    await signer.turn()
+    await signer.tick()
 assert signed() == 1, "nothing was written since but the checkpoint itself"
 write()
 await until(lambda: signed() == 2)
 write()
 for _ in range(3):
-    await signer.turn()
+    await signer.tick()
 assert signed() == 2, "not before the hour is over"
 """,
     )
@@ -113,12 +113,12 @@ assert signed() == 2, "not before the hour is over"
     found = audit(tmp_path / "journal", [tmp_path / "checkpoints.jsonl"])
     assert (found.ok, found.checkpoints, found.covered_seq) == (True, 2, 3)
     assert [record.data["seq"] for record in in_journal(tmp_path)] == [1, 3]
-    # The copies in the journal are enough where the file is gone; the loss of all behind them shows.
+    # The copies in the journal suffice if the file is gone.
     assert audit(tmp_path / "journal", []).covered_seq == 3
 
 
-def test_a_keyring_that_never_answers_holds_up_nothing(tmp_path: Path) -> None:
-    """As one that waits for somebody to type a password does."""
+def test_a_keyring_that_never_answers_blocks_nothing(tmp_path: Path) -> None:
+    """A keyring behaves like this while it waits for a password."""
     bus = tmp_path / "bus"
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(bus))
@@ -132,9 +132,9 @@ import threading
 write()
 for _ in range(5):
     later(EVERY_S)
-    await signer.turn()
-    later(PATIENCE_S + 1)
-    await signer.turn()
+    await signer.tick()
+    later(KEYRING_WARN_S + 1)
+    await signer.tick()
     assert "does not answer" in signer.problem
 assert [t.name for t in threading.enumerate()].count("keyring") == 1, "it is asked once"
 assert signed() == 0
@@ -143,7 +143,7 @@ assert signed() == 0
     assert said.count("the journal is not signed") == 1
 
 
-def test_without_a_keyring_it_says_so_and_goes_on(tmp_path: Path) -> None:
+def test_a_missing_keyring_is_reported_and_the_signer_continues(tmp_path: Path) -> None:
     said = played(
         clean_environment(tmp_path) | {"DBUS_SESSION_BUS_ADDRESS": "unix:path=/nowhere"},
         tmp_path / "home",
@@ -158,7 +158,7 @@ for _ in range(2):
     assert "no keyring" in said
 
 
-def test_a_file_of_checkpoints_that_cannot_be_written_is_said_and_tried_again(
+def test_an_unwritable_signature_file_is_reported_and_retried(
     keyring: dict[str, str], tmp_path: Path
 ) -> None:
     said = played(
@@ -177,7 +177,7 @@ await until(lambda: signed() == 1)
 """,
     )
     assert "checkpoints.jsonl" in said
-    assert len(in_journal(tmp_path)) == 1, "what was not kept is not claimed"
+    assert len(in_journal(tmp_path)) == 1, "a signature that was not saved is not journaled"
 
 
 def test_a_broken_chain_is_not_signed(keyring: dict[str, str], tmp_path: Path) -> None:
@@ -196,4 +196,4 @@ await until(lambda: signer.problem)
 assert signed() == 0
 """,
     )
-    assert "a chain that is broken is not signed" in said
+    assert "the journal is not signed: its hash chain is broken" in said

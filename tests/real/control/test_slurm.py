@@ -1,4 +1,4 @@
-"""Against a real Slurm: the port by both ways, whose drains are whose, the hooks, and a swap under srun."""
+"""Against a real Slurm: commands and REST, ownership of drains, the hooks, and a swap under srun."""
 
 import asyncio
 import os
@@ -42,7 +42,7 @@ def cluster(started: Cluster) -> Iterator[Cluster]:
         started("scontrol", "delete", f"ReservationName={name}")
     for name in started.names:
         started("scontrol", "update", f"NodeName={name}", "Comment=")
-        with suppress(OSError):  # it is not out
+        with suppress(OSError):  # it is not drained
             started("scontrol", "update", f"NodeName={name}", "State=RESUME")
     started.idle()
 
@@ -74,7 +74,7 @@ def cordon(fleet: CrashFleet, node: int) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("way", ["commands", "rest"])
-def test_the_contract(cluster: Cluster, way: str) -> None:
+def test_the_slurm_port_works_through_commands_and_rest(cluster: Cluster, way: str) -> None:
     url = f"http://127.0.0.1:{cluster.rest_port}" * (way == "rest")
     slurm, run = Slurm(SlurmAccess(conf=f"{cluster.root}/slurm.conf", rest=url, timeout_s=30)), asyncio.run
     task = f"trap 'touch {way}.heard' USR1; touch {way}.$SLURM_PROCID; while :; do sleep 1; done"
@@ -88,7 +88,7 @@ def test_the_contract(cluster: Cluster, way: str) -> None:
     assert (job.name, job.user, job.state, job.nodes) == (name, "root", "RUNNING", ["n1", "n2"])
     assert job.steps == {"batch": ["n1"], "0": ["n1", "n2"]}
     run(slurm.signal(number, "USR1"))
-    wait_for("they hear it", (cluster.root / f"{way}.heard").exists)
+    wait_for("the tasks receive the signal", (cluster.root / f"{way}.heard").exists)
     with pytest.raises(Refused, match="Invalid job id"):
         run(slurm.signal(999_999, "USR1"))
     run(slurm.drain(["n2", "n3"], "why State=DOWN"))
@@ -117,7 +117,7 @@ def test_the_contract(cluster: Cluster, way: str) -> None:
     assert (run(slurm.reservations()), slurm.fallback_reason) == ([], "")
 
 
-def test_what_people_have_told_slurm_stands(cluster: Cluster, home: Home) -> None:
+def test_manual_changes_in_slurm_are_not_overridden(cluster: Cluster, home: Home) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     for verb in ("drain", "resume", "reboot"):
         assert "bad cable" in do(home, verb, "n[1-2]", expect=Exit.REFUSED)
@@ -152,7 +152,7 @@ def test_a_rebooted_node_stays_out_until_it_is_resumed(cluster: Cluster, home: H
     wait_for("Slurm reboots it", (cluster.root / "reboot.ran").exists)
     assert "being rebooted" in do(home, "resume", "n4", expect=Exit.REFUSED)
     second = int(time.time())
-    wait_for("a boot would be later than its order", lambda: time.time() > second + 2)
+    wait_for("the boot time will be after the reboot request", lambda: time.time() > second + 2)
     cluster.kill("n4")
     cluster.start("n4", "-b")
     wait_for("it is back", lambda: state(cluster, "n4").endswith("reboot complete"))
@@ -165,7 +165,7 @@ def test_slurmrestd_down_a_token_expired_and_slurmctld_killed(
     cluster: Cluster, home: Home, crashing: CrashFleet
 ) -> None:
     cluster.kill("slurmrestd")
-    assert "commands were used" in do(home, "drain", "n1")
+    assert "fell back to Slurm's commands" in do(home, "drain", "n1")
     cluster.start("slurmrestd")
     token = home.state / "token"
     token.write_text(cluster.token(1))
@@ -183,7 +183,9 @@ def test_slurmrestd_down_a_token_expired_and_slurmctld_killed(
     assert "uncordon" in do(home, "resume", "n2", expect=Exit.REFUSED)
     cluster("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=mine now")
     gridctl(home.state, "uncordon", "n2", *YES)
-    (act,) = wait_for("it is looked at", lambda: data(home.state, "audit", "show", "--what", "slurm-resume"))
+    (act,) = wait_for(
+        "the resume is journaled", lambda: data(home.state, "audit", "show", "--what", "slurm-resume")
+    )
     assert (act["state"], state(cluster, "n2")[-8:]) == ("left", "mine now")
 
 
@@ -199,7 +201,7 @@ def test_the_prolog_keeps_jobs_off_a_cordoned_node_and_not_off_a_silent_agent(
     try:
         (number,) = set(cluster("srun", "-wn[1-2]", "printenv", "SLURM_JOB_ID").split())
         with crashing.node(1).client().stream(0) as records:
-            assert any(r.get("v", {}).get("text") == f"epilog of Slurm's job {number}" for r in records)
+            assert any(r.get("v", {}).get("text") == f"epilog of Slurm job {number}" for r in records)
         cluster("sbatch", "-wn3", "--wrap", "touch began")
         wait_for("Slurm takes it out", lambda: state(cluster, "n3").startswith("drained"))
         assert not (cluster.root / "began").exists()
@@ -210,7 +212,7 @@ def test_the_prolog_keeps_jobs_off_a_cordoned_node_and_not_off_a_silent_agent(
             cluster.hook(name, "true")
 
 
-def test_a_job_under_srun_outlives_a_swap_to_the_bit(
+def test_a_job_under_srun_is_bit_identical_after_a_swap(
     cluster: Cluster, home: Home, crashing: CrashFleet
 ) -> None:
     run = Run(crashing, Job(steps=100_000), "llm")

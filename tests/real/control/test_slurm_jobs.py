@@ -71,7 +71,7 @@ class Training:
         return self.cluster("squeue", "-hj", self.id, "-o", form)
 
     def finish(self) -> None:
-        """Every step was done once, and all is as in the undisturbed run."""
+        """Stop the job and check that every step ran once and matches the undisturbed run."""
         run = self.run
         run.limit(0)
         run.write("stop", str(last := run.steps(0) + 5))
@@ -84,7 +84,7 @@ def parked(site: Site) -> list[str]:
     return sorted(its["node"] for its in site.data("spares") if its["state"] == "parked")
 
 
-def test_every_node_is_renewed_and_the_job_never_stops(cluster: Cluster, site: Site) -> None:
+def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: Site) -> None:
     """In the middle slurmctld is killed and restarted, and slurmrestd stays down."""
     job = Training(cluster, site, 4, "--spares 1")
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
@@ -113,8 +113,10 @@ def test_every_node_is_renewed_and_the_job_never_stops(cluster: Cluster, site: S
     gridctl(site.home.state, "audit", "verify")
 
 
-def test_what_people_do_in_slurm_meanwhile_stands(cluster: Cluster, site: Site) -> None:
-    """A drain of a node that waits, one over our own, and a reservation that starts early."""
+def test_manual_changes_in_slurm_during_a_maintenance_are_not_overridden(
+    cluster: Cluster, site: Site
+) -> None:
+    """A drain of a waiting node, a drain over gridctl's own, and a reservation that starts early."""
     cluster(
         "scontrol", "create", "ReservationName=bo", "Nodes=n3", "Users=root", "Start=now+9000", "Duration=90"
     )
@@ -125,7 +127,7 @@ def test_what_people_do_in_slurm_meanwhile_stands(cluster: Cluster, site: Site) 
             cluster("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=bad cable")
         cluster("scontrol", "update", "ReservationName=bo", "StartTime=now")
     site.says(name, "n4", "renewed")
-    site.says(name, "n3", "reservation bo has it")
+    site.says(name, "n3", "someone else's reservation bo")
     assert site.called("renew") == ["n1", "n4"]
     cluster("scontrol", "delete", "ReservationName=bo")
     assert site.until(name, "ended") == {"n1": "renewed", "n2": "left", "n3": "renewed", "n4": "renewed"}
@@ -137,15 +139,15 @@ def test_a_script_that_fails_at_its_start_ends_the_job_with_its_spare(cluster: C
     cluster.hook("rank", f"{AGENT} exec {there} -- {sys.executable} -c 'exit(9)'")
     number = cluster("sbatch", "--parsable", "-N3", "--wrap", "srun --wait=0 rank")
     wait_for("it ends", lambda: "ExitCode=9:0" in cluster("scontrol", "show", "job", number))
-    assert "changes" not in (cluster.root / f"slurm-{number}.out").read_text(), (
-        "nobody waited for the silence"
+    assert "no more heartbeats" not in (cluster.root / f"slurm-{number}.out").read_text(), (
+        "no task waited for the heartbeat timeout"
     )
 
 
 def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     assert "n[2-3]" in site.do("spares", "hold", "1", "--per-rack")
-    assert "has that many" in site.do("spares", "hold", "1", "--per-rack")
+    assert "is already that large" in site.do("spares", "hold", "1", "--per-rack")
     wait_for("they are parked", lambda: parked(site) == ["n2", "n3"])
     assert [its["switch"] for its in site.data("topology")] == ["r0", "r0", "r1", "r1"]
     site.do("spares", "release")
@@ -183,7 +185,10 @@ def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster,
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
     name = site.begin("n[2-4]", "--work", "repair")
     for _ in range(3):
-        (visit,) = wait_for("one is ours", lambda: [v for v in site.show(name).visits if "yours" in v.why])
+        (visit,) = wait_for(
+            "a node is ready for manual work",
+            lambda: [v for v in site.show(name).visits if "ready for manual" in v.why],
+        )
         assert not cluster("squeue", "-htR", "-w", visit.node)
         site.do("maintain", "done", name, visit.node)
     site.until(name, "done")
@@ -193,7 +198,7 @@ def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster,
 
 
 @pytest.mark.matrix
-def test_a_node_that_its_rank_has_left_goes_down_and_ends_no_job(cluster: Cluster, site: Site) -> None:
+def test_setting_an_evacuated_node_down_ends_no_job(cluster: Cluster, site: Site) -> None:
     job = Training(cluster, site, 4, "--spares 1")
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
     site.do("swap", "apply", site.data("swap", "plan", "n2")["id"])
@@ -217,7 +222,10 @@ def test_srun_sees_neither_a_swap_nor_a_kill(
     wait_for("rank 0 waits", lambda: (job.run.folder / f"waits-0-{held}").exists())
     os.kill(next(its.pid for its in site.fleet.ranks("llm") if its.rank == 0), signal.SIGKILL)
     job.run.limit(job.run.job.steps)
-    wait_for("the others stand", lambda: [r.state for r in site.fleet.ranks("llm")].count("standing") == 2)
+    wait_for(
+        "the other ranks are stalled",
+        lambda: [r.state for r in site.fleet.ranks("llm")].count("standing") == 2,
+    )
     site.do("swap", "apply", site.data("recover", "rank", "llm")["id"])
     job.run.wait_step(job.run.steps(0) + 170)  # at 0.1 s each
     job.finish()
@@ -226,7 +234,7 @@ def test_srun_sees_neither_a_swap_nor_a_kill(
     assert [spare.process.wait(DEADLINE_S) for spare in spares] == [0, 0]
 
 
-def test_down_names_the_job_that_it_would_end_and_else_drains(cluster: Cluster, site: Site) -> None:
+def test_down_only_drains_unless_the_job_that_it_would_end_is_named(cluster: Cluster, site: Site) -> None:
     number = cluster("sbatch", "--parsable", "--no-requeue", "-wn[1-2]", "--wrap", "srun sleep 600")
     wait_for("it runs", lambda: cluster("squeue", "-ho", "%T") == "RUNNING")
     assert f"--end-job {number}" in site.do("slurm", "down", "n2")

@@ -59,10 +59,10 @@ def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
         assert len(bytes.fromhex(act["key_ids"]["1"])) == 16
 
 
-def test_a_spare_that_was_parked_without_the_jobs_variables_is_no_bit_identical_one(
+def test_a_spare_parked_without_the_jobs_variables_is_not_bit_identical(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with swap_fleet(execute=True) as fleet:  # what a process was started with, a fork has not
+    with swap_fleet(execute=True) as fleet:  # a forked process would lack its own initial environment
         fleet.nodes("n1", "n2", "n3", "n4", config='env_allow = ["MYJOB_*"]')
         client = fleet.controller()
         with monkeypatch.context() as job:
@@ -79,14 +79,14 @@ def test_a_spare_that_was_parked_without_the_jobs_variables_is_no_bit_identical_
         assert alike.bit_identical, alike.blockers
         other = client.plan(Request(node="n2", to="n4", who="ann"))
         assert [(blocker.code, blocker.fatal) for blocker in other.blockers] == [("environment", False)]
-        assert "than in the job: LOSS_SCALE (values" in other.blockers[0].text
+        assert "differ from the job's: LOSS_SCALE (values" in other.blockers[0].text
         assert not other.bit_identical
         launch = fleet.agents["n2"].client().get("/v1/launch?job=lm&rank=1")
         assert launch["env"]["GRIDAGENT_HOLD_S"] == "60"
         run = client.apply(alike.id, gate(alike))
         assert ended(client, run.id).state == "done"
         again = client.plan(Request(node="n3", to="n4", who="ann"))
-        assert "than in the job: LOSS_SCALE (values" in again.blockers[0].text, (
-            "it tells what its script found"
+        assert "differ from the job's: LOSS_SCALE (values" in again.blockers[0].text, (
+            "the moved rank reports the environment that its script saw"
         )
         (fleet.out / "stop").touch()

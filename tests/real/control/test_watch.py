@@ -1,4 +1,4 @@
-"""The controller as a watchman: findings become incidents and plans; trust is passed on; one steers."""
+"""`gridctl watch`: findings become incidents and plans, revocations spread, one controller acts."""
 
 import contextlib
 import os
@@ -64,7 +64,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         told = [m.kind for m in client.get("incident", plan.incident, Incident).timeline]
         order = [told.index(k) for k in ("incident", "finding", "decision", "plan", "gate", "run")]
         assert order == sorted(order)
-        assert "note" in told, "the phases that the agents told of"
+        assert "note" in told, "the phases that the agents reported"
         fleet.finish_job()
         made = report(read_incident(History(fleet.home.journal), plan.incident))
         assert "Xid 48" in " ".join(line for seen in made.evidence for line in seen.lines)
@@ -77,16 +77,16 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert (cut.outcome, cut.ranks, set(cut.digests)) == ("commit", 3, {"1"})
         assert made.cost is not None
         (cost,) = data(fleet.root, "ask", "recovered-cost")["rows"]
-        assert 50 < cost["mean_power_w"] < 1000, "as the recording's GPUs told it"
+        assert 50 < cost["mean_power_w"] < 1000, "as reported by the recording's GPUs"
         kwh = cost["gpu_h_per_recovered_gpu_h"] * cost["mean_power_w"] / 1000
         assert cost["kwh_per_recovered_gpu_h"] == pytest.approx(kwh)
         assert made.cost.gpu_h == 3 * cut.pause_s / 3600
         assert {phase.phase for phase in made.phases} >= {"armed", "prepared", "committed", "running"}
-        assert made.follow_ups[0].what.startswith("n2 is cordoned")
+        assert made.follow_ups[0].what.startswith("n2 was cordoned")
         assert made.unread == 0
 
 
-def test_a_site_that_has_armed_it_has_a_failing_node_left_without_a_person() -> None:
+def test_with_auto_enabled_a_failing_node_is_evacuated_without_an_operator() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n3", "n4")
         fleet.nodes("n2", config=f'sources = ["replay:{RECORDING}?node=n2&speed=40&start=trigger"]')
@@ -110,7 +110,7 @@ def test_a_site_that_has_armed_it_has_a_failing_node_left_without_a_person() -> 
         fleet.finish_job()
 
 
-def test_a_running_controller_takes_up_a_sites_word_on_an_xid() -> None:
+def test_a_running_controller_picks_up_a_site_override_of_an_xid() -> None:
     with swap_fleet() as fleet:
         log = fleet.root / "kern.log"
         log.touch()
@@ -127,10 +127,10 @@ def test_a_running_controller_takes_up_a_sites_word_on_an_xid() -> None:
                 )
             return any(r.data.get("rule") == rule for r in read(fleet.home.journal) if r.kind == "finding")
 
-        wait_for("as delivered", lambda: told("xid.79"))
+        wait_for("the built-in rule applies", lambda: told("xid.79"))
         override = '[xid.79]\nreason = "a test"\npreempt = false\n'
         fleet.home.policy_file.write_text(override)
-        wait_for("as the site says", lambda: told("xid.79+site"))
+        wait_for("the override applies", lambda: told("xid.79+site"))
         found = [r.data for r in read(fleet.home.journal) if r.data.get("rule") == "xid.79+site"]
         assert not any(data["preempt_job"] for data in found if data["type"] == "finding")
 
@@ -139,7 +139,7 @@ def closed(client: Client, name: str) -> bool:
     return client.get("incident", name, Incident).state == "closed"
 
 
-def test_a_controller_that_slept_past_its_lease_does_not_steer_any_more() -> None:
+def test_a_controller_suspended_past_its_lease_stops_acting() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")
         client = fleet.controller()
@@ -157,9 +157,9 @@ def test_a_controller_that_slept_past_its_lease_does_not_steer_any_more() -> Non
         fence = max(agent.status().fence for agent in agents) + 1
         assert all(agent.lease("rival", fence)["granted"] for agent in agents)
         os.kill(fleet.controller_pid(), signal.SIGCONT)
-        wait_for("it lets go", lambda: client.get("run", run.id, Run).state == "interrupted")
+        wait_for("the run is interrupted", lambda: client.get("run", run.id, Run).state == "interrupted")
         timeline = client.get("incident", plan.incident, Incident).timeline
-        assert any("was let go" in moment.what and "fence" in moment.what for moment in timeline)
+        assert any("was interrupted" in moment.what and "fence" in moment.what for moment in timeline)
         for agent in agents:
             agent.lease("rival", fence, 0.0)
         client.resume(run.id, YES)

@@ -1,4 +1,4 @@
-"""What people do to incidents, nodes and the fleet from the console, and what keeps them from it."""
+"""Actions on incidents, nodes and the fleet from the console, and their safeguards."""
 
 from collections.abc import Iterator
 
@@ -26,14 +26,14 @@ def client(fleet: SwapFleet) -> Client:
 
 
 def incidents(client: Client) -> list[str]:
-    """Two that are open: each plan opens one of its node."""
+    """Open two incidents, by making a plan for each node."""
     for node in ("n1", "n2"):
         client.plan(Request(node=node, who="ann", runbook="reset"))
     return [incident.id for incident in client.view("open-incidents", Incident)]
 
 
 @pytest.mark.quick
-def test_incidents_are_taken_in_hand_at_once_and_closed_one_by_one(fleet: SwapFleet, client: Client) -> None:
+def test_incidents_are_acknowledged_together_and_closed_one_by_one(fleet: SwapFleet, client: Client) -> None:
     both = incidents(client)
     assert len(both) == 2
 
@@ -75,7 +75,7 @@ def test_incidents_are_taken_in_hand_at_once_and_closed_one_by_one(fleet: SwapFl
     ]
 
 
-def test_a_fleet_is_stopped_by_its_name_and_let_go_by_two(fleet: SwapFleet, client: Client) -> None:
+def test_a_freeze_needs_the_typed_name_and_a_thaw_a_second_person(fleet: SwapFleet, client: Client) -> None:
     async def play(person: Person) -> None:
         await person.presses("A", "colon")
         await person.types("freeze fleet")
@@ -150,18 +150,18 @@ def test_a_read_only_console_cannot_be_armed(fleet: SwapFleet, client: Client) -
         fleet.write_fleet_file()
 
 
-def test_what_an_act_meets_is_said_and_undoes_nothing(fleet: SwapFleet, client: Client) -> None:
+def test_a_refused_action_is_reported_and_changes_nothing(fleet: SwapFleet, client: Client) -> None:
     async def play(person: Person) -> None:
         for command, said in (
-            ("ack i-none", "nothing here is named"),
-            ("abort n1", "that is no run"),
-            ("swap n1", "no rank of a job is known on n1"),
+            ("ack i-none", "unknown name"),
+            ("abort n1", "applies only to: run"),
+            ("swap n1", "no known ranks on n1"),
             ("uncordon n1", "n1 is ready, not cordoned"),
             ("arm 700", "1 to 60"),
-            ("arm x", "minutes are a number"),
+            ("arm x", "expected a number of minutes"),
             ("ack 'i", "No closing quotation"),
-            ("ack", "of what?"),
-            ("apply p-1", "look at it first"),
+            ("ack", "missing name"),
+            ("apply p-1", "review the plan first"),
         ):
             await person.presses("colon")
             await person.types(command)

@@ -1,4 +1,4 @@
-"""The console in a browser: the guard in front of it, a real Chromium, and what is left when it ends."""
+"""The console in a browser: access control, a real Chromium, and cleanup on exit."""
 
 import asyncio
 import json
@@ -73,13 +73,13 @@ def alive(pid: int) -> bool:
 
 
 @pytest.mark.quick
-def test_without_the_token_there_is_nothing(server: Server) -> None:
+def test_every_request_needs_the_token(server: Server) -> None:
     async def ask() -> None:
         async with aiohttp.ClientSession() as nobody:
             for path in ("/", "/ws", "/static/js/textual.js", "/?token=", "/?token=x", "/download/1"):
                 async with nobody.get(server.base + path, allow_redirects=False) as answer:
                     assert answer.status == 401, path
-        jar = aiohttp.CookieJar(unsafe=True)  # of an address that is a number
+        jar = aiohttp.CookieJar(unsafe=True)  # accept cookies from an IP address
         async with aiohttp.ClientSession(cookie_jar=jar) as somebody:
             async with somebody.get(f"{server.base}/?token={server.token}", allow_redirects=False) as answer:
                 assert (answer.status, answer.headers["Location"]) == (303, "/")
@@ -99,7 +99,7 @@ def test_without_the_token_there_is_nothing(server: Server) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
-def test_its_end_leaves_no_console_behind(server: Server, number: int) -> None:
+def test_no_console_process_outlives_the_server(server: Server, number: int) -> None:
     async def look() -> list[int]:
         jar = aiohttp.CookieJar(unsafe=True)
         async with aiohttp.ClientSession(cookie_jar=jar) as somebody:
@@ -124,12 +124,12 @@ def test_its_end_leaves_no_console_behind(server: Server, number: int) -> None:
         time.sleep(0.05)
 
 
-def test_a_port_that_is_taken_is_said(server: Server, fleet: SwapFleet) -> None:
+def test_a_port_in_use_is_reported(server: Server, fleet: SwapFleet) -> None:
     port = server.base.rpartition(":")[2]
     words = [*COMMAND, "tui", "--serve", "--port", port]
     done = subprocess.run(words, env=environment(fleet.root), capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert f"port {port} cannot be served on" in done.stderr
+    assert f"cannot listen on port {port}" in done.stderr
 
 
 class Browser:
@@ -149,12 +149,12 @@ class Browser:
                 return result
 
     async def knows(self, expression: str) -> bool:
-        """Whether it holds in the page."""
+        """Return whether the JavaScript expression is true in the page."""
         answer = await self.does("Runtime.evaluate", expression=expression)
         return answer["result"].get("value") is True
 
     async def sees(self, expression: str) -> None:
-        """Waits until it holds in the page."""
+        """Wait until the JavaScript expression is true in the page."""
         end_s = time.monotonic() + PATIENCE_S
         while not await self.knows(expression):
             assert time.monotonic() < end_s, expression
@@ -208,11 +208,11 @@ async def _drive(server: Server, told: Path) -> None:
             await browser.sees("document.body.classList.contains('-first-byte')")
             await browser.sees("document.fonts.check('16px Roboto Mono')")
             assert len(server.consoles()) == 1
-            assert not await browser.knows(f"location.href.includes('{server.token}')"), "it is in sight"
+            assert not await browser.knows(f"location.href.includes('{server.token}')"), "token in the URL"
             if os.environ.get("GRIDCTL_SNAPSHOTS") == "write":
                 for key in (*":seek end", "\r", "2"):
                     await browser.types(key)
                     await asyncio.sleep(1.0)
                 PICTURE.write_bytes(await browser.picture())
             await browser.types("q")
-            await browser.sees("document.body.innerText.includes('The console has ended')")
+            await browser.sees("document.body.innerText.includes('The console has exited')")

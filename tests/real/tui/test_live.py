@@ -51,7 +51,7 @@ def test_it_shows_the_fleet_and_its_keys_lead_to_a_node(fleet: SwapFleet) -> Non
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 129), (signal.SIGTERM, 143)])
-def test_a_signal_leaves_a_whole_terminal(fleet: SwapFleet, number: int, code: int) -> None:
+def test_a_signal_restores_the_terminal(fleet: SwapFleet, number: int, code: int) -> None:
     terminal = console(fleet, "--theme", "mono")
     terminal.sees(r"2 nodes")
     terminal.signals(number)
@@ -59,7 +59,7 @@ def test_a_signal_leaves_a_whole_terminal(fleet: SwapFleet, number: int, code: i
     assert RESTORED in terminal.screen
 
 
-def test_a_controller_that_is_gone_is_said_to_be_and_another_is_heard(fleet: SwapFleet) -> None:
+def test_a_lost_controller_is_shown_as_stale_and_replaced(fleet: SwapFleet) -> None:
     terminal = console(fleet)
     terminal.sees(r"2 nodes")
     with connect(Home.at(fleet.root)) as client:
@@ -75,7 +75,7 @@ def test_a_controller_that_is_gone_is_said_to_be_and_another_is_heard(fleet: Swa
     assert terminal.ends() == 0
 
 
-def test_the_first_line_is_whole_and_others_have_what_changed(fleet: SwapFleet) -> None:
+def test_the_first_live_update_is_complete_and_later_ones_are_deltas(fleet: SwapFleet) -> None:
     data(fleet.root, "nodes")
     with connect(Home.at(fleet.root)) as client:
         lines = client.live()

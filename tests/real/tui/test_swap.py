@@ -25,7 +25,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
     async def play(person: Person) -> None:
         assert "read-only" in person.top()
         await person.presses("2", "j", "a", "s")
-        await person.sees("a plan", lambda: "To carry it out" in person.page())
+        await person.sees("a plan", lambda: "To apply:" in person.page())
         plan = person.page()
         for words in (
             "rank 1: n2 -> n4",
@@ -51,17 +51,17 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         await person.types("ECC errors")
         await person.presses("enter")
         assert asked.query_one("#do").disabled, "another node's name is no consent"
-        await person.presses("shift+tab")  # all that stands there is selected
+        await person.presses("shift+tab")  # selects the field's text
         await person.types("n2")
         await person.presses("enter", "enter", "tab", "enter")
         await person.sees("a run", lambda: "run:" in person.page())
         await person.sees("its end", lambda: "DONE" in person.page())
-        for words in ("hand-over: commit", "capture", "rank 1: ", "parameters"):
+        for words in ("handover: commit", "capture", "rank 1: ", "parameters"):
             assert words in person.page(), person.page()
         assert "gridctl run attach r-" in person.foot()
         await person.presses("a", "b")
         await person.sees(
-            "why not", lambda: "nothing of it goes on" in str(person.app.screen.query_one("#said").render())
+            "why not", lambda: "nothing to abort" in str(person.app.screen.query_one("#said").render())
         )
         await person.presses("escape", "escape")
         await recoveries_are_refused(person, job.name)
@@ -94,17 +94,17 @@ def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
         first = OnTerminal(fleet.root, "tui", TERM="xterm-256color", COLORTERM="")
         first.sees(r"4 nodes")
         first.presses(":swap n2\r")
-        first.sees(r"To carry it out")
+        first.sees(r"To apply:")
         first.presses("a")
-        first.sees(r"what is to be done")
+        first.sees(r"choose an action")
         first.presses("a")
         first.sees(r"Tab to the button")
         first.presses("\t\r")
-        first.sees(r"not said yet")
-        # A key that is typed before the one in front of it has had its effect belongs to nothing.
+        first.sees(r": required")
+        # A key typed before the previous one has taken effect is ignored.
         for keys, seen in (
             ("\t", "Cancel"),
-            ("n2", "reason: not said yet"),
+            ("n2", "reason: required"),
             ("\rwhy", "Tab to the button"),
             ("\t", "Apply"),
         ):

@@ -33,7 +33,7 @@ def fleet() -> Iterator[SwapFleet]:
 
 
 def _below(pid: int) -> int:
-    """The gridctl among a process's descendants; 0: none yet."""
+    """Return the pid of gridctl among a process's descendants, or 0 if there is none yet."""
     found = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     for child in map(int, found):
         if "gridctl" in Path(f"/proc/{child}/cmdline").read_text().split("\0"):
@@ -62,7 +62,7 @@ class Tmux:
         self("send-keys", *keys)
 
     def runs(self, *arguments: str) -> int:
-        """Starts gridctl there; its process."""
+        """Start gridctl in the pane and return its pid."""
         words = " ".join([sys.executable, "-m", "gridctl", *arguments])
         self("send-keys", "-l", words)
         self.keys("Enter")
@@ -107,7 +107,7 @@ def tmux(fleet: SwapFleet) -> Iterator[Tmux]:
 
 
 @pytest.mark.quick
-def test_keys_lead_through_it_and_the_shell_is_whole_afterwards(tmux: Tmux) -> None:
+def test_keys_navigate_the_console_and_the_shell_works_afterwards(tmux: Tmux) -> None:
     tmux.runs("tui")
     tmux.keys("2")
     tmux.sees(r"VERDICT")
@@ -129,7 +129,7 @@ def test_keys_lead_through_it_and_the_shell_is_whole_afterwards(tmux: Tmux) -> N
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_leaves_the_shell_whole(tmux: Tmux, number: int) -> None:
+def test_the_shell_works_after_a_signal(tmux: Tmux, number: int) -> None:
     pid = tmux.runs("tui")
     os.kill(pid, number)
     tmux.sees(r"ready> *\n")
@@ -144,7 +144,7 @@ def test_a_terminal_that_is_closed_leaves_no_process(tmux: Tmux) -> None:
     until("its end", lambda: gone(pid))
 
 
-def test_a_storm_of_sizes_ends_in_a_whole_screen(tmux: Tmux) -> None:
+def test_the_screen_is_intact_after_many_resizes(tmux: Tmux) -> None:
     tmux.runs("tui")
     for width, height in [(1, 1), (300, 100), (20, 3), (80, 24), (2, 50), (250, 2), (1, 1), (120, 36)] * 3:
         tmux("resize-window", "-x", str(width), "-y", str(height))
@@ -153,7 +153,7 @@ def test_a_storm_of_sizes_ends_in_a_whole_screen(tmux: Tmux) -> None:
     assert "VERDICT" in whole
 
 
-def test_what_others_write_on_it_goes_with_ctrl_l(tmux: Tmux) -> None:
+def test_ctrl_l_clears_output_of_other_programs(tmux: Tmux) -> None:
     tmux.runs("tui")
     tmux.sees(r">n1")
     assert tmux("display-message", "-p", "#{mouse_any_flag}").strip() == "0", "the mouse stays the terminal's"
@@ -184,11 +184,11 @@ def test_a_copy_reaches_tmux(tmux: Tmux) -> None:
     tmux.keys("2")
     tmux.sees(r"VERDICT")
     tmux.keys("y")
-    tmux.sees(r"copied: n1; tmux passes it on")
+    tmux.sees(r"copied: n1; tmux needs")
     until("the buffer", lambda: tmux("show-buffer").strip() == "n1")
 
 
-def test_a_terminal_without_a_size_is_taken_for_a_usual_one(fleet: SwapFleet) -> None:
+def test_a_terminal_without_a_size_gets_the_default_size(fleet: SwapFleet) -> None:
     pid, master = pty.fork()
     if pid == 0:
         fcntl.ioctl(0, termios.TIOCSWINSZ, struct.pack("HHHH", 0, 0, 0, 0))

@@ -1,4 +1,4 @@
-"""The console's job, node and incident in words: a real controller, real agents, a real job."""
+"""The console's job, node and incident views, with a real controller, real agents and a real job."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def fleet() -> Iterator[SwapFleet]:
         made.train("n1", "n2")
         made.controller()
         wait_for("the job trains", lambda: [job for job in data(made.root, "jobs") if job["step"] > 3])
-        wait_for("steps are heard of", lambda: client(made).get("steps", JOB, list[StepEntry])[3:])
+        wait_for("steps are reported", lambda: client(made).get("steps", JOB, list[StepEntry])[3:])
         yield made
         (made.out / "stop").touch()
 
@@ -39,7 +39,7 @@ def client(fleet: SwapFleet) -> Client:
 
 
 def fails(fleet: SwapFleet, gpu: int) -> Incident:
-    """The kernel of n1 says that a GPU fails."""
+    """Write an Xid to the kernel log of n1 and return the open incident."""
     stamp = f"Dec  1 01:31:{gpu:02d} n1 kernel: [ 1000.{gpu:06d}]"
     with kernel_log(fleet).open("a") as log:
         log.write(f"{stamp} NVRM: Xid (PCI:0000:{gpu:02x}:00): 63, pid=1, name=x, Row remapping event\n")
@@ -60,8 +60,8 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
     terminal.presses("3")
     terminal.sees(r" jobs \|")
     terminal.presses("\r")
-    terminal.sees(r"2 of 2 at work")
-    terminal.sees(r"from step \d+ on")
+    terminal.sees(r"2 of 2 active")
+    terminal.sees(r"from step \d+")
     terminal.presses("}")
     terminal.sees(r"loss: lowest")
     terminal.sees("[\u2801-\u28ff]")
@@ -71,14 +71,14 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
     terminal.sees(r" incidents \|")
     terminal.presses("\r")
     terminal.sees(rf"gridctl incident show {name}")
-    terminal.sees(r"nobody has it in hand")
+    terminal.sees(r"acked by: +nobody")
     terminal.presses("}}")
     terminal.sees(r"Xid 63")
     terminal.presses("}}}")
     terminal.sees(r"loud fan")
     gridctl(fleet.root, "incident", "ack", name, *YES)
     terminal.presses("g")
-    terminal.sees(r"in hand: +\S+@")
+    terminal.sees(r"acked by: +\S+@")
     terminal.presses("o")
     terminal.sees(r"1  node +n1")
     terminal.screen = ""
@@ -90,7 +90,7 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
     assert terminal.ends() == 0
 
 
-def test_the_controller_tells_findings_of_a_node_and_steps_of_a_job(fleet: SwapFleet) -> None:
+def test_the_controller_serves_a_nodes_findings_and_a_jobs_steps(fleet: SwapFleet) -> None:
     fails(fleet, 2)
     found = wait_for(
         "it is found", lambda: [f for f in client(fleet).get("findings", "n1", list[Finding]) if f.xid == 63]
@@ -104,7 +104,7 @@ def test_the_controller_tells_findings_of_a_node_and_steps_of_a_job(fleet: SwapF
         client(fleet).get("findings", "n9", list[Finding])
 
 
-def test_a_checkpoint_that_the_script_tells_of_is_in_console_and_history(fleet: SwapFleet) -> None:
+def test_a_checkpoint_reported_by_the_script_is_in_console_and_history(fleet: SwapFleet) -> None:
     (fleet.out / "save").touch()
     terminal = console(fleet)
     terminal.presses(":job lm\r")

@@ -1,4 +1,4 @@
-"""Compiles the stub of AMD SMI (amdsmi_stub.c), and lays out the buses that the source looks at; fixtures."""
+"""Compiles the stub of AMD SMI (amdsmi_stub.c) and creates the PCI files that the source reads; fixtures."""
 
 import importlib.util
 import re
@@ -24,7 +24,7 @@ class AmdStub(Stub):
         return self.node / f"sys/bus/pci/devices/0000:{0xC1 + 0x10 * gpu:02x}:00.0"
 
     def bus(self, gpu: int, first: bytes | None) -> None:
-        """What a GPU's configuration space begins with; None: the device has gone."""
+        """Set the first bytes of a GPU's PCI configuration space; None removes the device."""
         config = self.device(gpu) / "config"
         if first is None:
             config.unlink()

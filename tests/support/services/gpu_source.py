@@ -1,4 +1,4 @@
-"""Listens to a source of GPUs: the real child process under it; only the driver's library is a stub."""
+"""Reads a GPU telemetry source with its real child process; only the driver's library is a stub."""
 
 import asyncio
 import collections
@@ -9,16 +9,16 @@ from gridagent.telemetry import Reading
 from gridagent.telemetry.gpu.source import Gpus, Timing
 
 DEADLINE_S = 120.0
-#: What firmware keeps is read once in a test, and nothing is given up on that is only late.
+#: Firmware counters are read once per test, and slow calls do not time out.
 CALM = Timing(interval_s=0.02, slow_s=3600, read_s=60, start_s=60, pause_min_s=0.05, pause_max_s=3600)
-#: A call that hangs in the stub hangs for good, so a short deadline finds nothing that is not true.
+#: A call that hangs in the stub hangs forever, so a short deadline causes no false alarms.
 BRISK = Timing(
     interval_s=0.02, slow_s=3600, read_s=2, start_s=60, pause_min_s=0.05, pause_max_s=0.05, relist_s=0.1
 )
 
 
 class Heard:
-    """What a source tells, one after another."""
+    """The readings of a source, in order."""
 
     def __init__(self, source: Gpus) -> None:
         self.source = source

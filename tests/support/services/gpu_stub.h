@@ -1,10 +1,10 @@
-/* What the stubs of GPU libraries have in common: what they answer stands in files below $GPU_STUB.
+/* What the stubs of GPU libraries have in common: their return values come from files below $GPU_STUB.
  *
  *   count                  number of GPUs
  *   N/NAME                 the answer of GPU N: a number, "!CODE" (the library's error) or "hang"
  *   N/all                  "!CODE" for every call on GPU N
  *   init                   as N/NAME, for the library's start
- *   calls                  written here: one line for each call of what firmware keeps
+ *   calls                  written here: one line for each call that reads firmware counters
  *   hanging                written here: one line for each call that hangs
  *
  * Compiled with -DFIXED it looks at "count" only: a benchmark measures its reader and not it. */

@@ -1,4 +1,4 @@
-"""A controller that only sends notices, and the receivers it may meet: ready, refusing, without an end."""
+"""A controller that only sends notifications, and receivers that accept, refuse or never finish."""
 
 import asyncio
 import contextlib
@@ -27,21 +27,21 @@ class World:
     def __init__(self, home: Path, config: str) -> None:
         self.home = Home.at(home)
         self.home.notify_file.write_text(config)
-        self.ledger = JournalState(self.home, "test")
+        self.state = JournalState(self.home, "test")
         self.nodes: dict[str, Node] = {}
         self.read_only = ""
         self.notifier = Notifier(self)
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:
         about = {"incident": "i-1", "kind": "ecc", "node": "n1", "job": "llm"}
-        self.ledger.append("incident", {**about, "state": state, "title": title, **more})
+        self.state.append("incident", {**about, "state": state, "title": title, **more})
 
     def finding(self, severity: str) -> None:
         said = {"type": "finding", "device": "gpu:1", "kind": "ecc", "severity": severity, "why": ["Xid 48"]}
-        self.ledger.append("finding", {"incident": "i-1", "node": "n1", **said})
+        self.state.append("finding", {"incident": "i-1", "node": "n1", **said})
 
     async def until(self, done: Callable[[], bool]) -> None:
-        """Lets the herald have its turns until that is so."""
+        """Tick the notifier until `done` returns true."""
         end_s = time.monotonic() + PATIENCE_S
         while not done():
             assert time.monotonic() < end_s, (self.notifier.retries, self.told())
@@ -54,11 +54,11 @@ class World:
 
     async def close(self) -> None:
         await self.notifier.close()
-        self.ledger.close()
+        self.state.close()
 
 
 class Web:
-    """A server that takes what it is sent, or answers what it is told to."""
+    """A server that records requests, after first replying with the statuses in `answers`."""
 
     def __init__(self) -> None:
         self.taken: list[tuple[str, Any, dict[str, str], bytes]] = []
@@ -106,7 +106,7 @@ def config(*receivers: str, route: str = "") -> str:
 
 
 async def trickles(writer: asyncio.StreamWriter, first: bytes) -> None:
-    """Answers for ever, a byte now and then."""
+    """Send an endless response, one byte at a time."""
     with contextlib.suppress(OSError):
         writer.write(first)
         while True:
@@ -116,7 +116,7 @@ async def trickles(writer: asyncio.StreamWriter, first: bytes) -> None:
 
 
 async def floods(writer: asyncio.StreamWriter, first: bytes) -> None:
-    """Answers as much as is taken."""
+    """Send an endless response as fast as the client reads."""
     with contextlib.suppress(OSError):
         writer.write(first)
         while True:
@@ -129,7 +129,7 @@ Evil = Callable[[asyncio.StreamWriter, bytes], Coroutine[Any, Any, None]]
 
 @contextlib.asynccontextmanager
 async def evil(how: Evil, first: bytes) -> AsyncIterator[int]:
-    """The port of a server that does so to everybody."""
+    """Yield the port of a server that treats every connection with `how`."""
     busy: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     def begin(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

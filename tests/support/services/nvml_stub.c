@@ -1,7 +1,7 @@
 /* A libnvidia-ml.so.1 without GPUs, for tests; see gpu_stub.h. Of its own:
  *
  *   garbled                1: the driver's version is no text
- *   event                  "GPU XID GPU_INSTANCE COMPUTE_INSTANCE": told once, then the file is removed
+ *   event                  "GPU XID GPU_INSTANCE COMPUTE_INSTANCE": reported once, then the file is removed
  *
  * Compiled with -DFIXED it has no events.
  *

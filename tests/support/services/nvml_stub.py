@@ -1,4 +1,4 @@
-"""Compiles the stub of NVML (nvml_stub.c) and steers it; fixtures for the tests that read GPUs."""
+"""Compiles the stub of NVML (nvml_stub.c) and controls it; fixtures for the tests that read GPUs."""
 
 import subprocess
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 
 class Stub:
-    """The folder that says what the stub answers."""
+    """The folder whose files set the stub's return values."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

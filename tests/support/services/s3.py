@@ -42,7 +42,7 @@ rgw frontends = beast endpoint=127.0.0.1:{port}
 
 @contextmanager
 def moto() -> Iterator[tuple[str, int]]:
-    """Its URL and its pid."""
+    """Run moto; yield its URL and pid."""
     with subprocess.Popen(
         [sys.executable, "-c", SERVE], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     ) as server:
@@ -54,7 +54,7 @@ def moto() -> Iterator[tuple[str, int]]:
 
 @contextmanager
 def ceph() -> Iterator[tuple[str, int]]:
-    """Likewise; it knows the access key a with the secret b."""
+    """Run Ceph's gateway; yield its URL and pid. The access key is "a", the secret "b"."""
     with tempfile.TemporaryDirectory() as root, ExitStack() as daemons:
         fsid, osd, port, monitor = uuid.uuid4(), uuid.uuid4(), free_port(), free_port()
         Path(root, "ceph.conf").write_text(CEPH.format(fsid=fsid, root=root, port=port, monitor=monitor))

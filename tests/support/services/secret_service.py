@@ -34,7 +34,7 @@ def require() -> None:
 
 @contextmanager
 def secret_service() -> Iterator[dict[str, str]]:
-    """Runs one, unlocked. Gives the environment in which a program finds it."""
+    """Run an unlocked Secret Service; yield the environment in which programs find it."""
     require()
     folder = Path(tempfile.mkdtemp(prefix="g"))
     processes: list[subprocess.Popen[bytes]] = []

@@ -39,13 +39,13 @@ PartitionName=train Nodes=ALL Default=YES State=UP
 
 
 def missing() -> str:
-    """Why it cannot run here; "" if it can."""
+    """Return why Slurm cannot run here, or "" if it can."""
     ready = os.getuid() == 0 and all(map(shutil.which, ("slurmctld", "slurmd", "slurmrestd", "munged")))
     return "" if ready else f"a real Slurm takes root, and apt-get install {PACKAGES}"
 
 
 class Cluster:
-    """Two nodes a rack, two GPUs a node. `environment` leads Slurm's commands here."""
+    """Two nodes per rack, two GPUs per node. `environment` points Slurm's commands at this cluster."""
 
     def __init__(self, count: int = 4) -> None:
         self.root = root = Path(tempfile.mkdtemp(prefix="s"))
@@ -119,7 +119,7 @@ class Cluster:
         daemon.wait(DEADLINE_S)
 
     def __call__(self, *words: str) -> str:
-        """What one of Slurm's commands prints."""
+        """Run a Slurm command and return its output."""
         done = subprocess.run(
             words, env=self.environment, cwd=self.root, capture_output=True, text=True, timeout=DEADLINE_S
         )

@@ -40,7 +40,7 @@ class Loop:
 
 
 class NodeServer:
-    """Answers every request with who asks, or with 403 and why not; takes a new crl.pem; reloads."""
+    """Replies with the caller's identity, or 403 and the reason; accepts a new crl.pem; can reload."""
 
     def __init__(self, trust_dir: Path, loop: Loop) -> None:
         self.trust_dir = trust_dir
