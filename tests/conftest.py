@@ -1,4 +1,4 @@
-"""What holds for every test: none is judged by the speed of the machine; what is left out says so."""
+"""Settings for all tests: none depends on the machine's speed, and every skip gives its reason."""
 
 import os
 import shutil
@@ -8,21 +8,21 @@ import sys
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Hundreds of processes import our modules: without compiled ones each would compile them anew.
+# Hundreds of processes import our modules; without bytecode files each would compile them again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# Two tests at a time share the cores: threads that wait for each other in a busy loop take them away.
+# Two tests at a time share the cores, and busy-waiting OpenMP threads would starve them.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# The same few examples in every run: a change is judged by what it changes. `make matrix` looks for new ones.
+# Use the same few examples in every run, so that failures are reproducible. `make matrix` tries new ones.
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("few", patient, max_examples=25, derandomize=True, database=None)
 settings.register_profile("many", patient, max_examples=300, derandomize=False)
 settings.load_profile("few")
 
-#: Files of tests -> programs that they need and a fresh machine lacks. In CI a missing one is a failure.
+#: Test file -> programs that it needs and a fresh machine lacks. In CI a missing one is a failure.
 NEEDED = {
     "trust/test_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
     "agent/test_nvml.py": ("gcc",),
@@ -30,7 +30,7 @@ NEEDED = {
     "agent/test_amdsmi.py": ("gcc",),
     "compatibility/test_stored_data.py": ("gcc",),
 }
-#: Debian's packages that bring them.
+#: The Debian packages that provide them.
 PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring"}
 
 

@@ -1,6 +1,6 @@
 """A fleet of three nodes that is driven through the two commands alone, so that any release can run it.
 
-Its processes live on a day of the past, by clock.c: the certificates of a stored fleet expire.
+clock.c sets its processes' clock to a day in the past, because the certificates of a stored fleet expire.
 """
 
 import contextlib

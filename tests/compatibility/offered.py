@@ -1,4 +1,4 @@
-"""Print what programs may rely on in the gridctl that Python finds, one promise a line.
+"""Print the public interface of the gridctl that Python finds, one item a line.
 
 A release's output is kept as COMMIT/offered.txt, and every later tree must print all of its lines.
 """
@@ -26,7 +26,7 @@ DOCUMENTED = {
     "gridctl.control.__main__": "",
     "gridctl.home": "Home",
 }
-#: Its other public members are for its own parts.
+#: The documented members of `Session`; its other public members are internal.
 SESSION = "__init__ attempt batches close end_step on_takeover portion ranks saved shares".split()
 
 

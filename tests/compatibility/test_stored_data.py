@@ -1,4 +1,4 @@
-"""The homes that a release has written serve today's code: history, trust, routes, checkpoints, snapshots."""
+"""Today's code reads the homes that a release wrote: history, trust, routes, checkpoints, snapshots."""
 
 import json
 import re
@@ -44,7 +44,7 @@ def site(release, facts, tmp_path_factory):
         yield site
 
 
-def test_the_journal_and_the_history_are_whole(site, facts):
+def test_the_journal_and_the_history_are_complete(site, facts):
     count = len(facts["journal"])
     assert site.data("sql", f"SELECT seq, hash FROM events ORDER BY seq LIMIT {count}") == facts["journal"]
     assert "the board is replaced" in site.run("gridctl", "incident", "report", facts["ids"]["incident"])
@@ -81,7 +81,7 @@ def test_no_route_is_gone(site, release):
         assert is_unrouted(agent.get("/v1/none"))
 
 
-def test_the_job_goes_on_from_the_checkpoint_and_the_snapshot(site, facts):
+def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
     assert site.restore["outcome"] == "restored"
     site.run("gridctl", "checkpoint", "stop", "kept", *YES)
     site.run("gridctl", "replicate", "kept", "--every", SNAPSHOT_STEP, "--disk-every", SNAPSHOT_STEP, *YES)

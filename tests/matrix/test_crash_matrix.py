@@ -1,4 +1,4 @@
-"""The whole crash matrix with real processes. Once every cell was run docs/crash-matrix.md is written."""
+"""The whole crash matrix with real processes. A run of all cells writes docs/crash-matrix.md."""
 
 import time
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ TABLE = Path(__file__).parents[2] / "docs" / "crash-matrix.md"
 EVERYWHERE = ("source", "target", *AGENTS, "controller")
 BACK = "controller, rolled back"
 COLUMNS = (*EVERYWHERE, BACK, "chair", "survivor")
-#: A sample of what is no party of the move itself.
+#: Sampled cells that kill the coordinator or a survivor, or roll back during the cutover.
 ALSO = {
     ("COMMITTED-chair", BACK),
     ("PREPARED-source1", "chair"), ("COMMITTED-chair", "chair"), ("RUNNING-chair", "chair"),
@@ -32,34 +32,35 @@ HEAD = """# Crash matrix
 Written by `tests/matrix/test_crash_matrix.py` ({when}, {cells} cells, {failed} failed).
 `make matrix` runs it.
 
-One cell is one real swap under a real controller: three ranks on three nodes (DDP), rank 1 moves to a spare
-on a fourth node, rank 0 has the chair. The swap is held at the point of the row, the party of the column is
-killed with `kill -9`, and the swap goes on. A killed agent is started again on its home, as systemd does it.
-A killed controller's run is taken up by its successor: `run resume`, or `run rollback`, which is refused in
-the cut; then `run resume` ends the run.
+Each cell is one real swap under a real controller: three DDP ranks run on three nodes, rank 1 moves to a
+spare on a fourth node, and rank 0 is the coordinator. The test pauses the swap at the row's point, kills the
+column's process with `kill -9`, and lets the swap continue. A killed agent is restarted with the same home,
+as systemd would do. After a controller is killed, a new one continues the run with `run resume` or
+`run rollback`. A rollback is refused during the cutover; `run resume` then finishes the run.
 
 Every cell asserts:
 
-* one owner for every rank: the chair's records, the processes and all agents say the same;
-* no step lost or done twice; losses of all ranks and digests of the final state bit-identical to those of the
-  undisturbed run;
-* the run comes to an end, the controller's journal verifies, every node can be used again;
-* the survivors have exactly the sockets that they had before; every process ends by itself.
+* each rank has one owner, on which the coordinator's records, the processes and all agents agree;
+* no step is lost or repeated; all ranks' losses and the digests of the final state are bit-identical to those
+  of the undisturbed run;
+* the run ends, the controller's journal verifies, and every node can be used again;
+* the survivors have exactly the sockets that they had before, and every process exits by itself.
 
-How it ended:
+Outcomes:
 
-* **new**: the target has the rank, epoch 1. **old**: the source has it, epoch 0. **returned**: the source has
-  it again, epoch 2.
-* **recovered**: the killed process held a rank whose state was not elsewhere yet (a source that had not
-  captured it all, a survivor), or had just been given it (a target whose epoch was decided to run). The
-  others stand in the step that the death has spoilt; a second plan for the node brings a fresh spare in, from
-  the parameters and the optimizer of a replica and the small state that the dead rank had sent to another one
-  in its last vote. Asserted as for the others: no step lost or done twice, bit-identical to the end.
-* **requeued**: the killed process was the chair, which alone may decide, or a survivor after the commit.
-  Asserted then: every process ends by itself, the ranks' with a status other than 0, so that
-  the scheduler requeues the job; the losses until then are those of the undisturbed run; the run ends.
-* The seconds run from the kill to the end of the controller's run; they contain the restart of what was
-  killed and the watch.
+* **new**: the target has the rank, in generation 1. **old**: the source has it, in generation 0.
+  **returned**: the source has it again, in generation 2.
+* **recovered**: the killed process had the only copy of a rank's state (a survivor, or a source that had not
+  finished capturing it), or had just received the rank (a target after the decision to run). The other ranks
+  stall in the aborted step. A second plan for the node brings in a fresh spare, which gets the parameters and
+  optimizer state from a donor replica, and the small state that the dead rank sent to its buddy in its last
+  vote. The same assertions apply: no step is lost or repeated, and the job is bit-identical to the end.
+* **requeued**: the killed process was the coordinator, which alone may decide, or a survivor after the
+  commit. These cells assert that every process exits by itself, the ranks with a nonzero status so that the
+  scheduler requeues the job; that the losses up to then equal those of the undisturbed run; and that the run
+  ends.
+* Times run from the kill to the end of the controller's run. They include the restart of the killed process
+  and the watch after the swap.
 
 """
 
@@ -85,10 +86,11 @@ def test_cell(fleet: CrashFleet, point: Point, victim: str) -> None:
 
 
 def table() -> str:
-    """The document, from `RESULTS`."""
+    """Render the page from `RESULTS`."""
     failed = sum(result == "FAILED" for result in RESULTS.values())
     head = HEAD.format(when=time.strftime("%Y-%m-%d"), cells=len(RESULTS), failed=failed)
-    lines = [f"| held at | {' | '.join(COLUMNS)} |", "|---|" + "---|" * len(COLUMNS)]
+    titles = " | ".join(COLUMNS).replace("chair", "coordinator")
+    lines = [f"| paused at | {titles} |", "|---|" + "---|" * len(COLUMNS)]
     for point in POINTS:
         cells = [RESULTS.get((point.id, victim), "") for victim in COLUMNS]
         lines.append(f"| **{point.phase}**: {point.says} | {' | '.join(cells)} |")

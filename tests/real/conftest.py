@@ -10,7 +10,7 @@ from support.fleets.fleet import TrainingFleet
 
 @pytest.fixture(scope="session")
 def trained() -> Iterator[TrainingFleet]:
-    """Five nodes whose agents allow damage. Ends everything, fails on a leftover."""
+    """Five nodes whose agents allow fault injection. Fails at teardown if a process is left."""
     fleet = TrainingFleet(nodes=5)
     try:
         yield fleet
@@ -20,7 +20,7 @@ def trained() -> Iterator[TrainingFleet]:
 
 @pytest.fixture(scope="module")
 def crashing() -> Iterator[CrashFleet]:
-    """Five nodes for jobs of which somebody dies, each under a controller of its own."""
+    """Five nodes for jobs that lose a process, each job under its own controller."""
     fleet = CrashFleet(nodes=5)
     try:
         yield fleet

@@ -1,4 +1,4 @@
-"""A void step is repeated by all, or applied by all, and the run is the undisturbed one to the bit."""
+"""All ranks repeat an aborted step, or all apply it, and the job stays bit-identical."""
 
 import signal
 import time
@@ -24,7 +24,9 @@ def disturbed(job: Job, *words: str, **environment: str) -> Job:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_groups_that_break_cost_no_step_and_no_bit(trained: TrainingFleet, moment: str) -> None:
+def test_broken_process_groups_lose_no_step_and_stay_bit_identical(
+    trained: TrainingFleet, moment: str
+) -> None:
     """BatchNorm, dropout, clipping, a schedule. First rank 1's groups break, later rank 0's."""
     job = Job("ddp", steps=24)
     run = trained.start(
@@ -38,7 +40,7 @@ def test_groups_that_break_cost_no_step_and_no_bit(trained: TrainingFleet, momen
 
 @pytest.mark.parametrize("moment", ["backward", "voted", *in_full("forward", "vote")])
 def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment: str) -> None:
-    """The window has three batches and may lie across the ends of the data's epochs; one step overflows."""
+    """An accumulation window has three batches and may span two epochs; one step overflows."""
     job = Job("mixed", steps=24)
     faults = [f"fault=drop:{moment}:{step}:{rank}" for step, rank in ((3, 1), (10, 2), (14, 0))]
     run = trained.start(disturbed(job, "regroup", *faults), hold=None)
@@ -55,9 +57,7 @@ def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
 
 
 @pytest.mark.parametrize("args", [(), ("swallowing",)], ids=str)
-def test_a_void_backward_pass_is_not_computed_to_its_end(
-    trained: TrainingFleet, args: tuple[str, ...]
-) -> None:
+def test_an_aborted_backward_pass_stops_early(trained: TrainingFleet, args: tuple[str, ...]) -> None:
     job = Job("deep", args, steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
@@ -66,7 +66,7 @@ def test_a_void_backward_pass_is_not_computed_to_its_end(
 
 
 @pytest.mark.parametrize(("args", "moment"), [((), "start"), (("norm",), "buffers")], ids=str)
-def test_nothing_is_computed_of_a_step_that_is_void_as_it_begins(
+def test_a_step_that_is_aborted_at_its_start_computes_nothing(
     trained: TrainingFleet, args: tuple[str, ...], moment: str
 ) -> None:
     job = Job("counted", args, steps=16, script="reducers.py")
@@ -76,7 +76,7 @@ def test_nothing_is_computed_of_a_step_that_is_void_as_it_begins(
     assert len((run.folder / "forwards-1.txt").read_text()) == job.steps
 
 
-def test_a_replica_that_is_frozen_in_the_void_step_is_left_alone(
+def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(
     trained: TrainingFleet,
 ) -> None:
     job = Job("adversarial", steps=16, script="reducers.py")
@@ -105,7 +105,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize("job", KINDS, ids=lambda job: "-".join((job.kind, *job.args)))
-def test_of_every_kind(trained: TrainingFleet, job: Job) -> None:
+def test_aborted_steps_are_repeated_in_every_kind_of_training(trained: TrainingFleet, job: Job) -> None:
     faults = ("fault=drop:start:9:1", "fault=drop:late:15:2", "fault=drop:voted:18:0")
     run = trained.start(disturbed(job, "regroup", *faults), hold=None)
     assert_same(run, run.finish(), trained.control(job))
@@ -126,7 +126,7 @@ def kill(trained: TrainingFleet, job: Job, moment: str, **environment: str) -> R
 def wait_standing(run: Run) -> None:
     for holder in run.ranks.values():
         agent = holder.agent
-        wait_for("it stands", lambda agent=agent: status_of(agent, run.name).state == "standing")
+        wait_for("the rank stalls", lambda agent=agent: status_of(agent, run.name).state == "standing")
 
 
 @pytest.mark.parametrize(
@@ -139,10 +139,10 @@ def wait_standing(run: Run) -> None:
         *in_full(("backward", 3), ("voted", 3), ("forward", 4), ("memory", 4)),
     ],
 )
-def test_survivors_of_a_killed_rank_stand_and_end_when_nobody_comes(
+def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
     trained: TrainingFleet, moment: str, world: int
 ) -> None:
-    """Of four ranks one is no neighbour of the dead one. All stand long before the time-out of a minute."""
+    """With four ranks, one is not a neighbour of the dead one. All stall long before the 60 s timeout."""
     killed_s = time.monotonic()
     run = kill(trained, Job("ddp", world=world, steps=24), moment, GRIDAGENT_HOLD_S="6")
     wait_standing(run)
@@ -152,12 +152,12 @@ def test_survivors_of_a_killed_rank_stand_and_end_when_nobody_comes(
     for rank, holder in run.ranks.items():
         assert holder.process.wait(DEADLINE_S) == 75
         log = (run.folder / f"rank-{rank}.log").read_text()
-        assert "nobody made the groups anew within 6 s" in log
+        assert "the process groups were not rebuilt within 6 s" in log
         assert "Traceback" not in log
 
 
-def test_a_rank_that_stands_tells_of_itself(trained: TrainingFleet) -> None:
-    """describe and digest are answered at once; the gradients of the void step are no hindrance."""
+def test_a_stalled_rank_answers_describe(trained: TrainingFleet) -> None:
+    """The rank answers at once, and the gradients of the aborted step are not a blocker."""
     run = kill(trained, Job("ddp", steps=24), "late")
     wait_standing(run)
     for holder in run.ranks.values():
@@ -171,17 +171,17 @@ def test_a_rank_that_stands_tells_of_itself(trained: TrainingFleet) -> None:
 
 
 def test_a_collective_after_the_vote_cannot_be_repeated(trained: TrainingFleet) -> None:
-    """Rank 1 dies before it; the others have applied the step, and say so as they end."""
+    """Rank 1 dies before the collective; the others have applied the step, and log that as they exit."""
     run = kill(trained, Job("reduced", steps=24), "tail")
     for rank, holder in run.ranks.items():
         assert holder.process.wait(DEADLINE_S) == 75
         log = (run.folder / f"rank-{rank}.log").read_text()
         assert "a collective failed after step 9 was applied" in log
-        assert "which cannot be repeated; ending so that the scheduler can requeue the job" in log
+        assert "which cannot be repeated; exiting so that the scheduler can requeue the job" in log
 
 
-def test_an_order_of_gradients_that_did_not_reach_all_cannot_be_repeated(trained: TrainingFleet) -> None:
-    """DDP exchanges it once, before its second forward. The ranks that miss it end at once."""
+def test_a_failed_exchange_of_the_ddp_bucket_layout_cannot_be_repeated(trained: TrainingFleet) -> None:
+    """DDP exchanges it once, before its second forward. The ranks that miss it exit at once."""
     job = disturbed(Job("buckets", steps=24), "fault=drop:start:1:1", GRIDAGENT_HOLD_S="6")
     run = trained.start(job, hold=None)
     for rank, holder in run.ranks.items():
@@ -191,7 +191,7 @@ def test_an_order_of_gradients_that_did_not_reach_all_cannot_be_repeated(trained
     assert "DDP's exchange" in (run.folder / "rank-1.log").read_text()
 
 
-def test_without_attempts_a_death_ends_all_as_before(trained: TrainingFleet) -> None:
+def test_without_attempts_a_dead_rank_fails_all_others(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", ("fault=kill:late:9:1",), steps=24), hold=None)
     assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
     for rank, holder in run.ranks.items():

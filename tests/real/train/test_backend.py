@@ -1,4 +1,4 @@
-"""Under an agent the backend that a script names is served by forwarding groups, which answer as torch's."""
+"""Under an agent, forwarding groups serve the script's backend and behave like torch's own groups."""
 
 import json
 import os
@@ -37,15 +37,15 @@ def run(folder: Path, backend: str, agents: tuple[bool, bool]) -> list[Any]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("backend", ["gloo", "", "cpu:gloo"])
-def test_groups_are_taken_over_and_answer_as_without_an_agent(tmp_path: Path, backend: str) -> None:
+def test_groups_are_wrapped_and_behave_as_without_an_agent(tmp_path: Path, backend: str) -> None:
     *plain, log = run(tmp_path / "plain", backend, (False, False))
     *ours, _ = run(tmp_path / "ours", backend, (True, True))
-    assert log.count("training runs without hand-over") == 1
+    assert log.count("training runs without handover") == 1
     assert [rank[1] for rank in plain] == [["ProcessGroup"]] * 2
     assert ours == [[rank[0], ["ForwardingGroup"], ""] for rank in plain]
 
 
-def test_grid_answers_as_gloo_and_a_rank_without_an_agent_can_join(tmp_path: Path) -> None:
+def test_grid_behaves_like_gloo_and_a_rank_without_an_agent_can_join(tmp_path: Path) -> None:
     *mixed, _ = run(tmp_path / "mixed", "gloo", (True, False))
     *grid, _ = run(tmp_path / "grid", "grid", (False, False))
     assert grid == [[rank[0], ["ForwardingGroup"], ""] for rank in mixed]

@@ -1,7 +1,8 @@
-"""The fault matrix of storage: a restore gives the exact bytes or refuses; the one before is there."""
+"""Storage faults: a restore returns the exact bytes or refuses, and the previous checkpoint survives."""
 
 import itertools
 import os
+import re
 import resource
 import shutil
 import signal
@@ -31,7 +32,7 @@ from support.marks import in_full
 from support.services.s3 import ceph, moto
 
 FURTHER = CHECKPOINT_TIERS[1:]
-#: A file's content and another's -> what lies there instead.
+#: (a file's content, another file's content) -> the damaged content, or None to delete the file.
 HARMS = {
     "damaged": lambda own, _: own[:100] + bytes([own[100] ^ 1]) + own[101:],
     "lost": lambda *_: None,
@@ -39,7 +40,7 @@ HARMS = {
     "empty": lambda *_: b"",
     "swapped": lambda _, other: other,
 }
-#: The vault as it is, killed before its N-th call that changes a disk.
+#: The real checkpoint server, killed before its N-th call that changes a disk.
 DYING = """
 import itertools, os, runpy, sys, threading
 calls, fatal = itertools.count(), int(sys.argv.pop())
@@ -87,7 +88,7 @@ def store(rank: Rank, file: Path | str, content: bytes | None) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("tier", ["disk", *in_full(*FURTHER)])
-def test_each_single_file_harmed_in_each_way(rank: Rank, tier: str) -> None:
+def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
     before = rank.spread(*FURTHER)
     shared = stored(rank, tier)
     its = rank.spread(*FURTHER)
@@ -113,7 +114,7 @@ def test_each_single_file_harmed_in_each_way(rank: Rank, tier: str) -> None:
 
 
 @pytest.mark.parametrize("gone", [(1, 2), *in_full([1, 3], [1, 4], [2, 3], [2, 4], [3, 4])], ids=str)
-def test_m_hosts_may_be_gone_and_no_more(rank: Rank, gone: Any) -> None:
+def test_erasure_coding_survives_as_many_lost_hosts_as_it_has_parity(rank: Rank, gone: Any) -> None:
     its = rank.spread("erasure")
     hosts = [rank.fleet.node(number) for number in (*gone, min({1, 2, 3, 4} - set(gone)))]
     try:
@@ -122,7 +123,7 @@ def test_m_hosts_may_be_gone_and_no_more(rank: Rank, gone: Any) -> None:
         assert "erasure" in rank.catalog()[-1].tiers
         assert rank.load(its, "erasure") == ""
         hosts[2].end(signal.SIGKILL)
-        assert "1 of the 2 fragments" in rank.load(its, "erasure")
+        assert "only 1 of 2 required fragments" in rank.load(its, "erasure")
         assert rank.catalog()[-1].state == "damaged"
     finally:
         for host in hosts:
@@ -130,22 +131,22 @@ def test_m_hosts_may_be_gone_and_no_more(rank: Rank, gone: Any) -> None:
                 host.start()
 
 
-def test_an_object_store_that_hangs_costs_its_own_copies_and_is_told(rank: Rank) -> None:
+def test_a_hung_object_store_is_reported_and_loses_only_its_own_copies(rank: Rank) -> None:
     first = rank.spread("object")
     os.kill(rank.fleet.s3_pid, signal.SIGSTOP)
     try:
         refusal = rank.fleet.pool.submit(rank.load, first, "object")
         assert rank.save("object", train=False) == []
-        assert "in object: " in rank.save("object", train=False)[0]
+        assert re.search("(incomplete in|not copied to) object: ", rank.save("object", train=False)[0])
         assert "the object store: " in refusal.result()
         assert rank.load(rank.catalog(bucket=False)[-1]) == ""
     finally:
         os.kill(rank.fleet.s3_pid, signal.SIGCONT)
     assert rank.load(rank.spread("object"), "object") == ""
-    wait_for("all is well again", lambda: rank.save() == [])
+    wait_for("a save reports no error", lambda: rank.save() == [])
 
 
-def test_an_object_store_that_refuses_is_told_and_gets_all_once_it_is_back(rank: Rank) -> None:
+def test_a_failing_object_store_is_reported_and_gets_all_chunks_once_it_is_back(rank: Rank) -> None:
     first, s3 = rank.spread("object"), rank.fleet.s3
     while found := s3.list_objects_v2(Bucket=BUCKET).get("Contents"):
         for its in found:
@@ -153,7 +154,7 @@ def test_an_object_store_that_refuses_is_told_and_gets_all_once_it_is_back(rank:
     s3.delete_bucket(Bucket=BUCKET)
     try:
         rank.save("object")
-        assert "is not whole in object" in wait_for("it is told", rank.save)[0]
+        assert "is incomplete in object" in wait_for("the error is reported", rank.save)[0]
         assert "is lost" in rank.load(first, "object")
         assert rank.fleet.node(5).client().get("/v1/checkpoints/object")["unread"]
     finally:
@@ -161,7 +162,7 @@ def test_an_object_store_that_refuses_is_told_and_gets_all_once_it_is_back(rank:
     assert rank.load(rank.spread("object"), "object") == ""
 
 
-def test_a_write_that_breaks_off_within_a_file_leaves_nothing(rank: Rank) -> None:
+def test_a_write_that_fails_within_a_file_leaves_nothing_behind(rank: Rank) -> None:
     rank.save()
     pid, before = vault_pid(rank.fleet.node(1)), stored(rank, "disk")
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
@@ -175,7 +176,7 @@ def test_a_write_that_breaks_off_within_a_file_leaves_nothing(rank: Rank) -> Non
     assert [(its.step, rank.load(its)) for its in rank.catalog()] == [(1, ""), (3, "")]
 
 
-def test_a_disk_that_runs_full_keeps_what_it_has(rank: Rank) -> None:
+def test_a_full_disk_keeps_its_existing_checkpoints(rank: Rank) -> None:
     folder = rank.fleet.node(1).home / "checkpoints" / rank.job
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1800k", "none", folder]).returncode:
         pytest.skip("a small disk cannot be mounted: that takes root")
@@ -225,7 +226,7 @@ def test_kill_9_at_every_write_of_two_saves_and_a_removal(rank: Rank, stride: in
     assert fatal > 40
 
 
-def test_what_has_not_changed_is_not_written_again_and_nothing_lies_in_the_clear(rank: Rank) -> None:
+def test_unchanged_chunks_are_not_rewritten_and_nothing_is_stored_unencrypted(rank: Rank) -> None:
     first, second = rank.spread(*FURTHER), rank.spread(*FURTHER)
     frozen = rank.model[0].weight.detach()
     assert first.written_bytes["parameters"] - second.written_bytes["parameters"] == frozen.nbytes
@@ -243,10 +244,10 @@ def test_what_has_not_changed_is_not_written_again_and_nothing_lies_in_the_clear
     assert rank.load(rank.catalog()[-1]) == rank.load(second, "object") == ""
 
 
-def test_memory_keeps_two_by_itself(rank: Rank) -> None:
+def test_the_memory_tier_keeps_the_last_two_checkpoints(rank: Rank) -> None:
     for _ in range(4):
         rank.spread("memory")
-    wait_for("it is thinned", lambda: [c.step for c in rank.catalog() if "memory" in c.tiers] == [3, 4])
+    wait_for("old ones are pruned", lambda: [c.step for c in rank.catalog() if "memory" in c.tiers] == [3, 4])
     assert rank.load(rank.catalog()[2], "memory") == ""
 
 
@@ -281,7 +282,7 @@ def test_only_its_own_node_signs_a_manifest_or_sends_its_files(rank: Rank, tmp_p
         fleet.node(2).client("n1").request("GET", "/v1/checkpoint/disk/..%2Ftrust%2Fnode.key")
 
 
-def test_a_stale_foreign_or_expired_key_opens_nothing_and_says_which(rank: Rank) -> None:
+def test_a_stale_foreign_or_expired_key_is_refused_with_the_reason(rank: Rank) -> None:
     its = rank.spread()
     with closing(vault(rank.fleet.node(5))) as line, closing(vault(rank.fleet.node(4))) as elsewhere:
         good, late, longer = (
@@ -293,7 +294,7 @@ def test_a_stale_foreign_or_expired_key_opens_nothing_and_says_which(rank: Rank)
         for where, release, why in (
             (line, good, "stale key"),
             (line, late, "expired key"),
-            (elsewhere, longer, "foreign key: it was released to n5"),
+            (elsewhere, longer, "foreign key: released to n5"),
             (
                 line,
                 replace(longer, terms=replace(longer.terms, expires_unix_s=time.time() + 1e6)),
@@ -302,7 +303,7 @@ def test_a_stale_foreign_or_expired_key_opens_nothing_and_says_which(rank: Rank)
         ):
             with pytest.raises(CheckpointError, match=why):
                 where.call("redeem", [release], type(None))
-        with pytest.raises(CheckpointError, match="foreign key: it is tenant"):
+        with pytest.raises(CheckpointError, match="foreign key: it belongs to tenant"):
             line.call("manifests", [good.terms.offer, "other"], list)
     with pytest.raises(Refused, match="foreign key"):
         Escrow(rank.fleet.authority.trust_dir, "other").release(its.shards, good.terms)
@@ -317,7 +318,7 @@ def test_a_stale_foreign_or_expired_key_opens_nothing_and_says_which(rank: Rank)
     assert rank.load(new) == ""
 
 
-def test_a_bad_bit_in_a_frozen_layer_is_mended_by_the_next_and_junk_hides_nothing(rank: Rank) -> None:
+def test_the_next_save_repairs_a_damaged_frozen_layer_and_junk_files_are_ignored(rank: Rank) -> None:
     rank.save()
     for file, content in stored(rank, "disk").items():
         if file.suffix != ".manifest":

@@ -1,4 +1,4 @@
-"""Real jobs take checkpoints, die as a whole, and go on from one: through the command line."""
+"""Real jobs take checkpoints, lose all ranks, and resume, all through the command line."""
 
 import json
 import os
@@ -30,14 +30,14 @@ def fleet() -> Iterator[CheckpointFleet]:
 
 
 @pytest.mark.quick
-def test_a_job_is_verified_dies_with_a_nodes_disk_and_goes_on_elsewhere_to_the_bit(
+def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lost(
     fleet: CheckpointFleet,
 ) -> None:
     with drill(fleet, Job("buckets"), spares=0) as it:
         do(it, "start", "--every", "10", "--erasure-each", "1", "--object-each", "1", *YES)
         first, its = taken(it), taken(it, "memory", "erasure", "object", more=10)
         assert its.parent.startswith(f"{it.run.name}@{its.step - 10}.")
-        assert its.bytes["parameters"] < 2 * 4 * 4000, "replicas share the writing out"
+        assert its.bytes["parameters"] < 2 * 4 * 4000, "replicas split the writing"
         assert "is training" in refused(it, "restore", *YES)
         (trial,) = do(it, "verify")
         assert (trial["checkpoint"], trial["outcome"], trial["notes"]) == (its.id, "verified", [])
@@ -71,7 +71,7 @@ def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fl
         it.release()
         do(it, "start", "--every", "10", *YES)
         quick = taken(it)
-        assert "different hashes" in refused(it, "diff", quick.id, name=plain.id)
+        assert "different hash functions" in refused(it, "diff", quick.id, name=plain.id)
 
 
 KINDS = [
@@ -82,7 +82,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize("job", [Job("fsdp"), *in_full(*KINDS)], ids=lambda job: job.kind)
-def test_where_auto_is_armed_a_requeued_job_goes_on_by_itself(fleet: CheckpointFleet, job: Job) -> None:
+def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job: Job) -> None:
     with drill(fleet, job, spares=0, policy="auto = true\n") as it:
         do(it, "start", "--every", "10", *YES)
         its = taken(it)
@@ -96,7 +96,7 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
         do(it, "start", "--every", "10", *YES)
         its, folder = taken(it), it.run.folder
         requeue(it, world=world)
-        assert f"3 ranks have become {world}" in do(it, "restore", *YES)[0]["notes"][0]
+        assert f"world size 3 -> {world}" in do(it, "restore", *YES)[0]["notes"][0]
         goes_on(it, its.step)
         name = f"whole-{its.step}-0"
         assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
@@ -104,7 +104,7 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
 
 
 @pytest.mark.parametrize("how", ["collapsed", *in_full("nan", "unlike")])
-def test_the_previous_good_one_is_found(fleet: CheckpointFleet, how: str) -> None:
+def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, how: str) -> None:
     with drill(fleet, Job("spoilt", (how,), script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--memory-each", "0", "--keep", "20", *YES)
         damaged = taken(it, more=22)
@@ -115,16 +115,16 @@ def test_the_previous_good_one_is_found(fleet: CheckpointFleet, how: str) -> Non
         chunk.write_bytes(chunk.read_bytes()[::-1])
         requeue(it)
         *_, senseless, broken, good = do(it, "restore", *YES)
-        assert {"collapsed": "has collapsed", "nan": "NaN", "unlike": "different ones"}[how] in senseless[
-            "why"
-        ]
-        assert "disk of n2: its seal is broken" in broken["why"]
+        assert {"collapsed": "has collapsed", "nan": "NaN", "unlike": "differ between ranks"}[
+            how
+        ] in senseless["why"]
+        assert "disk of n2: decryption failed" in broken["why"]
         assert (good["checkpoint"], good["outcome"]) == (damaged.parent, "restored")
         assert [its.abandoned for its in listed(it)] == [its.step >= damaged.step for its in listed(it)]
         is_identical(it, damaged.step - 10)
 
 
-def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: CheckpointFleet) -> None:
+def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job()) as it:
         do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
         first = wait_for("there is one", lambda: [its for its in listed(it) if its.tiers])[-1]
@@ -153,7 +153,7 @@ def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: Ch
 
 
 @pytest.mark.matrix
-def test_a_vault_that_hangs_holds_training_up_once_and_that_is_shown(fleet: CheckpointFleet) -> None:
+def test_a_hung_checkpoint_server_stalls_training_once_and_is_reported(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
         os.kill(pid := vault_pid(fleet.node(1)), signal.SIGSTOP)
@@ -162,8 +162,8 @@ def test_a_vault_that_hangs_holds_training_up_once_and_that_is_shown(fleet: Chec
                 "some are missed", lambda: (its := it.told().ranks[0].protection.saving) and its.missed > 2
             )
             shown = gridctl(it.home.state, "jobs", it.run.name).stdout
-            assert "training has waited" in shown
-            assert "the one before is still being written" in shown
+            assert "training waited" in shown
+            assert "the previous checkpoint is still being written" in shown
         finally:
             os.kill(pid, signal.SIGCONT)
         taken(it, more=40)
@@ -177,7 +177,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         do(it, "start", "--every", "10", *YES)
         its = taken(it)
         assert it.run.name in refused(it, "rotate", *YES, name="acme", code=Exit.OK)
-        assert "still writes" in refused(it, "retire", *YES, name="acme")
+        assert "an older key is still in use" in refused(it, "retire", *YES, name="acme")
         requeue(it)
         assert "foreign key" in refused(it, "restore", *YES)
         it.home.policy_file.write_text("require_attestation = true\n")
@@ -191,7 +191,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         assert it.told().state == "resuming"
 
 
-def test_the_last_choice_of_a_past_holds_under_the_last_schedule(fleet: CheckpointFleet) -> None:
+def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)
         assert "NOT bit-identical" in do(it, "start", "--dry-run")["notes"][0]
@@ -210,7 +210,7 @@ def test_the_last_choice_of_a_past_holds_under_the_last_schedule(fleet: Checkpoi
 
 
 @pytest.mark.matrix
-def test_no_steps_are_given_up_unasked_for_a_node_that_is_only_away(fleet: CheckpointFleet) -> None:
+def test_restore_does_not_skip_a_checkpoint_on_an_unreachable_node(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(world=2), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)
         taken(it, "memory")

@@ -1,4 +1,4 @@
-"""Whatever is wrong with a transfer is found before the commit, is named, and training does not notice."""
+"""Any damage to a transfer is detected and named before the commit, and training is unaffected."""
 
 import pytest
 
@@ -9,18 +9,18 @@ WIDE = Job("wide", steps=24)
 
 #: damage -> job, what must be named in `found`
 DAMAGE = {
-    "bit=0": (WIDE, ("differs from the source's by hash",)),
-    "bit=middle": (WIDE, ("differs from the source's by hash",)),
-    "bit=last": (WIDE, ("differs from the source's by hash",)),
-    "truncate=middle": (WIDE, ("cut off", "(optimizer)")),
+    "bit=0": (WIDE, ("does not match the source's hash",)),
+    "bit=middle": (WIDE, ("does not match the source's hash",)),
+    "bit=last": (WIDE, ("does not match the source's hash",)),
+    "truncate=middle": (WIDE, ("truncated", "(optimizer)")),
     "manifest": (Job("ddp"), ("model/0.weight", "in the manifest")),
     "moment": (Job("ddp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest")),
     "buffer": (Job("ddp"), ("model/mask (buffers)", "not in the manifest")),
-    "rng": (Job("ddp"), ("rng: digest",)),
+    "rng": (Job("ddp"), ("rng: received digest",)),
     "nan": (Job("ddp"), ("model/0.weight (parameters)", "NaN")),
 }
 SHARDED = {
-    "bit": (Job("fsdp"), ("differs from the source's by hash",)),
+    "bit": (Job("fsdp"), ("does not match the source's hash",)),
     "moment": (Job("fsdp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest")),
 }
 
@@ -30,7 +30,7 @@ SHARDED = {
     ("damage", "job", "named"),
     [
         *((damage, *rest) for damage, rest in [*DAMAGE.items(), *SHARDED.items()]),
-        ("", Job("stubborn"), ("the received state does not fit: AssertionError: not in this room",)),
+        ("", Job("stubborn"), ("cannot load the received state: AssertionError: not in this room",)),
     ],
     ids=[*DAMAGE, *(f"fsdp-{damage}" for damage in SHARDED), "the-script-refuses"],
 )

@@ -68,7 +68,7 @@ def test_a_standby_takes_over(fleet, row, supports):
 
 @rows
 @pytest.mark.matrix
-def test_the_job_goes_on_from_a_checkpoint(fleet, row, supports):
+def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
     supports("checkpoint")
     with script(fleet, ROWS[row]) as it:
         it.restore()
@@ -114,7 +114,7 @@ def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
 
 @rows
 @pytest.mark.matrix
-def test_the_job_goes_back_to_a_snapshot(fleet, row):
+def test_the_job_rolls_back_to_a_snapshot(fleet, row):
     with script(fleet, ROWS[row]) as it:
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(4))

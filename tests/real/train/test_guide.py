@@ -1,4 +1,4 @@
-"""The script of docs/training-scripts.md, as it stands there: a rank moves, and nothing else changes."""
+"""The script printed in docs/training-scripts.md stays bit-identical when a rank moves."""
 
 import re
 from pathlib import Path
@@ -17,7 +17,7 @@ LOOP = "    for batch in session.batches(loader):"
 def test_the_guides_script(trained: TrainingFleet, tmp_path: Path) -> None:
     (text,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     script = tmp_path / "train.py"
-    # Two changes: the test paces the steps, and seeds what the script does not use and the digests hold.
+    # Two changes: pace the steps, and seed the generators that the script does not use but the digests cover.
     for line, changed in (
         (SEED, f"sys.path.append({str(JOBS)!r}); import record; record.seed(100 + rank)"),
         (LOOP, f"{LOOP}\n        record.before_step(session)"),

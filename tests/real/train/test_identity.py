@@ -1,4 +1,4 @@
-"""Every later loss is the same to the last bit, on all ranks, whoever leaves and whatever is trained."""
+"""After a swap every loss is bit-identical on all ranks, for any rank and any kind of training."""
 
 import pytest
 
@@ -26,7 +26,7 @@ KINDS = [
     Job("attributes"),
     Job("held"),
 ]
-#: Further optimizers: what they add is more of the same state. In `make matrix`.
+#: More optimizers, which only add state of the same kind. Run by `make matrix`.
 MORE_KINDS = [Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop")]
 
 
@@ -49,7 +49,7 @@ def test_a_rank_moves_and_nothing_else_changes(trained: TrainingFleet, job: Job)
 
 
 def test_rank_0_leaves_and_a_group_is_made_afterwards(trained: TrainingFleet) -> None:
-    """The host of the old epoch's store is gone by then."""
+    """The host of the old generation's store is gone by then."""
     run = trained.start(Job("late_group", ("24",)))
     report = trained.handover(run, [0], then=22).swap()
     assert report.outcome == "commit", (report, run.logs())
@@ -67,8 +67,8 @@ def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Jo
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-def test_a_second_swap_takes_the_first_ones_chair(trained: TrainingFleet, kind: str) -> None:
-    """Rank 0 hosted the store of epoch 1 and leaves in the swap to epoch 2."""
+def test_a_second_swap_moves_the_coordinator_of_the_first(trained: TrainingFleet, kind: str) -> None:
+    """Rank 0 hosted the store of generation 1 and leaves in the swap to generation 2."""
     run = trained.start(Job(kind))
     first = trained.handover(run, [1], then=20).swap()
     assert (first.outcome, first.epoch) == ("commit", 1), (first, run.logs())
@@ -77,11 +77,11 @@ def test_a_second_swap_takes_the_first_ones_chair(trained: TrainingFleet, kind: 
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-def test_a_group_made_during_the_hand_over_aborts_it(trained: TrainingFleet) -> None:
+def test_a_group_created_during_the_handover_aborts_it(trained: TrainingFleet) -> None:
     run = trained.start(Job("late_group", ("15",)))
     report = trained.handover(run, [1]).swap()
     assert report.outcome == "abort"
-    assert "process groups were made or destroyed" in report.reason
+    assert "process groups were created or destroyed" in report.reason
     assert_same(run, run.finish(), trained.control(run.job))
 
 
@@ -104,7 +104,7 @@ def test_cancelled_after_it_was_prepared(trained: TrainingFleet) -> None:
 
 
 def test_through_gridagent_exec_and_park(trained: TrainingFleet) -> None:
-    """No fork server: every process is what an operator starts. Training never waits for the hand-over."""
+    """Every process starts as an operator starts it, without the fork server. Training is never paused."""
     run = trained.start(Job("ddp", steps=400), execute=True)
     spare = trained.park(run, execute=True)
     run.pace(0.02)

@@ -49,7 +49,7 @@ def recover(it: Drill, rank: int, **wish: object) -> None:
 
 
 @pytest.mark.quick
-def test_c10d_with_restarts_keeps_siblings_and_refuses_to_give_up_its_host(fleet: LaunchedFleet) -> None:
+def test_c10d_with_restarts_keeps_siblings_and_its_rendezvous_host(fleet: LaunchedFleet) -> None:
     with launch(fleet, c10d(RESTARTS), (1, 2), "no-python", spares=3) as it:
         with pytest.raises(Refused, match=r"serves the c10d .*`torchrun --nnodes 2 .*--node-rank") as refused:
             it.plan(node="n1")
@@ -106,7 +106,7 @@ def test_standalone_survives_a_kill(fleet: LaunchedFleet) -> None:
     ids=["store-host", "static", "c10d"],
 )
 def test_the_node_that_was_left_is_powered_off(fleet: LaunchedFleet, line: Line, node: int) -> None:
-    """The others end sooner than the exit barrier would let them."""
+    """The other launchers exit without waiting for the exit barrier's timeout."""
     with launch(fleet, line, (1, 1, 1)) as it:
         it.do(node=f"n{node}")
         power_off(it, node)
@@ -136,7 +136,7 @@ def test_a_job_that_has_shrunk_ends_with_0(fleet: LaunchedFleet) -> None:
 
 @matrix
 def test_the_job_outlives_the_exit_barrier(fleet: LaunchedFleet) -> None:
-    """Also the store's host has no rank, and the ranks' own patience is long over."""
+    """The store's host has no rank left either, and GRIDAGENT_HOLD_S has long passed."""
     with launch(fleet, c10d(RESTARTS), (1, 1, 1), hold_s=60, spares=2) as it:
         it.do(node="n2")
         recover(it, 0)

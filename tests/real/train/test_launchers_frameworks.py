@@ -22,7 +22,7 @@ class Fleet(LaunchedFleet, ScriptFleet):
 
 class LaunchedDrill(ScriptDrill):
     def bury(self, *ranks: int) -> None:
-        """Their launchers live on."""
+        """Forget the dead ranks without waiting: their launchers keep running."""
         self.run.left += [self.run.ranks.pop(rank) for rank in ranks]
 
 

@@ -24,7 +24,7 @@ def fleet():
 
 @pytest.mark.quick
 @pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
-def test_a_stateful_loader_goes_on_in_the_ranks_epoch(fleet, kind):
+def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
     with script(fleet, loop(kind)) as it:
         assert it.swap(rank=1, phase=3).verified
         it.swap(rank=2, phase=0, node=4)
@@ -50,7 +50,7 @@ def test_a_killed_rank_comes_back(fleet, which, moment, phase):
         it.assert_identical()
 
 
-def test_where_no_replica_can_serve_the_plan_says_so_and_takes_a_snapshot(fleet):
+def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
     with script(fleet, loop("ema")) as it:
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(2))
@@ -71,7 +71,7 @@ def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, kille
             it.strike(1)
             it.stands()
         turned_back = it.apply(it.plan(node="n2"))
-        assert (turned_back.state, "gives another batch" in turned_back.text) == ("aborted", True)
+        assert (turned_back.state, "gives a different batch" in turned_back.text) == ("aborted", True)
         it.spares_anew(1)
         plan = wait_for("a spare is known", lambda: it.plan(node="n2"))
         assert (plan.bit_identical, [blocker.code for blocker in plan.blockers]) == (False, ["next-batch"])

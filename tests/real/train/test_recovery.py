@@ -1,4 +1,4 @@
-"""A rank dies without warning, or connections break: all stand, and a plan brings a new process in."""
+"""A rank dies without warning, or connections break: the job stalls, and a plan brings in a new process."""
 
 import signal
 
@@ -14,7 +14,7 @@ from support.fleets.swap_fleet import wait_for
 
 CASES = [
     (Job("ddp", steps=24), "kill:late:9:1"),
-    (Job("attributes", steps=24), "kill:backward:9:1"),  # an optimizer of one's own, numpy's numbers
+    (Job("attributes", steps=24), "kill:backward:9:1"),  # a custom optimizer, numpy scalars
     (Job("ddp", world=4, steps=24), "kill:tail:9:0"),  # rank 0, the host of the first store
 ]
 MORE_CASES = [
@@ -39,15 +39,15 @@ def test_a_rank_that_dies_costs_no_step(crashing: CrashFleet, job: Job, fault: s
         assert [move.dead for move in plan.moves] == [True]
         run.ranks[rank], run.left = run.left[0], []
         trace, control = run.finish(), crashing.control(job)
-        if ":tail:" in fault:  # the step was done, and its line died with the process
+        if ":tail:" in fault:  # the step was applied, but the process died before it wrote its loss
             assert trace.losses[rank][8:10] == control.losses[rank][8:11:2]
             trace.losses[rank].insert(9, control.losses[rank][9])
         assert_same(run, trace, control)
-        incident = client.one("incident", plan.incident, Incident)
+        incident = client.get("incident", plan.incident, Incident)
         assert any("gridctl swap plan" in line for found in incident.findings for line in found["why"])
 
 
-def test_where_a_site_has_armed_it_nobody_is_needed(crashing: CrashFleet) -> None:
+def test_with_auto_a_dead_rank_is_recovered_without_an_operator(crashing: CrashFleet) -> None:
     job = Job("ddp", steps=24)
     with watched(crashing, job, "kill:backward:9:1", "auto = true\n") as (client, run):
         assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
@@ -59,7 +59,7 @@ def test_where_a_site_has_armed_it_nobody_is_needed(crashing: CrashFleet) -> Non
 
 
 def test_connections_that_break_cost_no_step(crashing: CrashFleet) -> None:
-    """Nobody died: the rank on the node that is left gives its state itself."""
+    """No process died, so the rank that moves sends its own state."""
     job = Job("ddp", steps=24)
     with watched(crashing, job, "drop:backward:9:2") as (client, run):
         assert stands(client, run) == [0, 1, 2]

@@ -1,4 +1,4 @@
-"""A dead rank comes back bit for bit, or it is said that it cannot. Never a third."""
+"""A dead rank is recovered bit-identically, or gridctl reports why not. It never diverges silently."""
 
 import signal
 
@@ -20,21 +20,21 @@ def job_of(kind: str, *args: str) -> Job:
     return Job(kind, args, steps=24, script="hostile.py", env=(("GRIDAGENT_HOLD_S", "60"),))
 
 
-#: (job, fault, how it ends, words of the reason)
+#: (job, fault, outcome, part of the reason)
 CASES = [
-    # what the dead rank alone had, and changed after its last vote
+    # state that only the dead rank had, changed after its last vote
     (job_of("best0"), "kill:late:9:0", "recovered", ""),
     (job_of("best0"), "kill:tail:9:0", "refused", "changes totals between the vote and end_step"),
-    (job_of("ninth"), "kill:late:9:1", "aborted", "is not what it had"),
+    (job_of("ninth"), "kill:late:9:1", "aborted", "differs from what the rank had"),
     # a buffer that changes without a version
     (job_of("codebook"), "kill:late:9:1", "recovered", ""),
-    # a batch that cannot be given out once more
+    # a batch that cannot be replayed
     (job_of("inplace", "numpy"), "kill:late:9:1", "ended", "changed a batch in place"),
     # collectives between two steps, which a new process makes again
     (job_of("epoch"), "kill:late:11:1", "recovered", ""),
-    # what the script does between two attempts comes a second time
+    # code between two attempts, which runs a second time
     (job_of("behind", "schedule"), "kill:late:9:1", "recovered", ""),
-    # what modules keep beside parameters and buffers
+    # module attributes other than parameters and buffers
     (job_of("flags"), "kill:late:9:1", "recovered", ""),
 ]
 MORE_CASES = [
@@ -43,11 +43,11 @@ MORE_CASES = [
     (job_of("behind", "rate"), "kill:late:9:1", "recovered", ""),
     (job_of("behind", "data"), "kill:late:9:1", "failed", "between two attempts, which cannot be undone"),
     (job_of("two_loaders"), "kill:late:9:1", "ended", "do not come through session.batches()"),
-    (job_of("stage"), "kill:vote:9:1", "ended", "in the memory of the one before"),
+    (job_of("stage"), "kill:vote:9:1", "ended", "reuses the previous batch's memory"),
     (job_of("head"), "kill:late:9:1", "refused", "no other rank has its shard"),
     (job_of("bank"), "kill:late:9:1", "refused", "holds a large tensor"),
-    (job_of("ema8"), "kill:late:9:1", "aborted", "is not what it had"),
-    (job_of("rng0"), "kill:late:9:0", "aborted", "is not what it had"),
+    (job_of("ema8"), "kill:late:9:1", "aborted", "differs from what the rank had"),
+    (job_of("rng0"), "kill:late:9:0", "aborted", "differs from what the rank had"),
     (job_of("bigbn"), "kill:late:9:1", "recovered", ""),
     (job_of("inplace", "obj"), "kill:late:9:1", "ended", "changed a batch in place"),
     (job_of("loop", "plain"), "kill:late:9:1", "ended", "did not come through session.batches()"),
@@ -59,7 +59,9 @@ CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("job", "fault", "ends", "why"), CASES, ids=lambda case: getattr(case, "kind", case))
-def test_honest_or_identical(crashing: CrashFleet, job: Job, fault: str, ends: str, why: str) -> None:
+def test_recovery_is_bit_identical_or_reports_why_not(
+    crashing: CrashFleet, job: Job, fault: str, ends: str, why: str
+) -> None:
     rank = int(fault.rpartition(":")[2])
     control = crashing.control(job)
     with watched(crashing, job, fault) as (client, run):
@@ -72,8 +74,8 @@ def test_honest_or_identical(crashing: CrashFleet, job: Job, fault: str, ends: s
 
 
 def outcome(client: Client, run: Run, node: str) -> tuple[str, str]:
-    """What becomes of a job that has lost a rank, and the words of it."""
-    if not wait_for("it stands, or has ended", lambda: standing(client, run) or codes(run)):
+    """Try to recover a job that has lost a rank; return the outcome and its message."""
+    if not wait_for("the job stalls or ends", lambda: standing(client, run) or codes(run)):
         raise AssertionError
     if not standing(client, run):
         ended = set(codes(run))

@@ -1,4 +1,4 @@
-"""A node's agent is gone, or begins anew, while a job stands for want of the rank that was there."""
+"""A node's agent dies or restarts while a job is stalled waiting for that node's rank."""
 
 import signal
 
@@ -20,7 +20,7 @@ FAULT = "kill:late:9:1"
 
 
 def rank_1(client: Client, run: Run, state: str) -> bool:
-    """Whether the job stands and rank 1 on n2 is in this state."""
+    """Return whether the job is stalled and rank 1 on n2 is in this state."""
     job = next((job for job in client.view("jobs", model.Job) if job.name == run.name), None)
     return (
         job is not None
@@ -30,7 +30,7 @@ def rank_1(client: Client, run: Run, state: str) -> bool:
 
 
 @pytest.mark.quick
-def test_the_agent_of_the_dead_rank_begins_anew(crashing: CrashFleet) -> None:
+def test_the_agent_of_the_dead_rank_restarts(crashing: CrashFleet) -> None:
     control = crashing.control(JOB)
     with watched(crashing, JOB, FAULT) as (client, run):
         assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
@@ -42,7 +42,7 @@ def test_the_agent_of_the_dead_rank_begins_anew(crashing: CrashFleet) -> None:
         agent.start("--allow-damage")
         told = agent.client().status()
         assert (told.ranks, [mark.split()[0] for mark in told.marks.values()]) == ([], ["9"])
-        wait_for("its new agent is sure", lambda: rank_1(client, run, "lost"))
+        wait_for("the new agent reports the rank lost", lambda: rank_1(client, run, "lost"))
         plan = apply(client, run, "n2")
         assert [(move.dead, move.origin) for move in plan.moves] == [(True, "n2")]
         assert plan.bit_identical, plan.blockers
@@ -50,8 +50,8 @@ def test_the_agent_of_the_dead_rank_begins_anew(crashing: CrashFleet) -> None:
         assert_same(run, run.finish(), control)
 
 
-def test_a_node_that_is_gone_is_taken_for_dead_on_a_persons_word(crashing: CrashFleet) -> None:
-    """Its agent is not there any more either, and so nobody knows how the rank was started."""
+def test_an_unreachable_node_is_recovered_only_with_assume_dead(crashing: CrashFleet) -> None:
+    """Its agent is gone too, so it cannot report how the rank was launched."""
     control = crashing.control(JOB)
     with watched(crashing, JOB, FAULT) as (client, run):
         assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
@@ -60,7 +60,7 @@ def test_a_node_that_is_gone_is_taken_for_dead_on_a_persons_word(crashing: Crash
         agent.end(signal.SIGKILL)
         try:
             wait_for("the node is silent", lambda: rank_1(client, run, "unknown"))
-            with pytest.raises(Refused, match="does not answer") as refused:
+            with pytest.raises(Refused, match="is unreachable") as refused:
                 client.plan(Request(node="n2", job=run.name, who="ann"))
             assert any("--assume-dead" in blocker.text for blocker in refused.value.blockers)
             wait_for(
@@ -68,7 +68,7 @@ def test_a_node_that_is_gone_is_taken_for_dead_on_a_persons_word(crashing: Crash
                 lambda: [i for i in client.view("incidents", Incident) if i.node == "n2"],
             )
             plan = client.plan(Request(node="n2", job=run.name, who="ann", assume_dead=True))
-            assert "taken for dead on your word" in plan.notes[0]
+            assert "assumed dead at your request" in plan.notes[0]
             made = client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="it burns", typed="n2"))
             ended = wait_for("the run ends", lambda: ended_run(client, made.id))
             assert ended.state == "done", (ended.text, run.logs())

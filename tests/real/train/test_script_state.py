@@ -56,7 +56,7 @@ def test_counters_that_are_only_printed_cost_nothing(crashing: CrashFleet, step:
         assert it.finish() == 0
 
 
-def test_a_variable_that_changes_just_before_the_cutover_turns_the_run_back(crashing: CrashFleet) -> None:
+def test_a_variable_that_changes_just_before_the_cutover_aborts_the_run(crashing: CrashFleet) -> None:
     with drill(crashing, job_of("armed"), attempts=False) as it:
         plan = it.plan(node="n2")
         assert plan.bit_identical

@@ -1,4 +1,4 @@
-"""The session in a training script: without an agent, before a hand-over, and where it cannot take part."""
+"""The session in a training script: without an agent, before a handover, and when a handover is blocked."""
 
 import os
 import shutil
@@ -29,11 +29,11 @@ def test_without_an_agent_a_script_runs_as_before_with_one_warning(trained: Trai
     assert_same(run, run.finish(), trained.control(run.job))
     for rank in range(3):
         assert log(run, rank).splitlines() == [
-            "no gridagent here (GRIDAGENT_SOCKET is not set): training runs without hand-over"
+            "no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover"
         ]
 
 
-def test_a_job_whose_name_is_none_trains_alone_and_says_so() -> None:
+def test_a_job_with_an_invalid_name_warns_and_trains_without_handover() -> None:
     script = """
 import torch, torch.distributed as dist
 from gridagent.train import Session
@@ -49,11 +49,11 @@ dist.destroy_process_group()
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     (line,) = (line for line in done.stderr.splitlines() if "GRIDAGENT_JOB" in line)
-    assert line.startswith("GRIDAGENT_JOB: 'a\\nb' is no name of a job")
-    assert line.endswith("Training runs without hand-over")
+    assert line.startswith("GRIDAGENT_JOB: invalid job name 'a\\nb'")
+    assert line.endswith("Training runs without handover")
 
 
-def test_a_preflight_finds_all_that_stands_in_the_way(trained: TrainingFleet) -> None:
+def test_a_preflight_finds_every_blocker(trained: TrainingFleet) -> None:
     run = trained.start(Job("blocked", ("loose",)))
     handover = trained.handover(run, [1])
     handover.describe()
@@ -65,12 +65,13 @@ def test_a_preflight_finds_all_that_stands_in_the_way(trained: TrainingFleet) ->
     assert "`loader` does not move with the rank" in found.pop("unregistered-state").text
     assert all(blocker.fatal for blocker in found.values())
     assert (
-        "model/anchor is a tensor that is neither parameter nor buffer" in found["unregistered-tensor"].text
+        "model/anchor is a tensor that is neither a parameter nor a buffer"
+        in found["unregistered-tensor"].text
     )
     assert "own.seen: set cannot be moved" in found["state-cannot-move"].text
-    assert "reads something of the kind Loader that is not registered" in found["unregistered-loader"].text
+    assert "reads an unregistered Loader" in found["unregistered-loader"].text
     assert found["foreign-group"].text.startswith(
-        "a process group of the backend other: a spare cannot join it"
+        "a process group with backend other: a spare cannot join it"
     )
     run.discard(handover.targets[1])
     handover.end()
@@ -87,7 +88,7 @@ def test_the_loader_ends_exactly_at_the_boundary(trained: TrainingFleet, args: t
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-def test_a_take_over_is_told_where_it_happened_and_a_callback_that_fails_ends_nothing(
+def test_takeover_callbacks_run_on_the_target_and_a_failing_one_is_only_logged(
     trained: TrainingFleet,
 ) -> None:
     run = trained.start(Job("takeover"))
@@ -113,25 +114,25 @@ def test_the_job_ends_before_the_boundary(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", steps=16))
     report = trained.handover(run, [1]).swap()
     assert report.outcome == "abort"
-    assert "come to its end" in report.reason or "is gone" in report.reason
+    assert "training has finished" in report.reason or "is gone" in report.reason
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-def test_a_spare_whose_job_is_nearly_over_says_so(trained: TrainingFleet) -> None:
+def test_specialise_is_refused_if_the_job_is_nearly_over(trained: TrainingFleet) -> None:
     run = trained.start(Job("ddp", steps=16))
     handover = trained.handover(run, [1])
     handover.describe()
     handover.reports[1] = msgspec.structs.replace(handover.reports[1], step=15)
-    with pytest.raises(OpRefused, match="came to its end within"):
+    with pytest.raises(OpRefused, match="it finished within"):
         handover.specialise()
     handover.end()
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-def test_a_script_that_fails_in_the_spare_says_why(
+def test_a_script_that_fails_in_the_spare_reports_its_error(
     trained: TrainingFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The job's folder of arguments does not exist on the spare's node, say."""
+    """For example, the job's working directory does not exist on the spare's node."""
     run = trained.start(Job("ddp"))
     handover = trained.handover(run, [1])
     handover.describe()
@@ -152,7 +153,7 @@ def test_a_collective_in_flight_in_a_side_thread_forbids_the_boundary(trained: T
     run = trained.start(Job("side_thread"))
     report = trained.handover(run, [1]).swap()
     assert report.outcome == "abort"
-    assert "1 collectives are still in flight" in report.reason
+    assert "1 collective still in flight" in report.reason
     assert_same(run, run.finish(), trained.control(run.job))
 
 
@@ -164,16 +165,16 @@ def test_a_source_that_nobody_releases_ends_by_itself(trained: TrainingFleet) ->
     source = run.ranks[1]
     assert handover.cut().outcome == "commit"
     assert source.process.wait(60) == 0
-    assert "rank 1 trains elsewhere, and nobody released its old process within 0.5 s" in log(run, 1)
+    assert "rank 1 has moved, but its old process was not released within 0.5 s" in log(run, 1)
     gone = f"its agent does not show session {source.session} any more"
     wait_for(gone, lambda: source.session not in {r.session for r in source.agent.client().status().ranks})
-    with pytest.raises(Refused, match="not-found"):  # which a controller that comes back takes for done
+    with pytest.raises(Refused, match="not-found"):  # a restarted controller treats this as done
         handover.op(source, "handover.release", {"handover": handover.id})
     handover.op(source, "run.end", {})
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-def test_a_stray_variable_does_not_spoil_a_transfer(trained: TrainingFleet) -> None:
+def test_the_damage_variable_is_ignored_without_allow_damage(trained: TrainingFleet) -> None:
     """GRIDAGENT_DAMAGE is set, but the agent was not started to allow damage."""
     agent = trained.node(2)
     agent.end(signal.SIGTERM)
@@ -182,7 +183,7 @@ def test_a_stray_variable_does_not_spoil_a_transfer(trained: TrainingFleet) -> N
     try:
         report = trained.handover(run, [1]).swap()
         assert report.outcome == "commit", report
-        assert "GRIDAGENT_DAMAGE='bit' is not heeded" in log(run, 1)
+        assert "ignoring GRIDAGENT_DAMAGE='bit'" in log(run, 1)
         assert "--allow-damage" in log(run, 1)
         assert_same(run, run.finish(), trained.control(Job("ddp")))
     finally:
@@ -191,10 +192,10 @@ def test_a_stray_variable_does_not_spoil_a_transfer(trained: TrainingFleet) -> N
 
 
 @pytest.mark.parametrize("edited", ["", "train.py", "beside.py"], ids=["moved only", "script", "module"])
-def test_a_script_that_is_another_one_at_the_spare_shows_once_it_is_warm(
+def test_a_different_script_on_the_spare_is_detected_after_warm_up(
     trained: TrainingFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, edited: str
 ) -> None:
-    """The spare's node has the files at other paths; only what they say counts."""
+    """The spare's node has the files at other paths; only their content counts."""
     here, there = tmp_path / "here", tmp_path / "there" / "deep"
     here.mkdir()
     text = f"import sys\nsys.path.append({str(JOBS)!r})\nimport beside, zoo\nzoo.main()\n"
@@ -216,7 +217,7 @@ def test_a_script_that_is_another_one_at_the_spare_shows_once_it_is_warm(
     scripts = [reports[1].facts["script"] for reports in (handover.reports, handover.warm)]
     assert (scripts[0] != scripts[1]) == bool(edited)
     retire = {"handover": handover.id, "reason": "not needed"}
-    with pytest.raises(Refused, match=f"specialised for hand-over {handover.id}") as caught:
+    with pytest.raises(Refused, match=f"specialised for handover {handover.id}") as caught:
         handover.op(handover.targets[1], "handover.retire", {**retire, "handover": "another"})
     assert caught.value.code == "not-taken"
     handover.op(handover.targets[1], "handover.retire", retire)

@@ -1,4 +1,4 @@
-"""Where a dead rank's state comes from without a standby, and that a job loses what the plan has said."""
+"""State sources for a dead rank without a standby. A job loses only the steps that the plan predicts."""
 
 import shutil
 import signal
@@ -27,7 +27,7 @@ def planned(it: Drill, *words: str) -> Plan:
 
 
 def stored(it: Drill) -> None:
-    """Until all ranks have one step on their disks and in the remote store."""
+    """Wait until all ranks have a snapshot of the same step on disk and in the remote store."""
 
     def look() -> bool:
         names = [
@@ -54,8 +54,8 @@ def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str)
 
 
 @pytest.mark.parametrize("moment", ["late", *in_full(*(its for its in MOMENTS if its != "late"))])
-def test_fsdp_goes_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
-    """The first time a node is gone, with all that it had. The second time the site has armed it."""
+def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
+    """First a whole node is lost. The second recovery is automatic."""
     with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:
         gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
         it.strike(0, more=EVERY + 2)
@@ -74,7 +74,7 @@ def test_fsdp_goes_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment:
         assert it.finish() == first.cost.steps_lost + second.cost.steps_lost
 
 
-def test_without_any_source_nothing_is_made_up_and_the_job_is_handed_back(crashing: CrashFleet) -> None:
+def test_without_a_state_source_the_job_exits_to_be_requeued(crashing: CrashFleet) -> None:
     with drill(
         crashing, Job("fsdp", env=(("GRIDAGENT_HOLD_S", "3"),)), "late:1", policy="auto = true\n"
     ) as it:
@@ -84,7 +84,7 @@ def test_without_any_source_nothing_is_made_up_and_the_job_is_handed_back(crashi
 
 
 def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) -> None:
-    """Both nodes have lost their memory. The disk's copy is found out; the remote one serves."""
+    """Both nodes have lost their memory. The damaged copy on disk is detected, and the remote one is used."""
     with drill(crashing, Job("ddp", ("wrapped",), world=4), spares=2) as it:
         it.do(runbook="replicate", cadence=EVERYWHERE)
         stored(it)
@@ -99,7 +99,9 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
             content[len(content) // 2] ^= 1
             path.write_bytes(content)
         found = it.apply(planned(it, "rank", it.run.name, "--from", "disk"))
-        assert (found.state, "has not the digests" in found.text) == ("aborted", True), found.text
+        assert (found.state, "digests differ from those recorded" in found.text) == ("aborted", True), (
+            found.text
+        )
         it.spares_anew(2)
         plan = it.do(runbook="recover-rank", source="remote")
         assert (chosen(plan), it.finish()) == (["remote"], plan.cost.steps_lost)
@@ -114,20 +116,24 @@ def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: Cras
             it.plan(runbook=ROLLBACK)
         it.do(runbook="replicate", cadence=EVERYWHERE)
         stored(it)
-        with pytest.raises(Refused, match="none of step 1, but of"):
+        with pytest.raises(Refused, match="no snapshot of step 1; available steps"):
             it.plan(runbook=ROLLBACK, step=1)
         assert f"disk every {EVERY} steps" in gridctl(it.home.state, "jobs", it.run.name).stdout
         plan = planned(it, "rollback", it.run.name)
         gridctl(it.home.state, "recover", "apply", plan.id, *YES)
         back = next(step for step in plan.steps if step.name == "join").calls[0].args["back_to"]["step"]
         it.do(runbook="replicate", cadence=EVERYWHERE)
-        assert wait_for("it is told", lambda: (job := it.told()) and job.replication).rewinds == [[0, back]]
+        assert wait_for("it is reported", lambda: (job := it.told()) and job.replication).rewinds == [
+            [0, back]
+        ]
         disk = next(crashing.root.glob(f"n2/snapshots/{it.told().replication.series}"))
         wait_for(
             "a file is in the folder's place",
             lambda: shutil.rmtree(disk, True) or disk.touch() or disk.is_file(),
         )
-        wait_for("it is said", lambda: "FAILED" in gridctl(it.home.state, "jobs", it.run.name).stdout)
+        wait_for(
+            "the failure is shown", lambda: "FAILED" in gridctl(it.home.state, "jobs", it.run.name).stdout
+        )
         it.do(runbook="replicate", cadence=Cadence())
         it.hold(it.cut(plan)["boundary_step"] - back)
         assert (chosen(plan), it.finish()) == (["disk"], it.cut(plan)["boundary_step"] - back)
@@ -159,7 +165,7 @@ def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
             assert ours[: step + 12] == pytest.approx(theirs[: step + 12], rel=1e-4)
 
 
-def test_an_agent_keeps_only_whole_snapshots_of_nodes_that_it_was_told_of() -> None:
+def test_an_agent_stores_only_complete_snapshots_from_expected_senders() -> None:
     def put(who: str, series: str = "0badcafe", body: bytes = b"four") -> None:
         buddy.client(who).request(
             "PUT", f"/v1/snapshot/kept?series={series}&rank=0&epoch=0&step=5&bytes=4", body

@@ -1,4 +1,4 @@
-"""A spare follows a rank to the bit: for a swap with no state in its pause, and to take over at a death."""
+"""A hot standby tracks a rank exactly: a swap moves no state in its pause, and a dead rank is taken over."""
 
 import signal
 
@@ -27,7 +27,7 @@ MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_
     [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],
     ids=named,
 )
-def test_no_state_moves_in_the_pause_of_a_swap_by_a_shadow(crashing: CrashFleet, job: Job) -> None:
+def test_a_swap_to_a_hot_standby_moves_no_state_in_the_pause(crashing: CrashFleet, job: Job) -> None:
     with drill(crashing, job, attempts=False) as it:
         plan = it.do(node="n2", shadow=True)
         assert 0 < plan.cost.shadow_bytes_per_step < plan.cost.state_bytes < plan.cost.shadow_memory_bytes
@@ -54,20 +54,20 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: 
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-def test_the_nodes_of_a_take_over_are_connected_before_anybody_dies(crashing: CrashFleet) -> None:
+def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) -> None:
     agents = crashing.agents
     with drill(crashing, Job("ddp"), "late:1") as it:
         it.do(runbook="standby-add", rank=1)
         spare = it.run.left[0].agent.name
         pairs = [("n1", "n3"), (spare, "n3"), ("n3", spare)]
-        wait_for("they are", lambda: all(connections(agents[one], agents[other]) for one, other in pairs))
+        wait_for("they connect", lambda: all(connections(agents[one], agents[other]) for one, other in pairs))
         it.strike(1)
         plan = it.goes_on()
         assert [call.node for step in plan.steps if step.name == "open" for call in step.calls] == ["n3"]
         assert it.finish() == 0
 
 
-def test_it_outlasts_another_swap_and_takes_over_from_a_node_that_is_gone(crashing: CrashFleet) -> None:
+def test_a_standby_survives_another_swap_and_replaces_a_lost_node(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp"), spares=2) as it:
         it.do(runbook="standby-add", rank=1)
         it.do(node="n3")
@@ -101,22 +101,24 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
 
 
 @pytest.mark.matrix
-def test_a_standby_that_is_frozen_is_given_up(crashing: CrashFleet) -> None:
+def test_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), policy="auto = true\n") as it:
         it.do(runbook="standby-add", rank=1)
         it.run.left[0].process.send_signal(signal.SIGSTOP)
-        wait_for("it is said", lambda: "given it up" in data(it.home.state, "standby", "list")[0]["why"])
+        wait_for(
+            "it is dropped", lambda: "dropped by its rank" in data(it.home.state, "standby", "list")[0]["why"]
+        )
         it.park()
         it.hold()
         it.kill(1)
         it.release()
         assert [source.name for source in it.goes_on().sources if source.chosen] == ["replica"]
         assert it.finish() == 0
-        assert "rank 1 has no shadow any more" in it.run.logs()
+        assert "rank 1 lost its hot standby" in it.run.logs()
 
 
 @pytest.mark.matrix
-def test_a_survivors_agent_that_is_silent_at_the_death_only_delays_it(crashing: CrashFleet) -> None:
+def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: CrashFleet) -> None:
     def refused() -> bool:
         return any(record.data.get("code") == "node-unreachable" for record in read(it.home.journal))
 
@@ -139,7 +141,7 @@ def test_a_survivors_agent_that_is_silent_at_the_death_only_delays_it(crashing: 
 @pytest.mark.parametrize(
     "job", [Job("seldom", script="reducers.py"), *in_full(Job("compiled", script="reducers.py"))], ids=named
 )
-def test_what_is_in_no_state_dict_follows_too(crashing: CrashFleet, job: Job) -> None:
+def test_a_standby_also_tracks_state_outside_any_state_dict(crashing: CrashFleet, job: Job) -> None:
     with drill(crashing, job, "late:1") as it:
         it.run.wait_step(8)
         it.do(runbook="standby-add", rank=1)
@@ -152,7 +154,7 @@ def test_what_is_in_no_state_dict_follows_too(crashing: CrashFleet, job: Job) ->
         assert it.finish() == 0
 
 
-def test_a_freeze_holds_a_take_over_back(crashing: CrashFleet) -> None:
+def test_a_freeze_blocks_a_takeover(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), "late:1") as it:
         it.do(runbook="standby-add", rank=1)
         gridctl(it.home.state, "freeze", it.run.name, *YES)
@@ -184,7 +186,7 @@ def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: C
 
 
 @pytest.mark.parametrize("job", [Job("ddp", world=4), *in_full(Job("fsdp", world=4))], ids=named)
-def test_a_second_death_before_the_cut_does_not_use_the_first_standby_up(
+def test_a_second_death_before_the_cutover_keeps_the_first_standby_usable(
     crashing: CrashFleet, job: Job
 ) -> None:
     def ends() -> list[str]:

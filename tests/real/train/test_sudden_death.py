@@ -24,7 +24,7 @@ FOUR = Job("ddp", world=4)
 @pytest.mark.quick
 @pytest.mark.parametrize("seed", [0, 1, *in_full(*range(2, 50))])
 def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
-    """A timer of the kernel's kills it, so and so far into a step."""
+    """A kernel timer kills the rank at a random fraction of a step."""
     rank, share = seed % FOUR.world, random.Random(seed).random()
     with drill(crashing, FOUR, f"{share:.4f}:{rank}") as it:
         it.run.pace(0.0)
@@ -36,7 +36,7 @@ def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: i
 
 
 @pytest.mark.parametrize("how", ["wait", "future"])
-def test_a_death_in_the_middle_of_a_message_holds_nobody(how: str) -> None:
+def test_a_death_in_the_middle_of_a_message_does_not_hang_the_peer(how: str) -> None:
     script = JOBS.parent / "fleets/half_sent.py"
     done = subprocess.run([sys.executable, script, how], capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -77,11 +77,11 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
         it.bury(*[3] * party.startswith("survivor"))
         found = ended(it.client, run.id)
         assert found.state != "done"
-        # Whether there is a way back hangs on what the chair hears first: the death, or a peer's failure.
-        if party == "survivor:3@COMMITTED" and "still stand" not in found.text:
+        # Whether recovery is possible depends on what the coordinator sees first: the death or a peer error.
+        if party == "survivor:3@COMMITTED" and "still stalled" not in found.text:
             assert [holder.process.wait(DEADLINE_S) for holder in it.run.ranks.values()] == [75, 75]
             return
-        it.run.job = FOUR  # new spares are held nowhere
+        it.run.job = FOUR  # new spares have no injected pause
         it.spares_anew(len(it.dead))
         it.stands()
         it.do(runbook="recover-rank")
@@ -120,7 +120,7 @@ def test_a_device_is_evacuated_within_its_node(crashing: CrashFleet) -> None:
 
 
 @pytest.mark.parametrize("who", ["person", *in_full("standby")])
-def test_a_partition_makes_no_second_brain(who: str) -> None:
+def test_a_partition_causes_no_split_brain(who: str) -> None:
     apart = ["unshare", "--map-root-user", "--net"]
     if not shutil.which("ip") or subprocess.run([*apart, "true"], capture_output=True).returncode:
         pytest.skip("needs iproute2, and the right to make network namespaces")

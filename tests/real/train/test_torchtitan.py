@@ -128,7 +128,7 @@ def test_a_standby_takes_over(fleet, titan, supports, moment, phase):
 
 
 @pytest.mark.parametrize(("moment", "phase"), [("step", 1), ("collective", 6)])
-def test_the_job_goes_back_to_a_snapshot(fleet, titan, supports, moment, phase):
+def test_the_job_rolls_back_to_a_snapshot(fleet, titan, supports, moment, phase):
     supports("kill", "from a snapshot")
     with compared(fleet, titan(), repeats=True) as it:
         it.spare()
@@ -138,7 +138,7 @@ def test_the_job_goes_back_to_a_snapshot(fleet, titan, supports, moment, phase):
         it.do(runbook="recover-rank", source="memory")
 
 
-def test_the_job_goes_on_from_a_checkpoint(fleet, titan, supports):
+def test_the_job_resumes_from_a_checkpoint(fleet, titan, supports):
     supports("checkpoint")
     with script(fleet, titan()) as it:
         it.restore()

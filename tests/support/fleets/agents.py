@@ -31,7 +31,7 @@ from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 
 def wait_for(what: str, look: Callable[[], Any]) -> Any:
-    """The first true result of `look`."""
+    """Poll until the result is true, and return it."""
     end_s = time.monotonic() + DEADLINE_S
     while (began_s := time.monotonic()) < end_s:
         with contextlib.suppress(OSError, http.client.HTTPException):
@@ -42,12 +42,12 @@ def wait_for(what: str, look: Callable[[], Any]) -> Any:
 
 
 def pause_s(began_s: float) -> float:
-    """Until the next look, where the last one began then: looking is a fifth of the time at most."""
+    """Return the sleep after a poll that began at `began_s`, so that polling takes about 20% of the time."""
     return min(max(0.02, 4 * (time.monotonic() - began_s)), 0.3)
 
 
 def free_port() -> int:
-    """A port for a server that binds it later: not one that the kernel gives to connections meanwhile."""
+    """Return a free port outside the ephemeral range, for a server that binds it later."""
     lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     while True:
         port = random.randrange(10_000, lowest)
@@ -156,7 +156,7 @@ class Agent:
         return (self.home / "url").read_text()
 
     def start(self, *options: str, execute: bool = False) -> "Agent":
-        """Until it serves. `execute`: by a Python of its own, else by a fork of one that has all imported."""
+        """Start it and wait until it serves. `execute`: use a new interpreter, not the fork server."""
         path = self.home / "agent.log"
         command = ["serve", "--home", str(self.home), *options]
         if execute or self.within:
@@ -316,7 +316,7 @@ def member(agent: Agent, peer: SessionPeer, role: str, rank: int) -> dict[str, A
 
 
 def meeting(world: Fleet) -> tuple[Agent, Agent, SessionPeer, SessionPeer, dict[str, Any]]:
-    """Two nodes of a hand-over: the source on n1, the chair on n2, both told by their operations."""
+    """Set up a handover with the source on n1 and the coordinator on n2."""
     first, second = world.agent("n1").start(), world.agent("n2").start()
     source = world.peer(first, job="j", rank=1, world_size=2)
     chair = world.peer(second, job="j", rank=0, world_size=2)
@@ -355,7 +355,7 @@ class Background:
 
 
 def connections(one: Agent, other: Agent) -> set[str]:
-    """The local addresses of those that one agent has made to another, as the kernel tells."""
+    """Return the local addresses of the TCP connections from one agent to another, from /proc."""
     assert one.process is not None
     folder = Path(f"/proc/{one.process.pid}")
     own = {os.path.realpath(path).rpartition("/")[2] for path in (folder / "fd").iterdir()}

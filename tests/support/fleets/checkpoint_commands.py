@@ -24,7 +24,7 @@ def listed(it: Drill) -> list[Checkpoint]:
 
 
 def taken(it: Drill, *tiers: str, more: int = 12, every: int = 10) -> Checkpoint:
-    """Holds the job after its next checkpoint and a step more; returns that, once these tiers have it."""
+    """Pause the job after its next checkpoint, and return that checkpoint once these tiers have it."""
     step = it.hold(more)
     step = step if step % every else it.hold(1)
     wanted = (it.told().epoch, step - step % every)
@@ -38,7 +38,7 @@ def taken(it: Drill, *tiers: str, more: int = 12, every: int = 10) -> Checkpoint
 
 
 def requeue(it: Drill, *options: str, first: int = 1, world: int = 0) -> None:
-    """kill -9 of all ranks; the job is started anew, to resume."""
+    """Kill all ranks, and restart the job with --resume."""
     old = it.run
     for process in old.processes():
         process.kill()

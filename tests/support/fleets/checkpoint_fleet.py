@@ -1,4 +1,4 @@
-"""Five real agents with a real object store; and one rank's state, saved and loaded through their vaults."""
+"""Five real agents with an object store, and a rank that saves and loads through their checkpoint servers."""
 
 import os
 import secrets
@@ -57,7 +57,7 @@ def checkpoint_fleet(server: Callable[[], Any] = moto) -> Iterator[CheckpointFle
 
 
 def vault(agent: Agent) -> RpcConnection:
-    assert wait_for("its vault runs", lambda: agent.client().op("checkpoint.offer").value)
+    assert wait_for("the checkpoint server runs", lambda: agent.client().op("checkpoint.offer").value)
     return RpcConnection(str(agent.home / "vault.sock"))
 
 
@@ -91,7 +91,7 @@ class Rank:
         self.line = vault(fleet.node(1))
 
     def save(self, *tiers: str, train: bool = True) -> list[str]:
-        """One more step, and a checkpoint. Returns the troubles; raises `CheckpointError`."""
+        """Train one step and save it. Return the tiers' errors; raise `CheckpointError` if the save fails."""
         if train:
             self.model(torch.randn(2, 260)).square().mean().backward()
             self.optimizer.step()
@@ -126,7 +126,7 @@ class Rank:
         return wire.Release(terms, self.escrow.release(its.shards, terms), its.shard_locations(urls))
 
     def load(self, its: Checkpoint, *tiers: str) -> str:
-        """From these tiers alone, if any are named. "": the exact bytes; else the refusal."""
+        """Load, from these tiers only if any are given. Return "" if the bytes are exact, else the error."""
         its = msgspec.structs.replace(its, copies=[c for c in its.copies if c.tier in tiers or not tiers])
         with closing(RpcConnection(os.fspath(self.fleet.node(5).home / "vault.sock"))) as line:
             release = self.release(line, its)

@@ -56,7 +56,7 @@ class OnTerminal:
         os.write(self._master, f"{line}\n".encode())
 
     def works(self) -> None:
-        """Waits until a library's threads work for it: DuckDB answers something."""
+        """Wait until the process has more than one thread, which means that DuckDB is running a query."""
         while "\nThreads:\t1\n" in Path(f"/proc/{self._pid}/status").read_text():
             assert time.monotonic() < self._end_s
             time.sleep(0.02)

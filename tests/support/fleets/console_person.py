@@ -1,4 +1,4 @@
-"""Somebody at the console, in this process: presses keys and looks, against a real controller."""
+"""A simulated user who presses keys and reads the console, in this process, against a real controller."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -34,7 +34,7 @@ def console(fleet: SwapFleet) -> ConsoleApp:
 
 
 class Person:
-    """Sits at the console."""
+    """A user of the console."""
 
     def __init__(self, pilot: Pilot[None], app: ConsoleApp) -> None:
         self.pilot, self.app = pilot, app
@@ -64,7 +64,7 @@ class Person:
 
     async def question(self) -> Confirm:
         await self.sees(
-            "a question", lambda: isinstance(self.app.screen, Confirm) and self.app.screen.listens
+            "a question", lambda: isinstance(self.app.screen, Confirm) and self.app.screen.accepts_input
         )
         assert isinstance(self.app.screen, Confirm)
         assert self.app.screen.focused is not None
@@ -75,7 +75,7 @@ class Person:
 def sit(
     fleet: SwapFleet, play: Callable[[Person], Awaitable[None]], size: tuple[int, int] = (100, 40)
 ) -> None:
-    """Opens the console, plays, and closes it."""
+    """Open the console, run `play`, and close it."""
 
     async def run() -> None:
         app = console(fleet)

@@ -1,12 +1,12 @@
-"""One cell of the crash matrix: a swap under a real controller, held at one point where somebody is killed.
+"""One cell of the crash matrix: a real swap is paused at one point, and a process is killed.
 
 cell = Cell(fleet, POINTS[3], "source")
-cell.check()      # raises AssertionError where a promise is broken; cell.seen tells how it ended
+cell.check()      # raises AssertionError if a guarantee is broken; cell.seen is the outcome
 
-Held means: the process stops itself (SIGSTOP, see transport/fault_injection.py) as one machine of the
-transaction enters a phase, or, in the preparation, the test stops it. Whoever is killed is killed while
-it stands so; then the held process goes on. A killed agent is started again on its home, as systemd
-would; a killed controller's run is taken up by its successor.
+The held process stops itself (SIGSTOP, see transport/fault_injection.py) when a state machine of the
+handover enters a phase; during the preparation the test stops it. The victim is killed during that pause,
+and then the held process continues. A killed agent is restarted with the same home, as systemd would do.
+A new controller continues the run of a killed one.
 """
 
 import contextlib
@@ -58,20 +58,20 @@ class Point:
 
 POINTS = (
     Point("specialise", "target:1", PREPARING, "the spare is about to warm up"),
-    Point("open", "survivor:0", PREPARING, "the chair is about to open"),
-    Point("join", "survivor:2", PREPARING, "all join but one"),
+    Point("open", "survivor:0", PREPARING, "the coordinator is about to open the handover"),
+    Point("join", "survivor:2", PREPARING, "all members but one are joining"),
     Point("1 ARMED", "survivor:2@ARMED", UNDECIDED, "one vote is outstanding"),
-    Point("2 STANDING", "target:1@ARMED", UNDECIDED, "all ranks stand at S and have not heard Go"),
-    Point("3 GO", "chair@GO", UNDECIDED, "all have armed, nobody was told Go"),
+    Point("2 STANDING", "target:1@ARMED", UNDECIDED, "all ranks wait at the boundary for Go"),
+    Point("3 GO", "chair@GO", UNDECIDED, "all members are armed, Go is not sent yet"),
     Point("4 PREPARED", "source:1@PREPARED", UNDECIDED, "the state is not captured"),
-    Point("4 PREPARED", "target:1@PREPARED", UNDECIDED, "the state is restored, the chair does not know"),
-    Point("5 DECIDED", "chair@DECIDED", DECIDED, "commit is decided and not yet on the disk"),
-    Point("6 COMMITTED", "chair@COMMITTED", COMMITTED, "commit is on the disk, nobody was told"),
-    Point("6 COMMITTED", "target:1@COMMITTED", COMMITTED, "the target was told to commit"),
-    Point("7 READY", "target:1@READY", COMMITTED, "the target has gathered, the chair does not know"),
-    Point("8 ENDING", "chair@ENDING", STARTED, "run is decided and not yet on the disk"),
-    Point("9 RUNNING", "chair@RUNNING", STARTED, "run is on the disk, nobody was told"),
-    Point("9 RUNNING", "target:1@RUNNING", STARTED, "the target was told to run"),
+    Point("4 PREPARED", "target:1@PREPARED", UNDECIDED, "the state is restored, but not yet reported"),
+    Point("5 DECIDED", "chair@DECIDED", DECIDED, "commit is decided, but not yet on disk"),
+    Point("6 COMMITTED", "chair@COMMITTED", COMMITTED, "commit is on disk, but not yet sent"),
+    Point("6 COMMITTED", "target:1@COMMITTED", COMMITTED, "the target has received commit"),
+    Point("7 READY", "target:1@READY", COMMITTED, "the target is ready, but has not reported it"),
+    Point("8 ENDING", "chair@ENDING", STARTED, "run is decided, but not yet on disk"),
+    Point("9 RUNNING", "chair@RUNNING", STARTED, "run is on disk, but not yet sent"),
+    Point("9 RUNNING", "target:1@RUNNING", STARTED, "the target has received run"),
 )
 
 PROCESSES = {"source": "source:1", "target": "target:1", "survivor": "survivor:2", "chair": "survivor:0"}
@@ -79,11 +79,11 @@ AGENTS = {f"{name}'s agent": party for name, party in PROCESSES.items()}
 
 
 def promised(point: Point, victim: str) -> tuple[str, ...]:
-    """How a cell must end; several where two messages race to the chair.
+    """Return a cell's allowed outcomes; several if two messages race to the coordinator.
 
-    new: the target has the rank in epoch 1. old: the source has it in epoch 0. returned: the source has it
-    again, in epoch 2. recovered: the others stood, and a second plan gave the rank to a fresh spare, in the
-    next epoch. requeued: a process died without which the job cannot go on; all others end.
+    new: the target has the rank in generation 1. old: the source has it in generation 0. returned: the source
+    has it again, in generation 2. recovered: the others stalled, and a second plan gave the rank to a fresh
+    spare in the next generation. requeued: the job cannot continue without the dead process; all others exit.
     """
     stage = point.stage
     if victim == "chair":
@@ -91,7 +91,7 @@ def promised(point: Point, victim: str) -> tuple[str, ...]:
     if victim == "survivor":
         return ("recovered",) if stage < DECIDED else ("requeued",)
     if victim == "source" and point.held == "target:1@PREPARED":
-        return ("new",)  # the chair has the digest of all that was captured, the target has the state
+        return ("new",)  # the coordinator has the digest of the captured state, and the target has the state
     if victim == "source":
         return ("recovered",) if stage < DECIDED else ("new",)
     if victim == "target":
@@ -121,14 +121,14 @@ class Cell:
         self.spare = fleet.park(self.job)
         self.job.left = [self.spare]
         self.plan: Plan | None = None
-        self.dead = 2 if victim == "survivor" else 1  #: the rank without a process, if the others stand
+        self.dead = 2 if victim == "survivor" else 1  #: the rank without a process, if the others stall
         self.fresh: Holder | None = None  #: the spare of the second plan, if there was one
         self.second: Plan | None = None
         self.run_id = ""
         self.held = self._party(point.held.split("@")[0])
 
     def check(self) -> None:
-        """Goes through the cell. Raises AssertionError."""
+        """Run the cell. Raises AssertionError."""
         left = ""
         try:
             self._check()
@@ -167,7 +167,7 @@ class Cell:
     # ------------------------------------------------------------------------------- up to the kill
 
     def _party(self, party: str) -> Holder:
-        """The process of a party of the hand-over; the chair's machine lives in survivor 0."""
+        """Return the process of a party of the handover; the coordinator runs in survivor 0."""
         role, _, rank = "survivor:0".partition(":") if party == "chair" else party.partition(":")
         return self.spare if role == "target" else self.job.ranks[int(rank)]
 
@@ -253,7 +253,7 @@ class Cell:
             holder.process.send_signal(signal.SIGCONT)
 
     def _restart(self) -> None:
-        """A new agent on the old home, whose sessions come back, or a new controller that goes on."""
+        """Restart the killed agent and wait for its sessions, or continue the run with a new controller."""
         if self.victim in AGENTS:
             holder = self._party(AGENTS[self.victim])
             holder.agent.start("--allow-damage")
@@ -267,7 +267,7 @@ class Cell:
             if self.point.stage == PREPARING:
                 self.client.rollback(self.run_id, YES)
                 return
-            with pytest.raises(Refused, match="in its cut"):
+            with pytest.raises(Refused, match="in its cutover"):
                 self.client.rollback(self.run_id, YES)
             self.client.resume(self.run_id, YES)
 
@@ -279,7 +279,7 @@ class Cell:
     # ------------------------------------------------------------------------------------ afterwards
 
     def _until_ended(self) -> None:
-        """The run comes to its end; where it is held for a person, the person lets it go on."""
+        """Wait for the run to end, and resume it whenever it is held for an operator."""
         held = 0
         while True:
             run = wait_for("the run ends", self._stopped)
@@ -295,7 +295,7 @@ class Cell:
         return run if run.state in (*ENDS, "held", "interrupted") else None
 
     def _look(self) -> None:
-        """Who trains now; waits until that is certain: three more steps of all, or all have ended."""
+        """Set `seen` once the outcome is clear: all ranks did three more steps, stalled or exited."""
         start = min(self.job.steps(rank) for rank in range(3))
         self.job.limit(LIMIT + 5)
 
@@ -307,10 +307,10 @@ class Cell:
             trainers = [h for h in (*self.job.ranks.values(), self.spare) if h.process.poll() is None]
             return "" if trainers else "requeued"
 
-        self.seen = wait_for("the job trains on, stands or has ended", look)
+        self.seen = wait_for("the job trains, stalls or has ended", look)
 
     def _stand(self) -> bool:
-        """Do all but the dead rank stand, and does the controller know?"""
+        """Return whether all surviving ranks are stalled and the controller knows it."""
         state = {r.rank: r.state for r in self.fleet.ranks(self.job.name) if r.state not in model.GIVEN_UP}
         state.pop(self.dead, None)
         jobs = [j.state for j in self.client.view("jobs", model.Job) if j.name == self.job.name]
@@ -355,7 +355,7 @@ class Cell:
         return ", ".join(names.get((r.session, r.epoch), f"{r.session} in {r.epoch}") for r in found)
 
     def _check_records(self) -> None:
-        """The chair's records alone say the same; "first write wins" left one outcome and one ending."""
+        """Check that the coordinator's records agree, with one outcome and one ending (first write wins)."""
         records = self._records_of(self.plan)
         kinds = [record["kind"] for record in records]
         owner = {"new": "target:1", "old": "source:1", "returned": "source:1"}.get(self.seen)
@@ -379,17 +379,17 @@ class Cell:
         return [json.loads(line) for line in lines]
 
     def _claims(self) -> list[Any]:
-        """Who says that it trains, or holds what it trained (RankStatus)."""
+        """Return the RankStatus of each process that trains or still holds a rank's state."""
         return [r for r in self.fleet.ranks(self.job.name) if r.state in ("training", "frozen")]
 
     def _check_one_owner(self) -> None:
-        """Every rank is trained by one process, all are in one epoch, and nobody else claims it."""
+        """Check that exactly one process trains each rank, all in one generation."""
         found = self._claims()
         assert sorted((r.rank, r.state) for r in found) == [(rank, "training") for rank in range(3)], found
         assert len({r.epoch for r in found}) == 1, found
 
     def _check_requeued(self) -> None:
-        """Every process has ended by itself, those that trained with a status that has them requeued."""
+        """Check that every process exited by itself, the ranks with a nonzero status."""
         status = {rank: holder.process.poll() for rank, holder in self.job.ranks.items()}
         assert status[0], status
         assert status[2], status
@@ -399,10 +399,10 @@ class Cell:
         done = [len(lines) for lines in losses.values()]
         assert max(done) - min(done) <= 1, done
         for rank, lines in losses.items():
-            assert lines == self.control.losses[rank][: len(lines)], f"rank {rank} went another way"
+            assert lines == self.control.losses[rank][: len(lines)], f"rank {rank} diverged"
 
     def _finish(self) -> Any:
-        """The job's end; whoever has no rank any more has ended with status 0, unless it was killed."""
+        """Finish the job. Processes without a rank must exit with status 0, unless they were killed."""
         source, victim = self.job.ranks[1], self._process_killed()
         if self.seen == "new":
             self.job.ranks[1], self.job.left = self.spare, [source]
@@ -422,7 +422,7 @@ class Cell:
         return {rank: sockets_of(holder.process.pid) for rank, holder in self.job.ranks.items()}
 
     def _check_sockets(self, before: "dict[int, Counter[str]]") -> None:
-        """Of the hand-over and of the groups that went nothing is left; who hosts the store may differ."""
+        """Check that no socket of the handover or the old groups is left; the store's host may differ."""
         ranks = (0, 1 if self.dead == 2 else 2)
         wanted = sorted(map(_counts, (before[rank] for rank in ranks)))
 
@@ -430,14 +430,14 @@ class Cell:
             return sorted(_counts(sockets_of(self.job.ranks[rank].process.pid)) for rank in ranks)
 
         try:
-            wait_for("the survivors have the sockets of before the hand-over", lambda: now() == wanted)
+            wait_for("the survivors have the same sockets as before the handover", lambda: now() == wanted)
         except AssertionError as error:
             raise AssertionError(f"{error}: {wanted}, now {now()}") from None
 
     # ------------------------------------------------------------------------------------- the end
 
     def logs(self) -> str:
-        """What all processes said, for a cell that fails."""
+        """Return the logs of all processes, for a cell that fails."""
         agents = "\n".join(f"== {a.name}\n{a.log[-1500:]}" for a in self.fleet.agents.values())
         run = ""
         with contextlib.suppress(Exception):

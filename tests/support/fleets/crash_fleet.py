@@ -1,4 +1,4 @@
-"""The fleet of the crash matrix: real agents under a real controller, made as new after every cell."""
+"""The fleet of the crash matrix: real agents under a real controller, reset after every cell."""
 
 import contextlib
 import os
@@ -17,7 +17,7 @@ from support.fleets.swap_fleet import wait_for
 
 
 class CrashFleet(TrainingFleet):
-    """Ranks 0, 1, 2 on n1, n2, n3, spares on the last node. Rank 1 leaves, rank 0 has the chair."""
+    """Ranks 0, 1, 2 on n1, n2, n3, spares on the last node. Rank 1 leaves, rank 0 is the coordinator."""
 
     def __init__(self, nodes: int = 4) -> None:
         super().__init__(nodes)
@@ -43,11 +43,11 @@ class CrashFleet(TrainingFleet):
         return home
 
     def ranks(self, job: str) -> list[Any]:
-        """What the agents say of a job's processes: RankStatus."""
+        """Return the agents' RankStatus of each process of a job."""
         return [rank for a in self.agents.values() for rank in a.client().status().ranks if rank.job == job]
 
     def let_go(self, left: str) -> None:
-        """Makes all nodes as they were. `left`: a run that did not end; else every node must be free."""
+        """Reset all nodes. `left` is a run that did not end; without one, every node must be free."""
         for agent in self.agents.values():
             client = agent.client()
             fence = wait_for(f"the lease on {agent.name} is free", partial(_leased, client))
@@ -75,7 +75,7 @@ def sockets_of(pid: int) -> "Counter[str]":
     """TCP sockets of a process, by their state.
 
     The kernel's table is no snapshot: while other processes open and close theirs, a line may be read twice
-    or not at all. So a count stands once it was read three times in a row.
+    or not at all. So a count is accepted once it was read three times in a row.
     """
     last, again = _read_sockets(pid), 0
     while again < 2:

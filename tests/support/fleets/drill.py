@@ -49,14 +49,14 @@ class Drill:
         return self.run.left[-1]
 
     def spares_anew(self, count: int) -> None:
-        """Ours in the place of those that a run which was turned back has had the agent park."""
+        """Kill the spares that the agent parked after an aborted run, and park `count` of our own."""
         client = self.fleet.node(len(self.fleet.agents)).client()
         wait_for("no spare is left", lambda: no_spare(client))
         for _ in range(count):
             self.park()
 
     def told(self) -> model.Job | None:
-        """As the controller has it."""
+        """Return the controller's view of the job."""
         return next((its for its in self.client.view("jobs", model.Job) if its.name == self.run.name), None)
 
     def plan(self, **wish: Any) -> Plan:
@@ -77,7 +77,7 @@ class Drill:
         return plan
 
     def goes_on(self, epoch: int = 1) -> Plan:
-        """Nobody does anything, and a run of gridctl's own brings the job into that epoch."""
+        """Wait until an automatic run has brought the job to that generation; return its plan."""
 
         def look() -> OperatorRun | None:
             runs = [its for its in self.client.view("runs", OperatorRun) if its.who == "policy"]
@@ -108,16 +108,16 @@ class Drill:
     # ------------------------------------------------------------------------------------- the job
 
     def step(self, rank: int) -> int:
-        """The one that it is in, or before."""
+        """Return the step that the rank is in or about to begin."""
         lines = (self.run.folder / f"rank-{rank}.txt").read_text().split("\n")
         return int(lines[-2].split()[0]) + 1
 
     def hold(self, more: int = 3) -> int:
-        """All do some more steps and wait before the one that is returned."""
+        """Let all ranks do `more` steps and pause; return the step before which they wait."""
         self.run.limit(0)
         step = max(map(self.step, self.run.ranks)) + more
         waits = [self.run.folder / f"waits-{rank}-{step}" for rank in self.run.ranks]
-        for path in waits:  # of an earlier time, where the job has gone back
+        for path in waits:  # left from before a rollback
             path.unlink(missing_ok=True)
         self.run.limit(step)
         wait_for(f"all come to step {step}", lambda: self.run.alive() and all(its.exists() for its in waits))
@@ -127,7 +127,7 @@ class Drill:
         self.run.limit(ENDLESS)
 
     def strike(self, *ranks: int, more: int = 3) -> int:
-        """The faults that the job was started with happen in the step that is returned."""
+        """Trigger the faults that the job was started with; return the step in which they happen."""
         step = self.hold(more)
         self.run.write("strikes", str(step))
         self.release()
@@ -146,17 +146,17 @@ class Drill:
             assert self.dead[-1].process.wait(DEADLINE_S) == -signal.SIGKILL
 
     def stands(self) -> None:
-        """Until the controller knows that all who live do."""
+        """Wait until the controller reports all surviving ranks as stalled."""
 
         def look() -> bool:
             job = self.told()
             standing = [rank.rank for rank in job.ranks if rank.state == "standing"] if job else []
             return bool(job and job.state == "standing" and standing == sorted(self.run.ranks))
 
-        wait_for("the job stands", lambda: self.run.alive() and look())
+        wait_for("the job stalls", lambda: self.run.alive() and look())
 
     def traces(self) -> tuple[Trace, Trace]:
-        """Lets it end: what it has written, and what the undisturbed run does."""
+        """Let the job end; return its trace and that of the undisturbed run."""
         last = -(-(self.hold() + 1) // ROUND_STEPS) * ROUND_STEPS
         self.run.write("stop", str(last))
         self.run.let_run()
@@ -171,7 +171,7 @@ class Drill:
         trace, control = self.traces()
         for rank, lines in trace.losses.items():
             assert not (wrong := set(lines) - set(control.losses[rank])), (rank, sorted(wrong)[:3])
-            # A process that dies after its vote takes the line of a step that was done with it.
+            # A process that dies after its vote does not write the loss of that step.
             assert len(set(control.losses[rank]) - set(lines)) <= len(self.dead)
         assert all(control.digests.values())
         assert trace.digests == control.digests
@@ -182,7 +182,7 @@ class Drill:
 def drill(
     fleet: CrashFleet, job: Job, *faults: str, spares: int = 1, policy: str = "", attempts: bool = True
 ) -> Iterator[Drill]:
-    """`faults`: MOMENT:RANK, where a rank kills itself once `strike` says so (jobs/faults.py)."""
+    """`faults`: MOMENT:RANK, where a rank kills itself once `strike` is called (jobs/faults.py)."""
     words = [*["attempt"] * attempts, *(f"fault=kill:{its.replace(':', ':told:')}" for its in faults)]
     with supervised(Drill(fleet, job, words, policy)) as it:
         for _ in range(spares):

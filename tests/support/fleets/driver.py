@@ -1,4 +1,4 @@
-"""Drives one hand-over over HTTPS, step by step, as the controller does."""
+"""Drives one handover over HTTPS, step by step, as the controller does."""
 
 import contextlib
 import os
@@ -14,9 +14,9 @@ from support.fleets.agents import DEADLINE_S, Agent, Refused, wait_for
 if TYPE_CHECKING:
     from support.fleets.fleet import Holder, Run, TrainingFleet
 
-#: Ranks wait before this step until a hand-over is prepared.
+#: Ranks wait before this step until a handover is prepared.
 HOLD = 6
-#: While one is prepared they train on, slowly, and wait again so many steps later; the boundary follows soon.
+#: During the preparation they train slowly, and wait again this many steps later, just before the boundary.
 AHEAD = 8
 PACE_S = 0.01
 
@@ -30,7 +30,7 @@ PATIENT = {"arm_deadline_s": 60.0, "cut_deadline_s": 40.0, "resume_deadline_s": 
 
 
 class Handover:
-    """One hand-over, step by step. What fails raises `OpRefused` (or `agents.Refused`, before any effect)."""
+    """One handover, step by step. Failures raise `OpRefused` (or `agents.Refused`, before any effect)."""
 
     def __init__(
         self,
@@ -40,10 +40,10 @@ class Handover:
         *,
         damage: str = "",  #: to the sources; or role:damage, e.g. "target:hold:target:1@PREPARED"
         spares: "list[Holder] | None" = None,
-        chair: int | None = None,  #: rank of the chair; the lowest survivor by default
+        chair: int | None = None,  #: rank of the coordinator; the lowest survivor by default
         lead_steps: int = 3,
-        then: int | None = None,  #: after the cut all wait again before this step
-        free: bool = False,  #: the job never waits for the hand-over; give it a pace
+        then: int | None = None,  #: after the cutover all wait again before this step
+        free: bool = False,  #: the job never waits for the handover; give it a pace
         **deadlines: float,  #: arm_deadline_s, cut_deadline_s, resume_deadline_s, ttl_s, frozen_s
     ) -> None:
         self.fleet, self.run, self.ranks = fleet, run, ranks
@@ -59,8 +59,8 @@ class Handover:
         run.wait_sessions()
         self.survivors = [rank for rank in run.ranks if rank not in ranks]
         self.chair = self.survivors[0] if chair is None else chair
-        self.reports: dict[int, wire.SessionReport] = {}  #: what the sources say of themselves
-        self.warm: dict[int, wire.SessionReport] = {}  #: what the targets say once they are warm
+        self.reports: dict[int, wire.SessionReport] = {}  #: the sources' reports
+        self.warm: dict[int, wire.SessionReport] = {}  #: the targets' reports after warm-up
         self.members: list[wire.Member] = []
         self.offer: wire.ChairOffer | None = None
         self.report: wire.CutReport | None = None
@@ -92,7 +92,7 @@ class Handover:
     # --------------------------------------------------------------------------------------- preparation
 
     def swap(self) -> wire.CutReport:
-        """All of it. After a commit the sources are released."""
+        """Run the whole handover. After a commit the sources are released."""
         self.prepare()
         report = self.cut()
         self.end()
@@ -106,7 +106,7 @@ class Handover:
         self.join()
 
     def describe(self) -> None:
-        """Asks the sources; they must come to a boundary, so the job may train on from here."""
+        """Get the sources' reports. They answer at a boundary, so the job is allowed to continue."""
         self.run.wait_step(self.run.held)
         calls = [partial(self.op, self.run.ranks[rank], "job.describe", {}) for rank in self.ranks]
         asked = [self.fleet.pool.submit(call) for call in calls]
@@ -118,9 +118,9 @@ class Handover:
             self.reports[rank] = msgspec.convert(future.result(), wire.SessionReport)
 
     def _step_until(self, asked: list[Future[Any]]) -> None:
-        """The job goes from boundary to boundary until all were asked at one; then on, AHEAD of where it was.
+        """Advance one step at a time until all requests are answered, then to AHEAD steps past the start.
 
-        On a loaded machine a question takes long to come there, and a test may need the exact step.
+        On a loaded machine a request is slow to arrive, and a test may need the exact step.
         """
         ahead, patience_s = self.run.held + AHEAD, 0.05
         pending: set[Future[Any]] = set(asked)
@@ -158,7 +158,7 @@ class Handover:
         )
 
     def open(self) -> None:
-        """The chair opens."""
+        """Open the handover on the coordinator."""
         self.members = [self._member("survivor", rank, self.run.ranks[rank]) for rank in self.survivors]
         self.members += [self._member("source", rank, self.run.ranks[rank]) for rank in self.ranks]
         self.members += [self._member("target", rank, self.targets[rank]) for rank in self.ranks]
@@ -178,7 +178,7 @@ class Handover:
         self.fleet.all([partial(self.join_one, member) for member in self.members])
 
     def join_one(self, member: wire.Member) -> None:
-        """One member joins; it returns once the groups stand, so all must be told at about the same time."""
+        """Join one member. Returns once the groups are built, so call it for all members concurrently."""
         assert self.offer is not None
         chair = next(m for m in self.members if (m.role, m.rank) == ("survivor", self.chair))
         order = wire.HandoverJoin(
@@ -207,10 +207,10 @@ class Handover:
         role, _, damage = self.damage.rpartition("|")
         return damage if member.role == (role or "source") else ""
 
-    # ------------------------------------------------------------------------------------------- the cut
+    # --------------------------------------------------------------------------------------- the cutover
 
     def start_cut(self) -> "Future[wire.CutReport]":
-        """Tells the chair to cut. The job still stands at the hold; see `let_go`."""
+        """Ask the coordinator to start the cutover. The job stays paused until the test releases it."""
         bounds = {key: value for key, value in self.deadlines.items() if key not in ("ttl_s", "frozen_s")}
         order = wire.HandoverCut(handover=self.id, lead_steps=self.lead_steps, **bounds)
         whole_s = sum(bounds.values()) + bounds["resume_deadline_s"]
@@ -222,7 +222,7 @@ class Handover:
         return self.fleet.pool.submit(cut)
 
     def cut(self) -> wire.CutReport:
-        """Cuts and waits for the report. The job goes on from the hold once all have armed."""
+        """Run the cutover and return its report. The job is released once all members are armed."""
         agent = self.run.ranks[self.chair].agent
         after = agent.client().status().stream_seq
         pending = self.start_cut()
@@ -236,7 +236,7 @@ class Handover:
         return self.report
 
     def go_on(self) -> None:
-        """Lets the job go on from the hold."""
+        """Release the paused job."""
         if self.then is None:
             self.run.let_run()
         else:
@@ -259,7 +259,7 @@ class Handover:
         phases: tuple[str, ...],
         unless: "Future[Any] | None" = None,
     ) -> str:
-        """Until this party of the hand-over reports one of these phases to `agent`; returns it.
+        """Wait until this party of the handover reports one of these phases to `agent`; return it.
 
         `unless`: give up once this has ended.
         """
@@ -286,13 +286,13 @@ class Handover:
     # -------------------------------------------------------------------------------------------- the end
 
     def abort(self, reason: str = "a test") -> None:
-        """Drops what was prepared, at every member; some have noticed by themselves when they are told."""
+        """Abort the handover at every member; some may have aborted already."""
         for member in self.members:
             with contextlib.suppress(OpRefused, Refused):
                 self.op(self.holder(member), "handover.abort", {"handover": self.id, "reason": reason})
 
     def end(self) -> None:
-        """Releases the sources after a commit; the run lets go of all nodes."""
+        """Release the sources after a commit, and end the run on all nodes."""
         if self.report is not None and self.report.outcome == "commit":
             for rank in self.ranks:
                 source = next(h for h in self.run.left if h.session == self._source_session(rank))
@@ -300,10 +300,10 @@ class Handover:
         self.let_go()
 
     def let_go(self) -> None:
-        """The run lets go of all nodes whose agents still serve it."""
+        """End the run on all nodes whose agents are still running."""
         for agent in self.agents():
             if agent.process is not None and agent.process.poll() is None:
-                with contextlib.suppress(Refused):  # fenced: a later hand-over has the lease
+                with contextlib.suppress(Refused):  # fenced: a later handover has the lease
                     agent.client().op("run.end", run=self.id, fence=self.fence)
 
     def _source_session(self, rank: int) -> str:

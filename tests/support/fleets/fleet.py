@@ -1,4 +1,4 @@
-"""Real training jobs under real agents, and hand-overs driven over HTTPS as the controller drives them.
+"""Real training jobs under real agents, and handovers driven over HTTPS as the controller drives them.
 
 fleet = TrainingFleet(nodes=5)                    # agents n1..n5
 run = fleet.start(Job("ddp", steps=50))      # rank r trains on node r+1, and waits at step HOLD
@@ -48,7 +48,7 @@ class Trace:
 
 @dataclass
 class Holder:
-    """Who has a rank, or is parked: a process below an agent."""
+    """A rank's or a spare's process, with its agent."""
 
     agent: Agent
     process: Process
@@ -118,7 +118,7 @@ class Run:
             holder.session = wait_for(f"the agent knows rank {rank} of {self.name}", look)
 
     def discard(self, spare: Holder) -> None:
-        """Ends a spare that was parked in vain."""
+        """Kill a spare that was not used."""
         spare.process.kill()
         spare.process.wait(DEADLINE_S)
         self.left.remove(spare)
@@ -147,7 +147,7 @@ class Run:
         return [holder.process for holder in [*self.ranks.values(), *self.left]]
 
     def logs(self) -> str:
-        """What the processes said, for a test that fails."""
+        """Return the processes' logs, for a test that fails."""
         paths = sorted(self.folder.glob("*.log"))
         return "\n".join(f"== {path.name}\n{path.read_text(errors='replace')[-4000:]}" for path in paths)
 
@@ -282,7 +282,7 @@ class TrainingFleet(Fleet):
     # ------------------------------------------------------------------------------------ operations
 
     def handover(self, run: Run, ranks: list[int], **options: Any) -> Handover:
-        """A hand-over of these ranks to spares that are parked now. Options: see `Handover`."""
+        """Park spares and create a handover of these ranks to them. Options: see `Handover`."""
         handover = Handover(self, run, ranks, **options)
         run.handovers.append(handover)
         return handover

@@ -183,10 +183,10 @@ def main() -> int:
     """Serves until stdin ends; returns in every fork with its exit status."""
     for name in sys.argv[1:]:
         importlib.import_module(name)
-    gc.freeze()  # else every fork looks through all of it, and copies it by that
+    gc.freeze()  # otherwise each fork's collector scans all objects, which copies their pages
 
     children: dict[int, int] = {}  # pidfd -> pid
-    stdin = os.fdopen(0, "rb", buffering=0)  # nothing may lie in a buffer when we poll
+    stdin = os.fdopen(0, "rb", buffering=0)  # poll cannot see buffered input
     poll = select.poll()
     poll.register(0, select.POLLIN)
     while True:
@@ -263,4 +263,4 @@ if __name__ == "__main__":
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # as the interpreter ends, but for taking torch apart: that takes seconds
+    os._exit(code)  # like a normal exit, but without tearing down torch, which takes seconds

@@ -51,7 +51,7 @@ def main(how: str, folder: str) -> None:
         store.wait(["ask"])
         dist.broadcast(large, 0)
         os._exit(1)
-    failures = registry.tolerate()
+    failures = registry.tolerate_failures()
     failures.armed, failures.grace_s = True, 0.0
     slow = dist.barrier(async_op=True)
     with suppress(RuntimeError):
@@ -69,8 +69,8 @@ def main(how: str, folder: str) -> None:
     os.kill(child, signal.SIGKILL)
     with suppress(StepAborted):
         (work if how == "wait" else work.get_future()).wait()
-    assert "in the middle of a collective" in failures.failure, failures.failure
-    assert failures.spoilt
+    assert "lost during a collective" in failures.failure, failures.failure
+    assert failures.got_placeholder
     assert failures.wait_until_dropped(600)
 
 

@@ -130,7 +130,7 @@ def power_off(it: Drill, node: int) -> None:
 
 
 def ends_well(it: Drill) -> None:
-    """All launchers still wait for their workers; then the job ends as undisturbed, and they with 0."""
+    """Check that all launchers still wait for workers, the job ends bit-identical, and they exit with 0."""
     launchers = [its for its in it.run.processes() if isinstance(its, subprocess.Popen)]
     assert [its.poll() for its in launchers] == [None] * len(launchers)
     nodes = {its.agent for its in (*it.run.left, *it.run.ranks.values()) if its.process in launchers}

@@ -1,7 +1,7 @@
 """Nodes in racks that have a site's commands, under a controller, for the tests of maintenance.
 
-What renews, reboots or loads a node is one script: it writes "WHAT NODE" into `called`, waits while the file
-`hold.WHAT` is there, and runs `WHAT.NODE` where a test has written one. Firmware begins behind it.
+One script services, reboots or load-tests a node: it appends "WHAT NODE" to `called`, waits while the file
+`hold.WHAT` exists, and runs `WHAT.NODE` if a test has written one. Real firmware tools are not run.
 """
 
 from collections.abc import Iterator
@@ -46,7 +46,7 @@ class Site:
         self.client = controller_of(self.home)
 
     def do(self, *words: str, expect: int = 0) -> str:
-        """A command that passes its gate: all that it prints."""
+        """Run a command with its confirmation, and return all that it prints."""
         done = gridctl(self.home.state, *words, *YES, expect=expect)
         return done.stdout + done.stderr
 
@@ -72,14 +72,14 @@ class Site:
         return {visit.node: visit.phase for visit in its.visits}
 
     def says(self, name: str, node: str, part: str) -> None:
-        """Until that is in the phase of its visit, or in what it waits for."""
+        """Wait until `part` occurs in the node's maintenance phase or in its reason for waiting."""
         wait_for(
             f"{node}: {part}",
             lambda: any(its.node == node and part in its.phase + its.why for its in self.show(name).visits),
         )
 
     def called(self, what: str) -> list[str]:
-        """The nodes on which it was, in order."""
+        """Return the nodes for which that command was called, in order."""
         path = self.root / "called"
         lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
         return [node for its, node in lines if its == what]
@@ -91,7 +91,7 @@ class Site:
         (self.root / f"hold.{what}").unlink()
 
     def reconfigure(self, node: str, old: str, new: str) -> None:
-        """Another agent, at the same address, with that changed in agent.toml."""
+        """Restart the agent at the same address, with `old` replaced by `new` in agent.toml."""
         agent = self.fleet.agents[node]
         config, address = agent.home / "agent.toml", agent.url.removeprefix("https://")
         agent.end()
@@ -99,7 +99,7 @@ class Site:
         agent.start(execute=True)
 
     def kill_controller(self) -> None:
-        """kill -9, and its successor."""
+        """Kill the controller and start a new one."""
         self.client.close()
         kill_controller(self.home)
         self.client = controller_of(self.home)

@@ -67,7 +67,7 @@ def main(who: str, pid: int) -> None:
                     it.do(runbook="recover-node", node="n2", assume_dead=True)
             finally:
                 ip("link set far up", inside=inside)
-            # The old process is within reach again while the new epoch trains: it writes no step, and ends.
+            # The old process is reachable again while the new generation trains: it writes no step and exits.
             assert old.process.wait(2 * DEADLINE_S) == 75
             assert it.finish() == 0
     finally:

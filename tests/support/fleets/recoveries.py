@@ -44,7 +44,7 @@ def watched(crashing: CrashFleet, job: Job, fault: str, policy: str = "") -> Ite
 
 
 def stands(client: Client, run: Run) -> list[int]:
-    """The ranks that stand, once the controller says of the job that it does."""
+    """Wait until the controller reports the job as stalled; return the stalled ranks."""
 
     def look() -> list[int]:
         jobs = [job for job in client.view("jobs", model.Job) if job.name == run.name]
@@ -52,7 +52,7 @@ def stands(client: Client, run: Run) -> list[int]:
             return []
         return [rank.rank for rank in jobs[0].ranks if rank.state == "standing"]
 
-    return wait_for("the job stands", look)
+    return wait_for("the job stalls", look)
 
 
 def apply(client: Client, run: Run, node: str) -> Plan:

@@ -182,7 +182,7 @@ class ScriptDrill(Drill):
         self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=10**6)
         wait_for("they wait", lambda: self.run.alive() and self.told().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
-        expected = ("not as when it was taken: arguments", "no loss was probed")
+        expected = ("changed since the checkpoint was taken: arguments", "no loss was probed")
         notes = [note for note in trial["notes"] if not note.startswith(expected)]
         assert (trial["outcome"], notes) == ("restored", []), trial
 

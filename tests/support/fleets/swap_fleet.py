@@ -31,7 +31,7 @@ PATIENCE_S = 240.0
 
 
 def wait_for(what: str, look: Callable[[], T | None]) -> T:
-    """The first true result of `look`."""
+    """Poll until the result is true, and return it."""
     end_s = time.monotonic() + PATIENCE_S
     while (began_s := time.monotonic()) < end_s:
         if found := look():
@@ -51,7 +51,7 @@ def controller_of(home: Home) -> Client:
 
 
 def kill_controller(home: Home) -> None:
-    """kill -9, and its end."""
+    """Kill the controller and wait for it to exit."""
     pid = int(home.lock.read_text())
     os.kill(pid, signal.SIGKILL)
     wait_for("the controller has ended", lambda: _is_gone(pid))
@@ -132,12 +132,12 @@ class SwapFleet(Fleet):
         return int(self.home.lock.read_text())
 
     def kill_controller(self) -> Client:
-        """kill -9, and a client of its successor."""
+        """Kill the controller, and return a client of a new one."""
         kill_controller(self.home)
         return self.controller()
 
     def logs(self) -> str:
-        """What all processes said, for a test that fails."""
+        """Return the logs of all processes, for a test that fails."""
         paths = [*self.root.glob("*/*.log"), self.home.log]
         return "\n".join(f"== {p}\n{p.read_text(errors='replace')[-3000:]}" for p in paths if p.exists())
 

@@ -1,9 +1,8 @@
-"""What goes wrong in a training, and a recovery that only makes the groups anew.
+"""Faults to inject into a training job, and a recovery that only rebuilds the process groups.
 
-Words after the kind: `loose` (the loader is not registered), `attempt` (steps are attempts), `regroup` (all
-ranks live: see `Regroup`), and `fault=ACT:MOMENT:STEP:RANK`. ACT is kill (SIGKILL to itself) or drop (its
-process groups). MOMENT is where
-in the step: see `Fault`.
+Arguments after the kind: `loose` (the loader is not registered), `attempt` (steps are attempts), `regroup`
+(no rank dies: see `Regroup`), and `fault=ACT:MOMENT:STEP:RANK`. ACT is kill (SIGKILL to itself) or drop (its
+process groups). MOMENT is the point in the step: see `Fault`.
 """
 
 import contextlib
@@ -27,7 +26,7 @@ WORDS = ("attempt", "regroup", "torchdata", "wrapped", "loose")
 
 
 def is_option(word: str) -> bool:
-    """Is this word no argument of the kind?"""
+    """Return whether this argument is a general option, not an argument of the kind."""
     return word in WORDS or word.startswith("fault=")
 
 
@@ -37,7 +36,7 @@ def attempt(session: Session) -> Any:
 
 
 def install(session: Session, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Prepares what the words ask for. In the undisturbed run, which knows of no agent, nothing."""
+    """Install the faults that the arguments ask for; none in the undisturbed run, which has no agent."""
     if CONTEXT.link is None:
         return
     for word in record.MORE:
@@ -54,7 +53,7 @@ class Fault:
     late: as the last is; memory: before the exchange that precedes the vote; vote: between the two;
     voted: the vote has succeeded everywhere, here it counts as failed; tail: the optimizer has stepped.
     synced: before a forward pass that is not under `no_sync`; buffers: as DDP hands them out.
-    A number: so far into a step, as a share of the one before. The step "told" stands in FOLDER/strikes.
+    A number: that fraction of the previous step's duration. The step "told" is read from FOLDER/strikes.
     """
 
     def __init__(
@@ -99,7 +98,7 @@ class Fault:
         return self.due and self.session.is_owner and self.session.step == step and not self.done.exists()
 
     def set_timer(self, share: float) -> None:
-        """A thread would get its turn only where the training lets go of the interpreter."""
+        """Use a kernel timer: a thread would run only where the training releases the GIL."""
         self.begun_s.append(time.monotonic())
         if self.now():
             self.done.touch()
@@ -119,7 +118,7 @@ class Fault:
             os.kill(os.getpid(), signal.SIGKILL)
         CONTEXT.registry.tolerate_failures().fail("dropped on purpose")
 
-    hook.__module__ = "gridagent.drill"  # no plan is to take it for a hook that the script has added
+    hook.__module__ = "gridagent.drill"  # so that plans do not report it as a hook of the script
 
     def around(self, function: Callable[..., None], *, before: bool) -> Callable[..., None]:
         def call(*args: Any) -> None:
@@ -145,7 +144,7 @@ class Fault:
 
 
 class Regroup:
-    """Once all ranks stand, gives them new groups over a fresh store, and lets them go on."""
+    """Once all ranks are stalled, gives them new groups over a fresh store and lets them continue."""
 
     def __init__(self, session: Session) -> None:
         self.session = session

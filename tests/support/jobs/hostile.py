@@ -220,7 +220,7 @@ def _schedule(optimizer: Any) -> Any:
 
 @kind
 def behind(what: str) -> Hostile:
-    """The script goes on changing its state after the attempt: after a void one that comes a second time."""
+    """The script changes its state after the attempt; after an aborted step that code runs a second time."""
     model = DDP(net())
     optimizer = adamw(model)
     schedule = _schedule(optimizer)

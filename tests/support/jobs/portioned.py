@@ -1,6 +1,6 @@
 """Twelve micro-batches a step through `session.portion`; rank 1 is slow. argv: FOLDER STEPS.
 
-Every step's gradient is held against the exact one of the whole batch, computed without DDP. A rank appends
+Every step's gradient is compared with that of the whole batch, computed without DDP. A rank appends
 "STEP MICRO_BATCHES ERROR" to FOLDER/shares-R.txt.
 """
 

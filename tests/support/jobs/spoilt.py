@@ -1,4 +1,4 @@
-"""zoo.py with trainings whose checkpoints are worth a look."""
+"""zoo.py with extra kinds of training for the checkpoint tests."""
 
 import json
 

@@ -79,7 +79,7 @@ def collective(original, *args):
 
 
 def start(now, original=driver.Start):
-    if (cutover := words("cutover")) and not CONTEXT.session.attempts.void:
+    if (cutover := words("cutover")) and not CONTEXT.session.attempts.is_aborted:
         phase, length = map(int, cutover)
         now += (phase - now - CONTEXT.session.handovers._driver._coordinator.plan.lead_steps) % length
     return original(now)

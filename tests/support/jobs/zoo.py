@@ -411,7 +411,7 @@ def stubborn() -> Training:
 
 @kind
 def takeover() -> Training:
-    """Of two take-over callbacks the first fails; the second writes down whose the rank is."""
+    """Two takeover callbacks: the first fails, the second records which process owns the rank."""
     model = DDP(net())
     told: list[bool] = []
 
@@ -431,7 +431,7 @@ def takeover() -> Training:
 
 @kind
 def blocked() -> Training:
-    """All that a pre-flight must find."""
+    """Has every blocker that a preflight must find."""
     model = DDP(net())
     model.module.anchor = torch.ones(3)
     dist.Backend.register_backend("other", dist.ProcessGroupGloo, devices=["cpu"])
