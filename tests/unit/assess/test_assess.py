@@ -10,8 +10,8 @@ from gridctl.assess.costs import BASE_RATE, Situation, base_rate, compare, prior
 PRIOR = priors()
 
 
-def test_costs_by_hand() -> None:
-    """64 GPUs, half a second, a window in 10 h: the sums done with pencil and paper."""
+def test_costs_worked_example() -> None:
+    """64 GPUs, a pause of half a second, a window in 10 h."""
     found = compare(
         Situation(
             job_gpus=64,
@@ -39,7 +39,7 @@ def test_costs_by_hand() -> None:
     )
 
 
-def test_where_nothing_is_known_it_says_base_rate() -> None:
+def test_the_base_rate_is_used_and_named_when_nothing_is_known() -> None:
     found = compare(Situation(job_gpus=1024, spare_gpus=8, pause_s=0.5, defer_h=24), PRIOR)
     assert found.p_fault == pytest.approx(0.0039, rel=0.01)
     assert found.p_fault_basis.startswith(BASE_RATE)
@@ -64,7 +64,7 @@ def test_a_close_call_is_called_uncertain() -> None:
 )
 def test_impossible_numbers_are_refused(bad: dict[str, float]) -> None:
     good = Situation(job_gpus=8, spare_gpus=8, pause_s=1, defer_h=1)
-    with pytest.raises(ValueError, match=r"probability|cannot be made"):
+    with pytest.raises(ValueError, match=r"probability|invalid cost input"):
         compare(msgspec.structs.replace(good, **bad), PRIOR)
 
 
@@ -83,7 +83,7 @@ SITUATIONS = st.builds(
 
 
 @given(SITUATIONS)
-def test_costs_against_a_slow_twin(s: Situation) -> None:
+def test_costs_match_a_reference_implementation(s: Situation) -> None:
     found = compare(s, PRIOR)
     p = s.p_fault
     if p is None:

@@ -46,7 +46,7 @@ def left(found: list[Copy], marks: Marks, keep: int, *blind: str) -> list[Copy]:
 
 
 @given(st.lists(st.sampled_from(KINDS), min_size=1, max_size=25), st.integers(1, 3))
-def test_retention_never_takes_what_it_must_not(kinds: list[str], keep: int) -> None:
+def test_retention_keeps_exactly_the_protected_checkpoints(kinds: list[str], keep: int) -> None:
     marks, found = Marks(), [copy for step, kind in enumerate(kinds) for copy in copies(step, kind)]
     for step, kind in enumerate(kinds):
         name = copies(step)[0].shard.checkpoint
@@ -76,14 +76,14 @@ def test_the_last_before_a_finding_stays_however_many_follow() -> None:
     assert sorted({copy.shard.step for copy in found}) == [400, 500, 1800, 1900]
 
 
-def test_each_tier_keeps_its_own_and_a_node_that_is_away_costs_nothing() -> None:
+def test_retention_is_per_tier_and_removes_nothing_while_a_node_is_unreachable() -> None:
     found = [*copies(1, tier="object"), *(copy for step in range(1, 6) for copy in copies(step))]
     assert {(c.shard.step, c.tier) for c in left(found, Marks(), 1)} == {(1, "object"), (5, "disk")}
     seen = [copy for copy in found if copy.holder == "n0"]
     assert left(seen, Marks(), 1, "n1 does not answer") == seen
 
 
-def test_a_revoked_node_counts_for_what_was_seen_before() -> None:
+def test_a_revoked_nodes_shard_is_trusted_only_if_seen_before_the_revocation() -> None:
     marks, (its,) = Marks(), assemble(copies(1), Marks())
     marks.take("checkpoint", {"path": its.id, "state": "written", "sha256": its.sha256})
     revoked = [replace(copy, revoked=copy.holder == "n1") for copy in (*copies(1), *copies(2))]
@@ -107,7 +107,7 @@ def test_a_name_means_one_checkpoint() -> None:
         named(catalog, "j@2")
 
 
-def test_a_stripe_goes_round_the_racks() -> None:
+def test_an_erasure_stripe_spans_the_racks() -> None:
     nodes = {f"n{i}": Node(name=f"n{i}", url="", rack=f"r{i // 3}") for i in range(9)}
     for name, order in node_settings(
         nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))

@@ -1,4 +1,4 @@
-"""What ought to be done, its caps, and the skill of the forecasts it rests on."""
+"""Recommended actions, their caps, and the skill of the forecasts behind them."""
 
 import itertools
 import math
@@ -67,13 +67,13 @@ PENDING = finding("row_remap_pending", when="window")
         (case(SRAM, verdict="faulty", spares=1, device_ranks=1), "swap_now", "evacuate_device", True),
         (case(SRAM, verdict="faulty", spares=8, device_ranks=1), "swap_now", "swap_now", True),
         (case(verdict="blind"), "watch", "watch", False),
-        (case(PENDING), "swap_now", "ask", False),  # 5 % of a day's recovery is dear; a person decides
+        (case(PENDING), "swap_now", "ask", False),  # 5 % of a day's recovery is costly; a person decides
         (case(PENDING, job_gpus=512, pause_s=600.0), "reset_after_job", "reset_after_job", False),
         (case(PENDING, spare_gpus=64, window_h=2.0), "swap_in_window", "swap_in_window", False),
         (case(node=NodeHistory(repaired_h_ago=1.0)), "none", "none", False),
     ],
 )
-def test_cases_by_hand(given_case: Case, wanted: str, action: str, automatic: bool) -> None:
+def test_example_cases(given_case: Case, wanted: str, action: str, automatic: bool) -> None:
     found = decide(given_case)
     assert (found.wanted, found.action, found.automatic) == (wanted, action, automatic)
     assert found.why
@@ -96,14 +96,19 @@ AGAIN = msgspec.structs.replace(DIED, fault="app", why=[*DIED.why, "step 9 has k
         ({}, "swap_now", True, "rank 1 has ended"),
         ({"armed": False}, "swap_now", False, "rank 1 has ended"),
         ({"caps": ["rack r1: 2"], "spares": 1}, "swap_now", True, "rank 1 has ended"),
-        ({"spares": 0}, "ask", False, "1 rank has no process, and spares take 0: park one"),
-        ({"spares": 1, "ranks": 2}, "ask", False, "2 ranks have no process, and spares take 1"),
-        ({"spares": 0, "run": "r1"}, "swap_now", True, "run r1 is at it"),
-        ({"held": "cordoned by bob: dimm"}, "watch", False, "cordoned by bob: dimm: whoever"),
+        ({"spares": 0}, "ask", False, "1 rank has no process, 0 spares available: park one"),
+        ({"spares": 1, "ranks": 2}, "ask", False, "2 ranks have no process, 1 spare available"),
+        ({"spares": 0, "run": "r1"}, "swap_now", True, "run r1 is recovering the job"),
+        (
+            {"held": "cordoned by bob: dimm"},
+            "watch",
+            False,
+            "cordoned by bob: dimm: gridctl leaves the decision",
+        ),
     ],
 )
 @pytest.mark.parametrize("also", [(), (LOST,), (PENDING,)])
-def test_a_job_that_stands_is_brought_on_whatever_caps_and_forecast_say(
+def test_a_stalled_job_is_recovered_regardless_of_caps_and_forecast(
     also: tuple[Finding, ...], more: dict[str, Any], action: str, automatic: bool, first: str
 ) -> None:
     found = decide(case(DIED, *also, **{"ranks": 1, **more}))
@@ -117,14 +122,14 @@ def test_a_job_that_stands_is_brought_on_whatever_caps_and_forecast_say(
     assert found.alternatives[0].cost.gpu_h == pytest.approx(1.13 * 512)
 
 
-def test_a_step_that_killed_twice_is_for_a_person_with_all_that_is_known() -> None:
+def test_a_second_death_at_the_same_step_goes_to_an_operator_with_all_reasons() -> None:
     found = decide(case(AGAIN, ranks=1))
     assert (found.wanted, found.action, found.automatic) == ("swap_now", "ask", False)
     assert found.why == AGAIN.why
 
 
-def test_costs_by_hand() -> None:
-    """512 GPUs, half a second, a window in 6 h, one pending remap: the sums done with pencil and paper."""
+def test_costs_worked_example() -> None:
+    """512 GPUs, a pause of half a second, a window in 6 h, one pending remap."""
     its = case(PENDING, window_h=6.0, spare_gpus=8, usd_per_gpu_h=2.0)
     p, q = its.forecast.p, SPARE.p
     lost, pause = 1.13 * 512, 0.5 / 3600 * 512
@@ -136,7 +141,7 @@ def test_costs_by_hand() -> None:
     assert "about 407 steps" in costs["watch"].parts[0].how
 
 
-def test_a_move_from_one_sound_node_to_another_gains_nothing() -> None:
+def test_a_move_between_healthy_nodes_gains_nothing() -> None:
     found = decide(case(finding("thing")))
     assert found.cheapest == "watch"
     assert found.wanted == "watch"
@@ -166,7 +171,7 @@ CASES = st.builds(
 
 
 @given(CASES)
-def test_what_holds_of_every_choice(its: Case) -> None:
+def test_invariants_of_every_choice(its: Case) -> None:
     found = decide(its)
     assert decide(its) == found
     assert msgspec.json.decode(msgspec.json.encode(found), type=Choice) == found
@@ -198,7 +203,7 @@ def test_the_ladder_is_a_total_order() -> None:
 
 
 @given(CASES, FINDINGS)
-def test_more_evidence_never_asks_for_less(its: Case, more: list[Finding]) -> None:
+def test_more_evidence_never_lowers_the_action(its: Case, more: list[Finding]) -> None:
     findings = [*its.findings, *more]
     node = NodeHistory()
     less = msgspec.structs.replace(
@@ -249,7 +254,7 @@ CAPS = st.builds(
 
 
 @given(CAPS, st.lists(ACTS, max_size=12), ACTS, st.integers(1, 600))
-def test_caps_against_a_slow_twin(
+def test_caps_match_a_reference_implementation(
     caps: Caps, acts: list[HandoverRecord], wanted: HandoverRecord, nodes: int
 ) -> None:
     broken = 0
@@ -278,7 +283,7 @@ def test_the_fleet_s_limit_is_both_a_share_and_a_number() -> None:
         Caps(fleet_hour_min=9, fleet_hour_max=3)
     acts = [HandoverRecord(t_unix_s=float(i), node=f"n{i}", rack=f"r{i}") for i in range(4)]
     over = exceeded_limits(caps, acts, HandoverRecord(t_unix_s=9.0, node="n9"), 8)
-    assert over == ["the fleet: 4 hand-overs within an hour, the limit is 4"]
+    assert over == ["the fleet: 4 handovers within an hour, limit is 4"]
 
 
 # --------------------------------------------------------------------------------------------------
@@ -299,7 +304,7 @@ OUTCOMES = st.lists(
 
 
 @given(OUTCOMES)
-def test_scores_against_a_slow_twin_and_murphy_s_sum(outcomes: list[Outcome]) -> None:
+def test_scores_match_a_reference_and_the_murphy_decomposition(outcomes: list[Outcome]) -> None:
     for found in skills(outcomes):
         its = [o for o in outcomes if o.name == found.name]
         brier = sum((o.p - (1 if o.happened else 0)) ** 2 for o in its) / len(its)
@@ -322,8 +327,8 @@ def test_the_verdicts() -> None:
     assert verdict(0.02, 0.02) == "base rate"
     assert verdict(0.5, 0.01) == "better than the base rate"
     assert verdict(0.02, 0.4) == "worse than the base rate"
-    assert verdict(0.5, 0.01, faults=3).startswith("not known: 3 faults")
-    with pytest.raises(ValueError, match="no probability"):
+    assert verdict(0.5, 0.01, faults=3).startswith("unknown: 3 faults")
+    with pytest.raises(ValueError, match="invalid probability"):
         skills([Outcome(name="x", p=1.5, base=0.1, happened=True)])
 
 
@@ -390,7 +395,7 @@ WORDS = st.sampled_from(
         max_size=8,
     )
 )
-def test_a_record_that_says_something_else_stops_nothing(said: list[tuple[str, dict[str, Any]]]) -> None:
+def test_malformed_journal_records_are_tolerated(said: list[tuple[str, dict[str, Any]]]) -> None:
     record = FleetRecord(KNOWN)
     for kind, data in said:
         record.take(kind, data, 1000.0)
@@ -423,14 +428,14 @@ def lives(seed: int, nodes: int, days: int) -> Iterator[Entry]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_forecasts_of_a_made_up_fleet_have_skill_where_there_is_something_to_see(seed: int) -> None:
+def test_forecasts_on_a_synthetic_fleet_have_skill_where_precursors_exist(seed: int) -> None:
     outcomes = list(hindcast(lives(seed, 60, 90), KNOWN, {}))
     found = {its.name: its for its in skills(outcomes)}
     assert found["gpu_memory"].events > 50
     assert found["gpu_memory"].verdict == "better than the base rate"
     assert found["gpu_lost"].skill is not None
     assert found["gpu_lost"].skill < found["gpu_memory"].skill  # history alone
-    assert found["cable"].verdict.startswith("not known")
+    assert found["cable"].verdict.startswith("unknown")
     for name in ("gpu_memory", "gpu_lost"):
         expected = math.fsum(o.p for o in outcomes if o.name == name)
         assert expected == pytest.approx(found[name].events, rel=0.4)

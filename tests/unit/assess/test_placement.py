@@ -1,4 +1,4 @@
-"""How spares rank, what readings add up to in zones and switches, and parts of GPUs."""
+"""Ranking of spares, power and traffic totals for zones and switches, and fractional GPUs."""
 
 import random
 from functools import cmp_to_key
@@ -46,7 +46,7 @@ CANDIDATES = st.lists(
 )
 
 
-def test_the_better_spare_is_first_and_each_says_what_puts_it_behind() -> None:
+def test_spares_are_ranked_best_first_each_with_its_drawback() -> None:
     known = {"headroom_w": 9000.0, "uplink_share": 0.1}
     ranked = rank(
         SOURCE,
@@ -63,18 +63,18 @@ def test_the_better_spare_is_first_and_each_says_what_puts_it_behind() -> None:
     )
     assert [(its.node, its.behind) for its in ranked] == [
         ("n8", ""),
-        ("n7", "+3 spares beside the need"),
+        ("n7", "spare surplus +3"),
         ("n6", "repaired within 7 days"),
         ("n5", "2 faults in 30 days"),
         ("n4", "uplink at 80%"),
-        ("n3", "4000 W beyond its cooling"),
+        ("n3", "4000 W over cooling capacity"),
         ("n2", "rack r9"),
         ("n1", "driver 570"),
     ]
 
 
 def slowly(one: Candidate, other: Candidate) -> int:
-    """The order as docs/placement.md words it, question after question."""
+    """Compare two candidates criterion by criterion, as docs/placement.md describes."""
     for better in (
         lambda c: c.verdict == "healthy",
         lambda c: c.verdict == "blind",
@@ -95,7 +95,9 @@ def slowly(one: Candidate, other: Candidate) -> int:
 
 
 @given(CANDIDATES, st.randoms(use_true_random=False))
-def test_the_order_is_its_slow_twins_however_they_come(found: list[Candidate], chance: random.Random) -> None:
+def test_the_ranking_matches_a_reference_for_any_input_order(
+    found: list[Candidate], chance: random.Random
+) -> None:
     ranked = rank(SOURCE, found)
     assert rank(SOURCE, chance.sample(found, len(found))) == ranked
     assert [its.node for its in ranked] == [its.place.node for its in sorted(found, key=cmp_to_key(slowly))]
@@ -115,9 +117,9 @@ def test_never_a_worse_rack_when_a_better_one_is_free(racks: list[str], data: st
     assert named.node == "n5"
 
 
-def test_a_spare_that_somebody_has_in_slurm_is_taken_only_by_name() -> None:
+def test_a_spare_that_is_out_of_service_in_slurm_is_taken_only_by_name() -> None:
     known = {"n4": candidate("n4", barred="n4 is out in Slurm: bad cable")}
-    with pytest.raises(Refused, match="bad cable; --to n4"):
+    with pytest.raises(Refused, match="bad cable; pass --to n4"):
         select(Request(node="n2"), fleet(), Policy(), known=known)
     assert select(Request(node="n2", to="n4"), fleet(), Policy(), known=known).moves
 
@@ -132,18 +134,18 @@ def test_a_spare_that_somebody_has_in_slurm_is_taken_only_by_name() -> None:
 )
 def test_parts_of_gpus_are_not_swapped_blindly(variables: dict[str, str]) -> None:
     part = {"n2": {"ranks": [rank_status(1, seat=seat_from_environment(variables))]}}
-    with pytest.raises(Refused, match="a whole one"):
+    with pytest.raises(Refused, match="a whole GPU"):
         plan_for(fleet(**part))
     plan = plan_for(fleet(**part, n4={"spares": [spare(seat=seat_from_environment(variables))]}))
     assert [blocker.code for blocker in plan.blockers] == ["fraction"]
 
 
 def test_the_spare_of_another_job_is_not_taken() -> None:
-    with pytest.raises(Refused, match="is of other"):
+    with pytest.raises(Refused, match="belongs to job other"):
         plan_for(fleet(n4={"spares": [spare(seat=Seat(slot_of="other"))]}))
 
 
-def test_head_room_and_uplinks_by_hand() -> None:
+def test_headroom_and_uplinks_worked_example() -> None:
     nodes = [node(status(f"n{number}", cooling_zone="z1")) for number in (1, 2, 3)]
     link = Sample(0.0, {"rate_gbps": 400}, traffic_gbps=100.0)
     samples = {
@@ -154,7 +156,7 @@ def test_head_room_and_uplinks_by_hand() -> None:
     switches, zones = [Switch(name="s", uplink_gbps=250)], [Zone(name="z1", capacity_w=3000)]
     one, two, mute = places(nodes, samples, {"n1": "s", "n2": "s"}, switches, zones)
     assert (one.power_w, two.power_w, mute.power_w) == (600, 900, None)
-    assert one.headroom_w == 3000 - 600 - 900 - 900, "who tells nothing counts as the hottest"
+    assert one.headroom_w == 3000 - 600 - 900 - 900, "a node without readings counts as the highest"
     assert (one.link_share, one.uplink_share, mute.uplink_share, one.mig_gpus) == (0.25, 0.8, None, [0])
 
 

@@ -1,4 +1,4 @@
-"""Base rates, forecasts and the risk index: closed forms against numeric ones, and what must never be."""
+"""Base rates, forecasts and the risk index: closed forms against numeric ones, and invariants."""
 
 import itertools
 import math
@@ -51,7 +51,7 @@ def test_every_kind_belongs_to_one_class() -> None:
     assert KNOWN.class_of("never heard of") == "unattributed"
 
 
-def test_a_signal_for_what_nothing_precedes_is_a_defect_of_the_table() -> None:
+def test_a_signal_for_a_class_without_precursors_is_a_table_error() -> None:
     signal = msgspec.structs.replace(KNOWN.signals["link_flap"], class_name="gpu_lost")
     with pytest.raises(ConfigError, match="no precursor is known"):
         rates.checked(msgspec.structs.replace(KNOWN, signals={"link_flap": signal}))
@@ -59,7 +59,7 @@ def test_a_signal_for_what_nothing_precedes_is_a_defect_of_the_table() -> None:
 
 @given(st.floats(0.05, 1.5), st.floats(0, 20))
 def test_the_gamma_distribution_against_numeric_integration(shape: float, x: float) -> None:
-    """Substituting t = u ** (1 / shape) takes the pole at nought out of the density."""
+    """Substituting t = u ** (1 / shape) takes the pole at zero out of the density."""
     steps = 4000
     width = x**shape / steps
     area = math.fsum(math.exp(-(((i + 0.5) * width) ** (1 / shape))) for i in range(steps)) * width
@@ -90,9 +90,7 @@ def test_a_prior_has_its_mean_and_about_the_range_it_was_made_of() -> None:
     st.sampled_from(sorted(KNOWN.classes)),
     st.lists(st.tuples(st.integers(0, 50), st.floats(0, 500)), max_size=6),
 )
-def test_the_update_does_not_care_in_what_portions_the_record_comes(
-    name: str, portions: list[tuple[int, float]]
-) -> None:
+def test_the_update_is_independent_of_batching(name: str, portions: list[tuple[int, float]]) -> None:
     row = KNOWN.classes[name]
     prior = prior_of(row.low, row.central, row.high)
     one_by_one = prior
@@ -116,7 +114,7 @@ def test_the_update_against_bayes_on_a_grid() -> None:
     assert prior.updated(7, 0.2).mean == pytest.approx(slow, rel=1e-4)
 
 
-def test_a_fleet_with_a_long_record_believes_its_record() -> None:
+def test_a_long_fleet_history_outweighs_the_prior() -> None:
     own = FleetHistory(gpu_years=10_000, faults={"gpu_lost": 2000})
     row = KNOWN.classes["gpu_lost"]
     assert rates.class_rate(row, own).mean == pytest.approx(200, rel=0.02)
@@ -126,7 +124,7 @@ def test_a_fleet_with_a_long_record_believes_its_record() -> None:
 
 @pytest.mark.parametrize(("events", "exposure"), [(-1, 1.0), (1, -1.0), (1, math.nan), (1, math.inf)])
 def test_impossible_records_are_refused(events: int, exposure: float) -> None:
-    with pytest.raises(ValueError, match="is no record"):
+    with pytest.raises(ValueError, match="invalid observation"):
         prior_of(1, 2, 4).updated(events, exposure)
 
 
@@ -176,7 +174,7 @@ def test_useful_hours_are_the_area_below_survival(hazard: Hazard) -> None:
     assert hazard.mean_h() == pytest.approx(slow, rel=1e-4)
 
 
-def test_a_new_node_gets_the_base_rate_and_is_told_so() -> None:
+def test_a_new_node_gets_the_base_rate_labelled_as_such() -> None:
     found = forecast(BASE)
     assert found.basis == BASE_RATE
     assert found.p_24h == pytest.approx(0.0039, rel=0.02) == found.base_24h
@@ -243,7 +241,7 @@ def test_a_signal_against_bayes_by_counting(kind: str, gpus: int) -> None:
     assert ("guess" in its.basis) == ("guess" in (signal.basis, row.coverage_basis))
 
 
-def test_the_fleet_s_own_record_of_a_signal_replaces_the_delivered_figures() -> None:
+def test_the_fleets_own_signal_history_replaces_the_default_figures() -> None:
     def p(seen: int, followed: int) -> float:
         own = FleetHistory(signals={"row_remap_pending": Seen(seen=seen, followed=followed)})
         return forecast(base_of(KNOWN, own), [finding("row_remap_pending")]).p_24h
@@ -255,7 +253,7 @@ def test_the_fleet_s_own_record_of_a_signal_replaces_the_delivered_figures() -> 
 
 @given(FINDINGS, HISTORIES, FLEETS, st.integers(0, 16))
 @example([], NodeHistory(repaired_h_ago=24.0), FleetHistory(), 8)
-def test_what_holds_of_every_forecast(
+def test_invariants_of_every_forecast(
     findings: list[Finding], node: NodeHistory, fleet: FleetHistory, gpus: int
 ) -> None:
     found = forecast(base_of(KNOWN, fleet), findings, gpus=gpus, node=node)
@@ -293,7 +291,7 @@ KNOWNS = st.builds(
 )
 
 
-def test_an_index_by_hand() -> None:
+def test_index_worked_example() -> None:
     found = indices(
         [finding("ecc_corrected_rate", severity="critical"), finding("link_flap", device="nic:a/1")],
         Known(faults_30d=2, repaired_h_ago=30.0),
@@ -312,7 +310,7 @@ def test_an_index_by_hand() -> None:
 
 
 @given(FINDINGS, FINDINGS, KNOWNS, st.randoms(use_true_random=False))
-def test_what_holds_of_every_index(
+def test_invariants_of_every_index(
     some: list[Finding], more: list[Finding], known: Known, chance: Any
 ) -> None:
     fewer = {its.device: its for its in indices(some, known, WEIGHTS)}
@@ -327,7 +325,7 @@ def test_what_holds_of_every_index(
     assert {its.device: its for its in indices(shuffled, known, WEIGHTS)} == found
 
 
-def test_what_is_no_defect_of_the_node_is_listed_and_weighs_nothing() -> None:
+def test_a_finding_that_is_not_a_node_fault_is_listed_with_zero_weight() -> None:
     node, _ = indices([finding("mmu_fault", fault="app", severity="fatal")], Known(), WEIGHTS)
     assert node.index == 0
-    assert node.parts[0].what == "mmu_fault: no defect of the node (app)"
+    assert node.parts[0].what == "mmu_fault: not a node fault (app)"

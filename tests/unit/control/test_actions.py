@@ -1,4 +1,4 @@
-"""What people do to an incident, and what becomes of it in the fold."""
+"""Operator actions on an incident, and the state rebuilt from the journal."""
 
 import contextlib
 import tempfile
@@ -50,7 +50,7 @@ def opened(ledger: JournalState, name: str, node: str = "n1") -> None:
 def do(
     ledger: JournalState, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
 ) -> Incident:
-    """Does it twice: the second time nothing is written."""
+    """Apply the action twice and check that the second time writes nothing."""
     found = apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value))
     seq = ledger.seq
     assert apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value)) == found
@@ -59,7 +59,7 @@ def do(
 
 
 def again(ledger: JournalState, tmp_path: Path) -> list[Incident]:
-    """What another controller makes of the same journal."""
+    """Return the incidents that another controller reads from the same journal."""
     ledger.close()
     other = JournalState(Home.at(tmp_path), "ctl")
     try:
@@ -89,10 +89,10 @@ def test_every_verb_is_in_the_journal_and_in_the_incident(ledger: JournalState, 
     found = do(ledger, "i1", "close", "true_fault", reason="DIMM swapped")
     assert (found.state, found.verdict) == ("closed", "true_fault")
     assert [moment.what for moment in found.timeline][1:] == [
-        "ann notes: the fan was loud",
-        "ann links https://tickets.example/1: the RMA",
-        "ann has it in hand: why",
-        "ann assigns it to bob: his rack",
+        "ann added a note: the fan was loud",
+        "ann linked https://tickets.example/1: the RMA",
+        "ann acknowledged it: why",
+        "ann assigned it to bob: his rack",
         "ann closed it as true fault: DIMM swapped",
     ]
     found = do(ledger, "i1", "reopen", reason="it is back")
@@ -112,10 +112,10 @@ def test_two_people_at_once_are_both_written(ledger: JournalState) -> None:
     assert found.acked_by == "bob"
     assert [note["who"] for note in found.notes] == ["ann", "bob"]
     told = [moment.what for moment in found.timeline]
-    assert {"ann has it in hand: why", "bob has it in hand: why"} <= set(told)
+    assert {"ann acknowledged it: why", "bob acknowledged it: why"} <= set(told)
 
 
-def test_what_closed_by_itself_gets_its_verdict_later_and_stays_closed_since_then(
+def test_a_later_verdict_keeps_the_closing_time_of_an_automatically_closed_incident(
     ledger: JournalState,
 ) -> None:
     close_incident(ledger, "i1", "run r-1 is done")
@@ -125,7 +125,9 @@ def test_what_closed_by_itself_gets_its_verdict_later_and_stays_closed_since_the
     assert do(ledger, "i1", "close", "true_fault", reason="not the cable").verdict == "true_fault"
 
 
-def test_a_merged_one_stays_readable_and_both_say_so(ledger: JournalState, tmp_path: Path) -> None:
+def test_a_merged_incident_stays_readable_and_both_record_the_merge(
+    ledger: JournalState, tmp_path: Path
+) -> None:
     found = do(ledger, "i1", "merge", "i2", reason="one switch")
     assert (found.state, found.merged_into) == ("closed", "i2")
     do(ledger, "i2", "merge", "i3")
@@ -133,7 +135,7 @@ def test_a_merged_one_stays_readable_and_both_say_so(ledger: JournalState, tmp_p
     assert ledger.incident("i3").merged == ["i2"]
     assert "itself" in refused(ledger, "i3", "merge", "i1").text, "no cycle"
     assert "itself" in refused(ledger, "i3", "merge", "i3").text
-    assert "i2" in refused(ledger, "i1", "merge", "i3").text, "it is a part of one"
+    assert "i2" in refused(ledger, "i1", "merge", "i3").text, "it is already merged"
     do(ledger, "i1", "close", "unknown")
     assert ledger.incident("i1").merged_into == "i2", "a verdict later changes nothing about that"
     found = do(ledger, "i1", "reopen")
@@ -145,23 +147,23 @@ def test_a_merged_one_stays_readable_and_both_say_so(ledger: JournalState, tmp_p
 @pytest.mark.parametrize(
     ("verb", "value", "who", "reason", "code", "word"),
     [
-        ("note", "", "ann", " \n", "not-confirmed", "words"),
+        ("note", "", "ann", " \n", "not-confirmed", "needs text"),
         ("ack", "", "ann", "", "not-confirmed", "reason"),
-        ("ack", "", " ", "x", "bad-request", "who"),
+        ("ack", "", " ", "x", "bad-request", "operator's name"),
         ("note", "", "ann", "x" * (1 << 20), "bad-request", "65536 bytes"),
-        ("note", "", "ann", "é" * (REASON_BYTES_MAX // 2 + 1), "bad-request", "too much"),
-        ("assign", "", "ann", "x", "bad-request", "to whom"),
+        ("note", "", "ann", "é" * (REASON_BYTES_MAX // 2 + 1), "bad-request", "exceeds the journal's limit"),
+        ("assign", "", "ann", "x", "bad-request", "assignee is required"),
         ("assign", "b" * 3000, "ann", "x", "bad-request", "2000"),
         ("close", "", "ann", "x", "bad-request", "true_fault"),
         ("close", "true-fault", "ann", "x", "bad-request", "verdict"),
         ("merge", "i9", "ann", "x", "unknown-incident", "i9"),
         ("merge", "", "ann", "x", "unknown-incident", ""),
         ("link", "javascript:alert(1)", "ann", "x", "bad-request", "https"),
-        ("link", "https://a b", "ann", "x", "bad-request", "address"),
-        ("link", "https://a\x1b[2J", "ann", "x", "bad-request", "address"),
+        ("link", "https://a b", "ann", "x", "bad-request", "invalid URL"),
+        ("link", "https://a\x1b[2J", "ann", "x", "bad-request", "invalid URL"),
     ],
 )
-def test_a_no_writes_nothing_and_says_why(
+def test_a_refused_action_writes_nothing_and_gives_a_reason(
     ledger: JournalState, verb: str, value: str, who: str, reason: str, code: str, word: str
 ) -> None:
     no = refused(ledger, "i1", verb, value, who, reason)
@@ -188,7 +190,7 @@ def test_unknown_ids_and_closed_ones(ledger: JournalState) -> None:
         max_size=25,
     )
 )
-def test_whatever_people_do_the_journal_tells_it_again_and_nothing_is_a_part_of_itself(
+def test_any_actions_replay_from_the_journal_and_merges_form_no_cycle(
     deeds: list[tuple[str, str, str, str]],
 ) -> None:
     with tempfile.TemporaryDirectory() as folder:
@@ -203,14 +205,14 @@ def test_whatever_people_do_the_journal_tells_it_again_and_nothing_is_a_part_of_
             whole = incident
             for _ in found:
                 whole = found.get(whole.merged_into, whole)
-            assert not whole.merged_into, "the way up ends"
+            assert not whole.merged_into, "the merge chain ends"
             assert not incident.merged_into or incident.state == "closed"
             for other in found.values():
                 assert (incident.id in other.merged) == (incident.merged_into == other.id)
         assert again(ledger, Path(folder)) == list(found.values())
 
 
-def test_what_a_person_reopened_is_not_closed_because_nobody_applied_a_plan(tmp_path: Path) -> None:
+def test_a_reopened_incident_is_not_closed_as_abandoned(tmp_path: Path) -> None:
     ledger = JournalState(Home.at(tmp_path), "ctl")
     about = {"incident": "i1", "kind": "manual", "node": "n1", "job": "lm", "title": "t"}
     ledger.append("incident", {**about, "state": "open"})
@@ -247,7 +249,7 @@ def test_an_incident_whose_run_has_not_ended_is_neither_closed_nor_merged(tmp_pa
     ledger.close()
 
 
-def test_detection_adds_to_an_acked_one_and_a_closed_one_swallows_nothing(tmp_path: Path) -> None:
+def test_findings_join_an_acknowledged_incident_but_not_a_closed_one(tmp_path: Path) -> None:
     async def propose(*_: Any) -> bool:
         return True
 
@@ -274,5 +276,5 @@ def test_detection_adds_to_an_acked_one_and_a_closed_one_swallows_nothing(tmp_pa
     assert closed.findings == found.findings
     assert fresh.findings
     do(ledger, closed.id, "reopen")
-    assert ledger.incidents.open_on("n1") == ledger.incidents.get(fresh.id), "the newest goes on"
+    assert ledger.incidents.open_on("n1") == ledger.incidents.get(fresh.id), "the newest gets new findings"
     ledger.close()

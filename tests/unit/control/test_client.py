@@ -1,4 +1,4 @@
-"""What the faces make of a controller that is gone, breaks off or takes nobody in: over real sockets."""
+"""The client against a controller that is absent, disconnects or accepts nothing, over real sockets."""
 
 import socket
 import threading
@@ -18,7 +18,7 @@ LINE = b'{"seq":1,"t_unix_s":1,"kind":"note","actor":"a","data":{},"prev":"","ha
 
 @contextmanager
 def answering(home: Home, answer: bytes) -> Iterator[Client]:
-    """Somebody who says this to the first who asks, and hangs up."""
+    """Serve this response to the first request, then close the connection."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(home.socket))
         server.listen()
@@ -36,34 +36,34 @@ def answering(home: Home, answer: bytes) -> Iterator[Client]:
         thread.join()
 
 
-def test_nobody_there(tmp_path: Path) -> None:
+def test_no_controller(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
     assert not is_listening(home)
     with pytest.raises(NoResponse, match=r"no controller answers on .*: \[Errno 2\] No such file"):
         Client(home).health()
 
 
-def test_who_hangs_up_has_not_answered(tmp_path: Path) -> None:
+def test_a_closed_connection_is_no_response(tmp_path: Path) -> None:
     with answering(Home.at(tmp_path), b"") as client, pytest.raises(NoResponse, match="without response"):
         client.health()
 
 
-def test_an_answer_that_breaks_off_is_none(tmp_path: Path) -> None:
+def test_a_truncated_response_is_no_response(tmp_path: Path) -> None:
     half = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"
-    with answering(Home.at(tmp_path), half) as client, pytest.raises(NoResponse, match="broke off"):
+    with answering(Home.at(tmp_path), half) as client, pytest.raises(NoResponse, match="was cut off"):
         client.health()
 
 
-def test_lines_come_as_they_are_told_and_a_stream_that_breaks_off_says_so(tmp_path: Path) -> None:
+def test_events_stream_line_by_line_and_a_truncated_stream_raises(tmp_path: Path) -> None:
     told = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in (LINE + LINE[:9], LINE[9:]))
     with answering(Home.at(tmp_path), CHUNKED + told) as client:
         events = client.events()
         assert [next(events).seq, next(events).seq] == [1, 1]
-        with pytest.raises(NoResponse, match="broke off"):
+        with pytest.raises(NoResponse, match="was cut off"):
             next(events)
 
 
-def test_a_stream_that_ends_as_it_should_just_ends(tmp_path: Path) -> None:
+def test_a_complete_stream_ends_without_an_error(tmp_path: Path) -> None:
     with answering(Home.at(tmp_path), CHUNKED + b"0\r\n\r\n") as client:
         assert list(client.events()) == []
 
@@ -73,10 +73,10 @@ def test_a_stream_that_ends_as_it_should_just_ends(tmp_path: Path) -> None:
     [
         ("409 Conflict", b'{"code":"frozen","text":"it is frozen"}', Refused, "it is frozen"),
         ("500 Broken", b'{"code":"config","text":"a bad file"}', ConfigError, "a bad file"),
-        ("502 Bad", b"<html>", GridctlError, "answered 502 without a reason"),
+        ("502 Bad", b"<html>", GridctlError, "returned HTTP 502 without a reason"),
     ],
 )
-def test_a_no_has_its_reason(
+def test_an_error_response_carries_its_reason(
     tmp_path: Path, status: str, body: bytes, error: type[Exception], text: str
 ) -> None:
     answer = b"HTTP/1.1 %s\r\nContent-Length: %d\r\n\r\n%s" % (status.encode(), len(body), body)
@@ -84,7 +84,7 @@ def test_a_no_has_its_reason(
         client.health()
 
 
-def test_where_as_many_wait_as_may_the_controller_hangs(tmp_path: Path) -> None:
+def test_a_full_listen_backlog_is_a_controller_timeout(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
     with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as waiting:
         server.bind(str(home.socket))

@@ -1,4 +1,4 @@
-"""The watch of a swap as the controller's driver does it: what its end says, and whose silence it is."""
+"""The controller's watch after a swap: what a timeout reports, and delays of the controller itself."""
 
 import asyncio
 import threading
@@ -38,7 +38,7 @@ def watched_for(bound_s: float) -> Plan:
 
 
 def up_to_the_watch(plan: Plan) -> World:
-    """Its journal is that of a run whose ranks have moved."""
+    """Return a fake fleet whose journal ends just after the ranks have moved."""
     world = World(plan)
     world.drive(Started("ann"))
     watch = next(
@@ -73,7 +73,7 @@ def driven(plan: Plan, log: StepLog, look: Callable[[], Mapping[str, Node]]) -> 
         ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append)
         lease = SimpleNamespace(fence=1, holder="h")
         world: Any = SimpleNamespace(
-            ledger=ledger, lease=lease, steps=log, policy=Policy(), look=looked, agents=None
+            state=ledger, lease=lease, steps=log, policy=Policy(), poll_now=looked, agents=None
         )
         task = asyncio.create_task(Driver(world, "r1", plan, "ann").drive(Started("ann")))
         await stopped.wait()
@@ -84,7 +84,7 @@ def driven(plan: Plan, log: StepLog, look: Callable[[], Mapping[str, Node]]) -> 
     return told
 
 
-def test_a_watch_that_ends_without_steps_says_of_whom_and_what_their_agents_say() -> None:
+def test_a_watch_timeout_names_the_ranks_and_what_their_agents_report() -> None:
     plan, log = watched_for(1.5), Busy()
     for number in (0, 1):
         for index in range(60, 60 + (STEPS if number == 0 else 2)):
@@ -94,20 +94,21 @@ def test_a_watch_that_ends_without_steps_says_of_whom_and_what_their_agents_say(
     failed = next(data for data in told if data.get("state") == "failed")
     assert failed["code"] == "rank-silent"
     assert failed["text"] == (
-        f"step watch: not within 1.5 s: rank 1 on n4: 2 of {STEPS} steps came, its agent says training,"
-        f" epoch 1, step 240; rank 2 on n3: 0 of {STEPS} steps came, its agent says nothing of it"
+        f"step watch: timed out after 1.5 s: rank 1 on n4: received 2 of {STEPS} steps,"
+        f" its agent reports training, generation 1, step 240;"
+        f" rank 2 on n3: received 0 of {STEPS} steps, its agent reports nothing about it"
     )
     assert told[-1]["state"] == "held"
 
 
-def test_a_controller_that_slept_past_the_deadline_first_hears_what_has_come() -> None:
+def test_a_controller_paused_past_the_deadline_first_reads_pending_steps() -> None:
     plan, log = watched_for(0.2), Busy()
     slept: list[bool] = []
 
     def look() -> Mapping[str, Node]:
         if not slept:
             slept.append(True)
-            threading.Event().wait(1.5)  # all of the process: a stalled disk, a stopped machine
+            threading.Event().wait(1.5)  # blocks the process, like a stalled disk, a stopped machine
             for number in range(3):
                 for index in range(60, 60 + STEPS):
                     asyncio.get_running_loop().call_later(0.05, log.feed, step(number, index))

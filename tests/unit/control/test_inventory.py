@@ -1,4 +1,4 @@
-"""What a node is stands in the journal once, and again whenever something of it changes."""
+"""A node's facts are journaled once, and again whenever they change."""
 
 from pathlib import Path
 from typing import Any
@@ -69,14 +69,14 @@ def test_facts_are_written_once_and_when_they_change(home: Home) -> None:
     ]
 
 
-def test_a_node_of_which_nothing_certain_is_known_stays_what_it_was(home: Home) -> None:
+def test_no_facts_are_written_for_unreachable_or_incomplete_nodes(home: Home) -> None:
     ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     silent = msgspec.structs.replace(node(driver="1"), reachable=False)
     journal_facts(ledger, devices, [silent, node(complete=False), Node(name="n2", url="https://h:1")])
     assert facts(home) == []
 
 
-def test_a_large_fleet_takes_several_turns(home: Home) -> None:
+def test_a_large_fleet_takes_several_ticks(home: Home) -> None:
     ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     nodes = [msgspec.structs.replace(node(), name=f"n{number}") for number in range(WRITES_PER_TICK + 5)]
     journal_facts(ledger, devices, nodes)
@@ -85,7 +85,7 @@ def test_a_large_fleet_takes_several_turns(home: Home) -> None:
     assert {its["node"] for its in facts(home)} == {its.name for its in nodes}
 
 
-def test_devices_say_what_they_are_now_and_then_and_are_not_forgotten(home: Home) -> None:
+def test_device_identity_is_kept_between_reports(home: Home) -> None:
     ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     devices.feed(
         about("gpu:0", uuid="GPU-1", pci="0000:9b:00.0", model="H100 \x1b[31m" + "x" * 100, serial=7)

@@ -1,4 +1,4 @@
-"""What the controller folds from its journal, and what it reads from its files."""
+"""The state that the controller rebuilds from its journal and reads from its files."""
 
 import asyncio
 import resource
@@ -29,7 +29,7 @@ def home(tmp_path: Path) -> Home:
 
 
 def filled(home: Home, records: int = 10**9) -> JournalState:
-    """A ledger with a whole swap in it, or only its first records."""
+    """Return a journal state with a whole swap, or only its first records."""
     ledger = JournalState(home, "ann-1")
     about = {"incident": "i1", "state": "open", "kind": "manual", "node": "n2", "job": "lm", "title": "t"}
     ledger.append("incident", about)
@@ -122,7 +122,7 @@ async def first_event(ledger: JournalState) -> Record:
     return await anext(ledger.events(0))
 
 
-def test_a_run_in_nobody_s_hand_is_interrupted(home: Home) -> None:
+def test_a_run_without_a_driver_is_interrupted(home: Home) -> None:
     ledger = filled(home, 9)
     assert ledger.run("r1").state == "interrupted"
     ledger.driven.add("r1")
@@ -150,7 +150,7 @@ def test_a_journal_has_one_writer(home: Home) -> None:
     ledger.close()
 
 
-def test_a_freeze_and_whom_it_missed_are_remembered(home: Home) -> None:
+def test_a_freeze_and_the_nodes_it_missed_are_remembered(home: Home) -> None:
     ledger = JournalState(home, "ann-1")
     ledger.append("audit", {"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
     ledger.append("audit", {"what": "relayed", "scope": "fleet", "missed": ["n3"]})
@@ -184,7 +184,7 @@ def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything
     assert written == ["before", "freeze", "relayed", "after"]
 
 
-def test_events_are_told_from_any_point_and_as_they_come(home: Home) -> None:
+def test_events_stream_from_any_position_and_follow_new_records(home: Home) -> None:
     async def told() -> list[int]:
         ledger = filled(home, 3)
         seen: list[int] = []
@@ -205,7 +205,7 @@ def test_events_are_told_from_any_point_and_as_they_come(home: Home) -> None:
     assert asyncio.run(told()) == [3, 4, 5, 6]
 
 
-def test_the_newest_steps_are_kept_apart_by_epoch() -> None:
+def test_the_newest_steps_are_kept_per_generation() -> None:
     log = StepLog()
     for step in range(STEPS_MAX + 5):
         v = {
@@ -232,7 +232,7 @@ def test_files_are_checked_and_named(home: Home) -> None:
     home.fleet_file.write_text(FLEET)
     assert [node.name for node in load_fleet(home).node] == ["n1"]
     home.fleet_file.write_text(FLEET + '[[node]]\nname = "n1"\nurl = "https://h:2"\n')
-    with pytest.raises(ConfigError, match="node n1 stands in it twice"):
+    with pytest.raises(ConfigError, match="duplicate node n1"):
         load_fleet(home)
     assert load_policy(home) == Policy()
     home.policy_file.write_text("require_same_rack = true\n")

@@ -1,4 +1,4 @@
-"""Whose turn it is when a fleet is too large for a second."""
+"""Rotating through the nodes of a fleet that is too large to cover in one second."""
 
 from hypothesis import given
 from hypothesis import strategies as st

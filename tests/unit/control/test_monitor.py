@@ -1,4 +1,4 @@
-"""The controller's sentinel and the machine's clock."""
+"""The controller's incident monitor, including changes of the wall clock."""
 
 import asyncio
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ from support.samples.runbook_world import fleet, node, plan_for, rank, status
 
 
 class Clock:
-    """A machine's two clocks; somebody sets the one on the wall."""
+    """A machine's wall clock, which can be set, and its monotonic clock."""
 
     def __init__(self) -> None:
         self.wall_s, self.monotonic_s = 1_000_000.0, 50.0
@@ -42,7 +42,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.mark.parametrize("set_by_s", [3600.0, -3600.0])
-def test_a_clock_that_is_set_makes_no_node_silent_and_hides_none(
+def test_setting_the_clock_neither_causes_nor_hides_a_silent_node(
     tmp_path: Path, clock: Clock, set_by_s: float
 ) -> None:
     async def propose(*_: object) -> None: ...
@@ -74,7 +74,7 @@ def test_a_clock_that_is_set_makes_no_node_silent_and_hides_none(
 
 
 @pytest.mark.parametrize(("state", "hangs"), [("training", True), ("finished", False)])
-def test_a_job_that_makes_no_step_with_busy_gpus_hangs_while_it_is_there(
+def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs(
     tmp_path: Path, clock: Clock, state: str, hangs: bool
 ) -> None:
     async def propose(*_: object) -> None: ...
@@ -125,7 +125,7 @@ def test_a_job_that_makes_no_step_with_busy_gpus_hangs_while_it_is_there(
 
 
 class Watching:
-    """A sentinel over the nodes that a test makes up, with a real ledger."""
+    """An incident monitor over synthetic nodes, with a real journal."""
 
     def __init__(self, folder: Path) -> None:
         self.proposed: list[Decision] = []
@@ -138,7 +138,7 @@ class Watching:
         return True
 
     def see(self, *ranks: list[RankStatus], silent: str = "", unreachable: str = "") -> None:
-        """n1 has the first ranks, n2 the next ones ... `silent`: has told nothing yet."""
+        """Give n1 the first ranks, n2 the next, and so on. The `silent` node has not reported yet."""
         told = [
             node(status(name, ranks=its), reachable=name != unreachable)
             for name, its in ((f"n{i}", its) for i, its in enumerate(ranks, 1))
@@ -183,7 +183,7 @@ def test_a_death_in_another_job_is_an_incident_of_its_own(watching: Watching) ->
     assert [[found["job"] for found in its.findings] for its in (first, second)] == [["a"], ["b"]]
 
 
-def test_two_ranks_that_die_on_one_node_are_both_told_of(watching: Watching) -> None:
+def test_two_ranks_that_die_on_one_node_are_both_reported(watching: Watching) -> None:
     lost = [rank(r, state="lost", session=f"s{r}") for r in (1, 2)]
     watching.see([rank(0, state="standing")], lost)
     (incident,) = watching.ledger.incidents.all()
@@ -191,7 +191,7 @@ def test_two_ranks_that_die_on_one_node_are_both_told_of(watching: Watching) -> 
         True
     ] * 2
     assert [decision.why for decision in watching.proposed] == [
-        ["lm stands in step 50 for want of rank 1, 2"]
+        ["lm is stalled at step 50, waiting for rank 1, 2"]
     ]
 
 
@@ -213,7 +213,7 @@ def test_the_incident_of_a_death_closes_with_its_reason(
         watching.close()
         watching = Watching(tmp_path)
         watching.see(later[:1], later[1:], silent="n1")
-        assert watching.incidents() == [("n2", "a", "open")], "n1 has not told yet what it has"
+        assert watching.incidents() == [("n2", "a", "open")], "n1 has not reported its ranks yet"
     watching.see(later[:1], later[1:])
     (incident,) = watching.ledger.incidents.all()
     assert (incident.state, incident.timeline[-1].what) == ("closed", f"incident closed: a: {why}")
@@ -236,7 +236,7 @@ def test_a_run_that_has_not_ended_closes_its_own_incident(watching: Watching) ->
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_step_that_kills_again_is_for_a_person_whoever_watches_by_then(
+def test_a_second_death_at_the_same_step_needs_an_operator_even_after_a_restart(
     tmp_path: Path, *, restarted: bool
 ) -> None:
     watching = Watching(tmp_path)
@@ -255,11 +255,11 @@ def test_a_step_that_kills_again_is_for_a_person_whoever_watches_by_then(
     assert len(watching.proposed) == (0 if restarted else 1), "nothing is decided about it"
     incident = watching.ledger.incidents.all()[-1]
     assert incident.state == "open"
-    assert "has killed a process before" in incident.findings[-1]["why"][-1]
+    assert "a process already died at step" in incident.findings[-1]["why"][-1]
     watching.close()
 
 
-def test_a_death_that_nobody_has_answered_is_decided_on_by_the_next_controller(tmp_path: Path) -> None:
+def test_an_unhandled_death_is_decided_by_the_next_controller(tmp_path: Path) -> None:
     for _ in range(2):
         watching = Watching(tmp_path)
         watching.see([stood("a", 0)], [stood("a", 1, state="lost")])
@@ -269,12 +269,12 @@ def test_a_death_that_nobody_has_answered_is_decided_on_by_the_next_controller(t
             "incident",
             "finding",
             "decision",
-        ], "what was said is not said again"
+        ], "nothing is journaled twice"
         watching.close()
 
 
 def moved(node_of_rank_1: str, state: str, epoch: int) -> list[list[RankStatus]]:
-    """Job a of two ranks; the second one has been moved to another node by epoch 1."""
+    """Job a has two ranks; the second one moves to another node in generation 1."""
     new = msgspec.structs.replace(stood("a", 1, epoch=epoch, state=state), session=f"a1.{epoch}")
     first = stood("a", 0, epoch=epoch, state="standing" if state == "lost" else state)
     return [[first], [], [new]] if node_of_rank_1 == "n3" else [[first], [new], []]
@@ -284,7 +284,7 @@ def test_the_incident_of_a_death_closes_once_its_rank_has_a_new_process_which_di
     watching: Watching,
 ) -> None:
     watching.see(*moved("n2", "lost", 0))
-    watching.see(*moved("n3", "lost", 1))  # it has trained in between, and nobody has looked
+    watching.see(*moved("n3", "lost", 1))  # it trained between two polls
     assert watching.incidents() == [("n2", "a", "closed"), ("n3", "a", "open")]
     first, _ = watching.ledger.incidents.all()
     assert first.timeline[-1].what == f"incident closed: a: {REPLACED}"
@@ -292,7 +292,7 @@ def test_the_incident_of_a_death_closes_once_its_rank_has_a_new_process_which_di
     assert watching.incidents() == [("n2", "a", "closed"), ("n3", "a", "closed")]
 
 
-def test_a_silent_rank_that_is_known_to_be_dead_is_called_so(watching: Watching) -> None:
+def test_a_silent_rank_incident_becomes_rank_died_once_the_death_is_known(watching: Watching) -> None:
     ranks = [[stood("a", 0)], [stood("a", 1)]]
     watching.see(*ranks)
     watching.see(*ranks, unreachable="n2")

@@ -1,4 +1,4 @@
-"""What gridctl does by itself: plans, applied where that is automatic, and its own runs."""
+"""The autopilot: proposing plans, applying them automatically, and resuming its own runs."""
 
 import asyncio
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ RUN = {"incident": "i1", "run": "r1", "plan": "p1", "node": "n2", "job": "lm"}
 
 
 class Seat:
-    """A controller's hands: plans are made of a fleet and journaled, what is applied or resumed is noted."""
+    """A fake controller that journals real plans and records what is applied or resumed."""
 
     def __init__(self, folder: Path) -> None:
         self.asked: list[Request] = []
@@ -45,36 +45,36 @@ class Seat:
         self.policy, self.read_only = Policy(auto=True, plan_expiry_s=1e12), ""
         self.nodes: dict[str, Node] = fleet()
         self.assessor: Any = SimpleNamespace(choice_for=self._weigh)
-        self.ledger = JournalState(Home.at(folder), "ann-1")
-        if not self.ledger.incidents.all():
-            self.ledger.append("incident", OPENED)
+        self.state = JournalState(Home.at(folder), "ann-1")
+        if not self.state.incidents.all():
+            self.state.append("incident", OPENED)
         self.autopilot = Autopilot(self, self.assessor, self)
 
     def _weigh(self, _: object) -> Any:
         return SimpleNamespace(action="swap_now", automatic=self.automatic, why=["held back: a cap"])
 
-    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
+    async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
         self.asked.append(request)
         made = plan_for(fleet(**STANDS), self.policy, job=request.job)
-        name = f"p{len(self.ledger.plans) + 1}"
+        name = f"p{len(self.state.plans) + 1}"
         changes = {"blockers": self.blockers, "standing": self.stands}
         made = with_digest(msgspec.structs.replace(made, who=PROPOSER, id=name, **changes))
-        self.ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(made)})
+        self.state.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(made)})
         return made
 
     async def apply(self, plan_id: str, gate: Gate) -> Run:
         if self.refuse:
             raise Refused(self.refuse.pop(0), "not now")
         self.applied.append(plan_id)
-        self.ledger.append("run", {**RUN, "plan": plan_id, "state": "running", "who": gate.who})
-        return self.ledger.run("r1")
+        self.state.append("run", {**RUN, "plan": plan_id, "state": "running", "who": gate.who})
+        return self.state.run("r1")
 
     async def resume(self, run: str, gate: Gate) -> Run:
         if self.refuse:
             raise Refused(self.refuse.pop(0), "not now")
         self.resumed.append((run, gate))
-        self.ledger.driven.add(run)
-        return self.ledger.run(run)
+        self.state.driven.add(run)
+        return self.state.run(run)
 
     def propose(self) -> bool:
         (decision,) = [
@@ -82,17 +82,17 @@ class Seat:
             for out in StalledJobs().update(jobs(fleet(**STANDS).values()), 1.0)
             if isinstance(out, Decision)
         ]
-        return asyncio.run(self.autopilot.propose(self.ledger.incident("i1"), decision))
+        return asyncio.run(self.autopilot.propose(self.state.incident("i1"), decision))
 
     def notes(self) -> list[str]:
-        return [moment.what for moment in self.ledger.incident("i1").timeline if moment.kind == "note"]
+        return [moment.what for moment in self.state.incident("i1").timeline if moment.kind == "note"]
 
     def interrupted(self, who: str) -> None:
-        """A run that its controller has left in its second step, and the next controller."""
+        """Leave a run interrupted in its second step, and start the next controller."""
         asyncio.run(self.plan(Request(node="n2", job="lm")))
-        self.ledger.append("run", {**RUN, "state": "running", "who": who})
-        self.ledger.append("step", {**RUN, "step": "preflight", "index": 0, "state": "done"})
-        self.ledger.append("step", {**RUN, "step": "engage", "index": 1, "state": "started"})
+        self.state.append("run", {**RUN, "state": "running", "who": who})
+        self.state.append("step", {**RUN, "step": "preflight", "index": 0, "state": "done"})
+        self.state.append("step", {**RUN, "step": "engage", "index": 1, "state": "started"})
         self.autopilot = Autopilot(self, self.assessor, self)
 
     def take_up(self) -> None:
@@ -103,29 +103,29 @@ class Seat:
 def seat(tmp_path: Path) -> Iterator[Seat]:
     made = Seat(tmp_path)
     yield made
-    made.ledger.close()
+    made.state.close()
 
 
-def test_the_plan_is_for_the_job_that_stands_also_where_another_one_has_ranks_there(seat: Seat) -> None:
+def test_the_plan_is_for_the_stalled_job_even_if_another_shares_the_node(seat: Seat) -> None:
     assert seat.propose()
     assert [(request.node, request.job) for request in seat.asked] == [("n2", "lm")]
     assert seat.applied == ["p1"]
     assert seat.notes() == []
 
 
-def test_what_is_not_automatic_is_planned_and_a_person_is_told_once(seat: Seat) -> None:
+def test_a_non_automatic_action_is_planned_and_reported_once(seat: Seat) -> None:
     seat.automatic = False
     assert seat.propose()
     assert (len(seat.asked), seat.applied) == (1, [])
     (note,) = seat.notes()
-    assert "a person is needed: plan p1 is not applied by itself" in note
-    assert "held back: a cap. `gridctl swap apply p1`" in note
+    assert "operator needed: plan p1 is not applied automatically" in note
+    assert "held back: a cap. Run `gridctl swap apply p1`" in note
     seat.autopilot = Autopilot(seat, seat.assessor, seat)  # the next controller
     assert seat.propose()
     assert len(seat.notes()) == 1
 
 
-def test_where_it_is_not_armed_a_plan_is_all_there_is(seat: Seat) -> None:
+def test_without_auto_only_a_plan_is_made(seat: Seat) -> None:
     seat.policy, seat.automatic = Policy(plan_expiry_s=1e12), False
     assert seat.propose()
     assert (len(seat.asked), seat.applied, seat.notes()) == (1, [], [])
@@ -143,7 +143,7 @@ def test_where_it_is_not_armed_a_plan_is_all_there_is(seat: Seat) -> None:
         ("what a later version finds", False, False),
     ],
 )
-def test_nothing_is_applied_by_itself_that_is_not_proven_bit_identical(
+def test_only_proven_bit_identical_plans_are_applied_automatically(
     seat: Seat, code: str, *, stands: bool, acts: bool
 ) -> None:
     seat.blockers = [Blocker(code=code, text="this and that", fatal=False)]
@@ -156,7 +156,7 @@ def test_nothing_is_applied_by_itself_that_is_not_proven_bit_identical(
 
 
 @pytest.mark.parametrize(("codes", "asked", "applied"), [(["busy"], 1, "p1"), (["stale-plan"], 2, "p2")])
-def test_a_plan_that_could_not_be_applied_is_tried_again_and_a_stale_one_made_anew(
+def test_a_refused_plan_is_retried_and_a_stale_one_is_replaced(
     seat: Seat, codes: list[str], asked: int, applied: str
 ) -> None:
     seat.refuse = codes
@@ -169,8 +169,8 @@ def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(se
     seat.interrupted(POLICY)
     seat.take_up()
     ((run, gate),) = seat.resumed
-    assert (run, gate.who, gate.reason) == ("r1", POLICY, "the controller that drove run r1 has ended")
-    seat.ledger.driven.clear()  # it is let go again, by a lost lease perhaps
+    assert (run, gate.who, gate.reason) == ("r1", POLICY, "the controller that was executing run r1 exited")
+    seat.state.driven.clear()  # interrupted again, for example by a lost lease
     seat.take_up()
     assert len(seat.resumed) == 1
 
@@ -182,28 +182,28 @@ def test_a_run_that_a_person_began_waits_and_says_so_once(seat: Seat) -> None:
         seat.autopilot = Autopilot(seat, seat.assessor, seat)
     assert seat.resumed == []
     (note,) = seat.notes()
-    assert "run r1 of ann was interrupted in step engage by the end of its controller and waits" in note
-    assert "`gridctl run resume r1` goes on, `gridctl run rollback r1` undoes it" in note
+    assert "run r1 by ann was interrupted in step engage when its controller exited, and is waiting" in note
+    assert "Continue it with `gridctl run resume r1`, or undo it with `gridctl run rollback r1`" in note
 
 
 @pytest.mark.parametrize("what", ["aborted", "rolled-back", "rollback", "resume"])
-def test_a_run_in_which_a_person_has_taken_a_hand_is_theirs_although_nothing_followed(
+def test_a_run_in_which_an_operator_intervened_is_not_resumed_automatically(
     tmp_path: Path, what: str
 ) -> None:
     seat = Seat(tmp_path)
     seat.interrupted(POLICY)
-    seat.ledger.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
-    seat.ledger.close()
+    seat.state.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
+    seat.state.close()
     seat = Seat(tmp_path)
     seat.take_up()
     assert seat.resumed == []
-    assert "a person has begun or steered it" in seat.notes()[0]
-    seat.ledger.close()
+    assert "an operator started it or intervened" in seat.notes()[0]
+    seat.state.close()
 
 
 def test_a_held_run_is_left_to_a_person(seat: Seat) -> None:
     seat.interrupted(POLICY)
-    seat.ledger.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
+    seat.state.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
     seat.take_up()
     assert (seat.resumed, seat.notes()) == ([], [])
 
@@ -211,9 +211,7 @@ def test_a_held_run_is_left_to_a_person(seat: Seat) -> None:
 @pytest.mark.parametrize(
     "hindrance", ["disarmed", "read-only", "frozen", "frozen there", "silent", "refused"]
 )
-def test_an_interrupted_run_waits_for_what_hinders_it_and_the_reason_is_told_once(
-    seat: Seat, hindrance: str
-) -> None:
+def test_a_blocked_resume_waits_and_reports_the_reason_once(seat: Seat, hindrance: str) -> None:
     seat.interrupted(POLICY)
     policy, nodes = seat.policy, seat.nodes
     freeze = {"what": "freeze", "scope": "lm", "who": "ann", "reason": "look"}
@@ -223,7 +221,7 @@ def test_an_interrupted_run_waits_for_what_hinders_it_and_the_reason_is_told_onc
         case "read-only":
             seat.read_only = words = "it is read-only"
         case "frozen":
-            seat.ledger.append("audit", freeze)
+            seat.state.append("audit", freeze)
             words = "lm is frozen"
         case "frozen there":
             seat.nodes, words = fleet(n4={"frozen": ["fleet"]}), "fleet is frozen"
@@ -239,6 +237,6 @@ def test_an_interrupted_run_waits_for_what_hinders_it_and_the_reason_is_told_onc
     assert words in note
     seat.policy, seat.read_only, seat.nodes = policy, "", nodes
     if hindrance == "frozen":
-        seat.ledger.append("audit", {**freeze, "what": "thaw"})
+        seat.state.append("audit", {**freeze, "what": "thaw"})
     seat.take_up()
     assert [run for run, _ in seat.resumed] == ["r1"]

@@ -1,4 +1,4 @@
-"""What the controller makes of assessment: from journal, sentinel and poll to a choice in the incident."""
+"""Risk assessment in the controller: from journal, monitor and polls to an incident's recommendation."""
 
 import asyncio
 import time
@@ -36,7 +36,7 @@ ONE_GPU = {"gpus": 1, "ranks": [rank(1, gpus=[0])]}
 
 
 class World:
-    """A controller's state: real ledger and sentinel, nodes as a poll would find them."""
+    """A controller's state: a real journal and monitor, and nodes as a poll would find them."""
 
     def __init__(self, folder: Path, nodes: dict[str, Node]) -> None:
         async def propose(*_: object) -> bool:
@@ -44,8 +44,8 @@ class World:
 
         self._loop = asyncio.new_event_loop()
         self.home = Home.at(folder)
-        self.ledger = JournalState(self.home, "ann-1")
-        self.monitor = IncidentMonitor(self.ledger, StepLog(), propose)
+        self.state = JournalState(self.home, "ann-1")
+        self.monitor = IncidentMonitor(self.state, StepLog(), propose)
         self.policy, self.read_only = Policy(), ""
         self.nodes = nodes
         self.assessor = Assessor(self, self.monitor)
@@ -63,7 +63,7 @@ class World:
     def close(self) -> None:
         self._loop.run_until_complete(self.monitor.close())
         self._loop.close()
-        self.ledger.close()
+        self.state.close()
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     made.close()
 
 
-def test_a_quiet_node_has_the_base_rate_and_nothing_to_be_done(world: World) -> None:
+def test_a_quiet_node_has_the_base_rate_and_needs_no_action(world: World) -> None:
     world.say("n2", {"temp_c": 40.0})
     found = {its.node: its for its in world.assessor.all_risks()}
     glanced = world.assessor.summaries(found)
@@ -92,16 +92,16 @@ def test_a_quiet_node_has_the_base_rate_and_nothing_to_be_done(world: World) -> 
     with pytest.raises(Refused, match="has no node"):
         world.assessor.risk_for("n9")
     world.assessor.tick()
-    assert not world.ledger.incidents.all()
+    assert not world.state.incidents.all()
 
 
-def test_the_choice_stands_in_the_incident_once_and_again_only_when_it_changes(world: World) -> None:
+def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: World) -> None:
     world.say("n2", {"remap_pending": 1.0})
-    seq = world.ledger.seq
+    seq = world.state.seq
     world.assessor.tick()
     world.assessor.tick()
-    assert world.ledger.seq == seq + 1
-    (incident,) = world.ledger.incidents.all()
+    assert world.state.seq == seq + 1
+    (incident,) = world.state.incidents.all()
     assert incident.choice["wanted"] in ("reset_after_job", "swap_now")
     assert incident.choice["automatic"] is False
     assert "row_remap_pending" in incident.choice["basis"]
@@ -110,16 +110,16 @@ def test_the_choice_stands_in_the_incident_once_and_again_only_when_it_changes(w
     ]  # fmt: skip
     world.say("n2", {"remap_failed": 1.0}, NOW + 1)
     world.assessor.tick()
-    (incident,) = world.ledger.incidents.all()
+    (incident,) = world.state.incidents.all()
     assert (incident.choice["wanted"], incident.choice["action"]) == ("swap_now", "swap_now")
     assert incident.choice["p_24h"] == 1.0
-    told = [moment.what for moment in incident.timeline if "ought to be done" in moment.what]
+    told = [moment.what for moment in incident.timeline if "recommended action" in moment.what]
     assert len(told) == 2
     shown = incident_page(incident).text(None, False)
-    assert "once nobody runs there: gridctl reset plan n2 --gpu 0" in shown
-    assert "Alternatives, expected within 24 h" in shown
+    assert "when the node is idle: gridctl reset plan n2 --gpu 0" in shown
+    assert "Alternatives, expected cost over 24 h" in shown
     assert "swap_in_window" in shown
-    assert "the fault is there: row_remap_failure" in shown
+    assert "fault present: row_remap_failure" in shown
 
 
 @pytest.fixture
@@ -128,35 +128,35 @@ def _failed(world: World) -> None:
 
 
 @pytest.mark.usefixtures("_failed")
-def test_only_an_armed_site_acts_by_itself_and_no_further_than_its_caps(world: World) -> None:
-    (incident,) = world.ledger.incidents.all()
+def test_automatic_action_requires_auto_and_respects_the_caps(world: World) -> None:
+    (incident,) = world.state.incidents.all()
     assert not world.assessor.choice_for(incident).automatic
     world.policy = Policy(auto=True)
     assert world.assessor.choice_for(incident).automatic
     world.policy = Policy(auto=True, caps=Caps(node_day=0))
     held_back = world.assessor.choice_for(incident)
     assert (held_back.action, held_back.automatic) == ("ask", False)
-    assert "node n2: 0 hand-overs within 24 hours, the limit is 0" in held_back.why[0]
+    assert "node n2: 0 handovers within 24 hours, limit is 0" in held_back.why[0]
 
 
 @pytest.mark.usefixtures("_failed")
-def test_a_reset_leaves_no_node_and_counts_in_no_cap(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reset_does_not_count_against_the_caps(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(assessor_module, "time", time)  # that of the journal's records
-    (incident,) = world.ledger.incidents.all()
+    (incident,) = world.state.incidents.all()
     world.policy = Policy(auto=True)
     made = reset_plan("gpu:1", waiver="it burns")
     for plan in (made, plan_for(fleet())):
         run = f"r-{plan.runbook}"
         about = {"incident": incident.id, "run": run, "plan": plan.id, "node": plan.node, "job": plan.job}
         plan = msgspec.structs.replace(plan, id=run, node="n2")
-        world.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
-        world.ledger.append("run", {**about, "plan": run, "state": "running"})
+        world.state.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
+        world.state.append("run", {**about, "plan": run, "state": "running"})
         automatic = world.assessor.choice_for(incident).automatic
-        assert automatic == (plan.runbook == "reset"), "a hand-over counts"
-    shown = world.ledger.incident(incident.id)
-    assert "plan r-reset: gpu:1 is reset, without evidence: it burns" in [m.what for m in shown.timeline]
+        assert automatic == (plan.runbook == "reset"), "a handover counts"
+    shown = world.state.incident(incident.id)
+    assert "plan r-reset: reset gpu:1, without evidence: it burns" in [m.what for m in shown.timeline]
     late = made.created_unix_s - 1e9
-    assert world.ledger.open_plan(incident.id, late) is None, "no rank leaves by a reset, and one was used"
+    assert world.state.open_plan(incident.id, late) is None, "no rank leaves by a reset, and one was used"
 
 
 @pytest.mark.usefixtures("_failed")
@@ -173,7 +173,9 @@ def test_a_reset_leaves_no_node_and_counts_in_no_cap(world: World, monkeypatch: 
         ({"cordoned": True, "cordon_owner": "gridctl"}, "swap_now", "remap_failed"),
     ],
 )
-def test_whoever_holds_the_node_decides(world: World, status: dict[str, Any], action: str, why: str) -> None:
+def test_a_cordon_or_freeze_by_others_blocks_the_swap(
+    world: World, status: dict[str, Any], action: str, why: str
+) -> None:
     world.policy = Policy(auto=True)
     before = world.nodes["n2"]
     assert before.status is not None
@@ -189,7 +191,7 @@ def test_without_a_spare_a_person_is_asked(world: World) -> None:
     world.nodes.update(fleet(n4={"spares": []}, n2=ONE_GPU))
     found = world.assessor.risk_for("n2").choice
     assert found.action == "ask"
-    assert "1 ranks would move, and spares take 0" in found.why[0]
+    assert "needs 1 spare, none available" in found.why[0]
 
 
 @pytest.mark.usefixtures("_failed")
@@ -200,14 +202,14 @@ def test_a_node_without_ranks_is_quarantined(world: World) -> None:
 
 def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
     world.say("n2", {"remap_failed": 1.0}, NOW - 7200)
-    world.ledger.append("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"})
-    world.ledger.close()
+    world.state.append("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"})
+    world.state.close()
     again = JournalState(Home.at(tmp_path), "ann-1")
     later = again.record.node("n2", NOW)
     assert (later.faults, round(later.watched_h)) == (1, 2)
     assert later.repaired_h_ago is not None
     again.close()
-    world.ledger = JournalState(Home.at(tmp_path), "ann-1")
+    world.state = JournalState(Home.at(tmp_path), "ann-1")
 
 
 def test_every_answer_goes_through_json(world: World) -> None:
@@ -245,7 +247,7 @@ STANDS = {"n1": {"ranks": [rank(0, state="standing")]}, "n3": {"ranks": [rank(2,
 
 
 def stand(world: World, **more: Any) -> None:
-    """Rank 1 on n2 has died and the others stand."""
+    """Rank 1 on n2 has died and the other ranks are stalled."""
     world.nodes.update(fleet(**{**STANDS, "n2": {"ranks": [rank(1, state="lost")], **more}}))
 
     async def told() -> None:
@@ -254,17 +256,17 @@ def stand(world: World, **more: Any) -> None:
     world._loop.run_until_complete(told())
 
 
-def test_while_a_job_stands_its_node_is_not_one_of_which_nothing_is_known(world: World) -> None:
+def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: World) -> None:
     world.policy = Policy(auto=True, caps=Caps(node_day=0, fleet_hour_min=0))
     stand(world)
     world.assessor.tick()
-    (incident,) = world.ledger.incidents.all()
+    (incident,) = world.state.incidents.all()
     assert (incident.kind, incident.job) == ("rank_died", "lm")
     assert (incident.choice["action"], incident.choice["automatic"]) == ("swap_now", True)
     assert incident.choice["basis"] == "base rate", "the death says nothing of the node"
     shown = incident_page(incident).text(None, False)
-    assert "ought to be done: swap_now, by itself" in " ".join(shown.split())
-    assert "nothing that weighs is known" not in shown
+    assert "recommended: swap_now, automatic" in " ".join(shown.split())
+    assert "no significant findings" not in shown
     (told,) = [line for line in shown.splitlines() if "finding rank_died" in line]
     assert "GRIDAGENT_HOLD_S" in told
     assert "gridctl swap plan n2" in told
@@ -276,26 +278,26 @@ def test_while_a_job_stands_its_node_is_not_one_of_which_nothing_is_known(world:
     world.nodes.update(fleet())
     world.monitor.nodes_changed(world.nodes.values())
     assert world.assessor.risk_for("n2").choice.action != "swap_now"
-    assert world.ledger.incidents.all()[0].state == "closed"
+    assert world.state.incidents.all()[0].state == "closed"
 
 
-def test_nothing_is_said_to_be_done_by_itself_that_waits_for_a_person(world: World) -> None:
+def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: World) -> None:
     world.policy = Policy(auto=True)
     stand(world)
-    (incident,) = world.ledger.incidents.all()
+    (incident,) = world.state.incidents.all()
     world.assessor.tick()
-    assert world.ledger.incident(incident.id).choice["automatic"]
+    assert world.state.incident(incident.id).choice["automatic"]
     unproven = Blocker(code="not-proven", text="rank 1 died too early", fatal=False)
     spoken = {"who": PROPOSER, "blockers": [unproven], "standing": True}
     nodes = fleet(**STANDS, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
     plan = msgspec.structs.replace(plan_for(nodes), incident=incident.id, **spoken)
-    world.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
+    world.state.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
     world.assessor.tick()
-    choice = world.ledger.incident(incident.id).choice
+    choice = world.state.incident(incident.id).choice
     assert (choice["action"], choice["automatic"]) == ("swap_now", False)
-    assert choice["why"][0] == "a person applies the plan: rank 1 died too early"
-    shown = " ".join(incident_page(world.ledger.incident(incident.id)).text(None, False).split())
-    assert "ought to be done: swap_now because: a person applies" in shown
+    assert choice["why"][0] == "an operator must apply the plan: rank 1 died too early"
+    shown = " ".join(incident_page(world.state.incident(incident.id)).text(None, False).split())
+    assert "recommended: swap_now because: an operator must apply" in shown
     world.read_only = "it is read-only"
     assert not world.assessor.risk_for("n2").choice.automatic
 

@@ -1,4 +1,4 @@
-"""The controller's loop: what fails in it ends nothing and hides nothing."""
+"""The controller's main loop: a failing service is logged and does not stop the others."""
 
 import asyncio
 import logging
@@ -37,13 +37,13 @@ def test_a_part_that_fails_is_tried_again_and_holds_up_no_other(caplog: pytest.L
         asyncio.run(both())
     assert turns[:10] == ["failing", "working"] * 5
     assert [record.message for record in caplog.records] == [
-        "the first failed and is tried again: one",
-        "the first failed and is tried again: two",
+        "the first failed, will retry: one",
+        "the first failed, will retry: two",
     ], "once each"
-    assert "ZeroDivisionError" in caplog.text, "with the place where it happened"
+    assert "ZeroDivisionError" in caplog.text, "with a traceback"
 
 
-def test_a_controller_whose_loop_ends_says_so_and_ends(tmp_path: Path) -> None:
+def test_the_controller_exits_with_an_error_when_its_loop_ends(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
     Authority.ephemeral(home.trust, "f")
     home.fleet_file.write_text('[fleet]\nname = "f"\n')
@@ -58,5 +58,5 @@ def test_a_controller_whose_loop_ends_says_so_and_ends(tmp_path: Path) -> None:
         finally:
             await controller.close()
 
-    with pytest.raises(GridctlError, match="loop has ended, please report it"):
+    with pytest.raises(GridctlError, match="loop exited; please report this bug"):
         asyncio.run(ended())

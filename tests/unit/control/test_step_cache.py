@@ -1,4 +1,4 @@
-"""The steps that the controller keeps of a job, as a console asks for them."""
+"""The recent steps of a job that the controller keeps for consoles."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ def told(rank: int, step: int, t_unix_s: float, **more: Any) -> StreamRecord:
     return StreamRecord(seq=1, boot="b", t_unix_s=t_unix_s, node="n1", kind="progress", v=v)
 
 
-def test_the_steps_of_the_lowest_rank_that_is_not_behind_and_no_more_than_are_kept() -> None:
+def test_newest_returns_a_bounded_history_of_the_lowest_rank_that_is_not_behind() -> None:
     log = StepLog()
     assert log.newest("llm") == []
     for step in range(STEPS_MAX + 5):
@@ -23,5 +23,5 @@ def test_the_steps_of_the_lowest_rank_that_is_not_behind_and_no_more_than_are_ke
     assert len(steps) == STEPS_MAX
     assert steps[-1] == StepEntry(STEPS_MAX + 4, STEPS_MAX + 4.0, 0.5, 2.0, None)
     log.feed(told(1, STEPS_MAX + 5 + LAG_STEPS_MAX, 9999.0, loss=1.0))
-    assert log.newest("llm")[-1].loss == 1.0, "the other one has told nothing for a while"
+    assert log.newest("llm")[-1].loss == 1.0, "rank 0 has stopped reporting"
     assert log.newest("none") == []

@@ -1,4 +1,4 @@
-"""The streams of the nodes: one that tells much does not keep the rest of the controller waiting."""
+"""Node streams: a busy node must not block the rest of the controller."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ class Agents:
             yield StreamRecord(seq=seq, boot="b", t_unix_s=0.0, node="other", kind="beat", v={})
 
 
-def test_a_node_that_tells_much_leaves_others_their_turn() -> None:
+def test_a_busy_stream_yields_to_other_tasks() -> None:
     slow_disk, fed, turns = threading.Event(), [], []
 
     def feed(record: StreamRecord) -> None:

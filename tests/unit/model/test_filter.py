@@ -1,4 +1,4 @@
-"""The grammar of filters, against examples, a slow twin, and any text there is."""
+"""The filter grammar, against examples, a reference implementation and arbitrary text."""
 
 import contextlib
 import re
@@ -92,38 +92,38 @@ def test_it_does_not_match(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "at", "said"),
     [
-        ("rsk>60", 0, "no column 'rsk'; there are: name, state, rack"),
-        ("risk>60 & rsk=3", 10, "no column 'rsk'"),
-        ("temp>3", 0, "may be temp_c or temp_s"),
-        ("risk>high", 5, "compare text by ="),
-        ('risk>"60"', 5, "compare text by ="),
-        ("risk>2h", 5, "no unit of time"),
-        ("opened=2h", 7, "is a moment"),
-        ("opened>2023-99-99", 7, "dates of moments"),
-        ("risk>", 5, "follows a value"),
-        ("risk==60", 5, "follows a value"),
-        ("risk=60 &", 9, "here stands a comparison"),
+        ("rsk>60", 0, "unknown column 'rsk'; columns: name, state, rack"),
+        ("risk>60 & rsk=3", 10, "unknown column 'rsk'"),
+        ("temp>3", 0, "is ambiguous: use temp_c or temp_s"),
+        ("risk>high", 5, "compare text with ="),
+        ('risk>"60"', 5, "compare text with ="),
+        ("risk>2h", 5, "no time unit"),
+        ("opened=2h", 7, "is a timestamp"),
+        ("opened>2023-99-99", 7, "for timestamps, dates"),
+        ("risk>", 5, "expected a value"),
+        ("risk==60", 5, "expected a value"),
+        ("risk=60 &", 9, "expected a comparison"),
         ("(risk=60", 8, "not closed"),
-        ("risk=60)", 7, "cannot follow"),
-        ("risk=60 ready", 8, "cannot follow"),
-        ("ready | risk=60", 0, "compares nothing"),
-        ("rack~=r1|r2", 9, "needs quotes"),
-        ("rack~=r(1)", 7, "cannot follow"),
-        ("risk>60 | rack", 14, "after rack follows one of"),
+        ("risk=60)", 7, "join comparisons with"),
+        ("risk=60 ready", 8, "join comparisons with"),
+        ("ready | risk=60", 0, "is not a comparison"),
+        ("rack~=r1|r2", 9, "quote a value"),
+        ("rack~=r(1)", 7, "join comparisons with"),
+        ("risk>60 | rack", 14, "expected an operator after rack"),
         ("name='n1", 5, "quote ' is not closed"),
-        ("name=a~b", 6, "means nothing here"),
-        ("name~=[a", 6, "no regex at its character 1"),
-        ("!  [a", 3, "no regex at its character 1"),
-        ("a{99999999999999999999}", 0, "no regex"),
+        ("name=a~b", 6, "put text that contains it in quotes"),
+        ("name~=[a", 6, "invalid regex at its character 1"),
+        ("!  [a", 3, "invalid regex at its character 1"),
+        ("a{99999999999999999999}", 0, "invalid regex"),
         ("name~=" + "a" * (REGEX_MAX + 1), 6, "longer than"),
         ("x" * (TEXT_MAX + 1), TEXT_MAX, "longer than"),
         ("!" * (DEPTH_MAX + 1) + "risk=1", DEPTH_MAX + 1, "nested"),
         ("(" * 500 + "risk=1", DEPTH_MAX + 1, "nested"),
-        ("!", 1, "nothing follows"),
-        ("~ ", 0, "nothing follows"),
+        ("!", 1, "expected text to search for"),
+        ("~ ", 0, "expected text to search for"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(text: str, at: int, said: str) -> None:
+def test_errors_are_reported_with_their_position(text: str, at: int, said: str) -> None:
     with pytest.raises(WhereError, match=re.escape(said)) as caught:
         parse(text, COLUMNS)
     assert caught.value.at == at
@@ -185,7 +185,7 @@ ROWS = st.dictionaries(
 
 
 @given(TREES)
-def test_what_is_written_is_read_as_the_same(tree: Tree) -> None:
+def test_formatting_and_parsing_round_trip(tree: Tree) -> None:
     found = parse(str(tree), COLUMNS)
     assert found.tree == tree
     assert str(found) == str(tree)
@@ -195,7 +195,7 @@ SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
 
 def slowly(tree: Tree, row: dict[str, object]) -> bool:
-    """The slow twin: the words of the grammar, one after the other."""
+    """Evaluate the tree naively, as a reference implementation."""
     match tree:
         case Not(part):
             return not slowly(part, row)
@@ -264,7 +264,7 @@ def number_slowly(column: str, said: str) -> float | None:
 
 
 @given(TREES, ROWS)
-def test_it_agrees_with_its_slow_twin(tree: Tree, row: dict[str, object]) -> None:
+def test_it_matches_the_reference_implementation(tree: Tree, row: dict[str, object]) -> None:
     assert compiled(tree)(row, "", NOW) is slowly(tree, row)
 
 
@@ -279,7 +279,7 @@ SIGNS = st.text(st.sampled_from("ab !&|()~=<>\"'%.[]\\*?{}0-9^$riskname"), max_s
 
 
 @given(st.one_of(st.text(max_size=30), SIGNS, st.builds("{}{}{}".format, SIGNS, TREES, SIGNS)), ROWS, SIGNS)
-def test_any_text_is_a_filter_or_an_error_of_its_own(text: str, row: dict[str, object], seen: str) -> None:
+def test_any_text_parses_or_raises_a_where_error(text: str, row: dict[str, object], seen: str) -> None:
     complete(text, COLUMNS)
     try:
         found = parse(text, COLUMNS)
@@ -292,7 +292,7 @@ def test_any_text_is_a_filter_or_an_error_of_its_own(text: str, row: dict[str, o
 
 
 def judged(found: Where, row: dict[str, object], seen: str) -> None:
-    """What holds of every filter, whatever its text was."""
+    """Check the invariants of a parsed filter."""
     found.matches(row, seen, NOW)
     assert parse(str(found), COLUMNS) == found
     if not isinstance(found.tree, Text | Fuzzy | None):
@@ -311,7 +311,7 @@ def test_fuzzy_is_a_subsequence_of_a_word(letters: str, seen: str) -> None:
 
 
 @pytest.mark.parametrize("piece", [" ", "(", "!", '"', "'\"", "not ", "( ", "risk=1 & ", "risk ", "a&"])
-def test_a_long_text_is_read_in_time_that_grows_with_its_length(piece: str) -> None:
+def test_parse_time_is_linear_in_the_length(piece: str) -> None:
     def took_s(length: int) -> float:
         text = (piece * length)[:length] + "="
         times = []
@@ -326,7 +326,7 @@ def test_a_long_text_is_read_in_time_that_grows_with_its_length(piece: str) -> N
     assert took_s(TEXT_MAX - 1) < 0.05 + 20 * took_s(200)
 
 
-def test_what_a_filter_looks_at_is_known_beforehand() -> None:
+def test_a_filter_declares_the_columns_it_reads() -> None:
     def looks(text: str) -> tuple[set[str], bool]:
         where = parse(text, ["risk", "rack"])
         return set(where.columns), where.reads_text

@@ -1,4 +1,4 @@
-"""Rows of what a console shows, and the lines that lead from one picture to the next."""
+"""The rows that a console shows, and the updates that lead from one picture to the next."""
 
 import msgspec
 from hypothesis import given
@@ -51,7 +51,7 @@ def finding(device: str, severity: str) -> Finding:
     )
 
 
-def test_a_gpu_that_tells_nothing_is_not_fine_and_a_known_fault_stays_one() -> None:
+def test_a_silent_gpu_is_not_shown_as_healthy_and_a_known_fault_stays() -> None:
     node = Node(name="n1", url="", reachable=True, seen_unix_s=NOW, skew_s=100.0, status=status())
     told = {"temp_c": 61.4, "power_w": True, "util_pct": "x"}
     samples = {
@@ -64,13 +64,13 @@ def test_a_gpu_that_tells_nothing_is_not_fine_and_a_known_fault_stays_one() -> N
     assert found.devices == ".?f"
     assert (found.temp_c, found.power_w, found.util_pct) == ([61, None, None], [None] * 3, [None] * 3)
     assert found.why == "gpu:2: ecc: Xid 48"
-    assert found.stale_since_unix_s == 0.0, "one of them tells"
+    assert found.stale_since_unix_s == 0.0, "one GPU still reports"
     del samples["gpu:0"]
     assert row(node, samples=samples).stale_since_unix_s == NOW - STALE_S - 100
     assert row(node, samples=samples, verdict="blind").devices == "???"
 
 
-def test_who_does_not_answer_is_unreachable_and_what_is_known_of_it_is_old() -> None:
+def test_an_unresponsive_node_is_unreachable_and_its_data_is_stale() -> None:
     node = Node(name="n1", url="", rack="r9", error="timed out", seen_unix_s=NOW - 60, status=status())
     samples = {"gpu:0": Sample(NOW, {"temp_c": 50})}
     found = row(node, samples=samples)
@@ -80,7 +80,7 @@ def test_who_does_not_answer_is_unreachable_and_what_is_known_of_it_is_old() -> 
     assert (never.state, never.verdict, never.rack, never.devices) == ("unknown", "unknown", "r9", "")
 
 
-def test_a_job_in_a_line() -> None:
+def test_job_row() -> None:
     ranks = [
         RankStatus(
             job="llm", rank=number, world_size=3, session=f"s{number}", pid=1, epoch=2, step=7 + number,
@@ -127,9 +127,9 @@ pictures = st.builds(
 
 
 @given(st.lists(pictures, min_size=1))
-def test_lines_lead_from_picture_to_picture(worlds: list[Picture]) -> None:
+def test_updates_reproduce_each_picture(worlds: list[Picture]) -> None:
     known: Picture | None = None
-    seen = Picture(nodes={"z": NodeRow(name="z")})  # of another controller: void once a whole is told
+    seen = Picture(nodes={"z": NodeRow(name="z")})  # from another controller: a full update drops it
     for world in worlds:
         if known is not None and known.health and world.health is None:
             world = msgspec.structs.replace(world, health=known.health)  # a controller always has one
@@ -140,7 +140,7 @@ def test_lines_lead_from_picture_to_picture(worlds: list[Picture]) -> None:
         known = world
 
 
-def test_of_a_node_at_work_only_its_figures_are_told() -> None:
+def test_an_update_of_a_busy_node_carries_only_its_figures() -> None:
     was = NodeRow(name="n1", ranks=["j/0"], temp_c=[60], power_w=[600], util_pct=[97])
     now = msgspec.structs.replace(was, power_w=[610])
     line = update_between(Picture(nodes={"n1": was}), Picture(nodes={"n1": now}))

@@ -1,4 +1,4 @@
-"""Whom to tell of what, and when: a day of incidents played through `duty`, and what it writes."""
+"""Who is notified of what and when: incidents played through `due`, and the rendered messages."""
 
 import json
 from pathlib import Path
@@ -68,7 +68,7 @@ class World:
         self.past.apply("audit", {**about, "who": "ann", "reason": "work"}, self.now_s)
 
     def run(self, seconds: float = 1.0) -> list[str]:
-        """Lets time pass; what was told meanwhile."""
+        """Advance the clock and return the notices sent meanwhile."""
         before, end_s = len(self.sent), self.now_s + seconds
         while self.now_s < end_s:
             self.now_s += 1.0
@@ -82,7 +82,7 @@ class World:
         return self.sent[before:]
 
 
-def test_one_notice_an_incident_and_one_at_its_end() -> None:
+def test_one_notice_when_an_incident_opens_and_one_when_it_closes() -> None:
     world = World()
     world.opens("i1")
     assert world.run(600) == ["page: opened i1", "chat: opened i1"]
@@ -95,7 +95,7 @@ def test_one_notice_an_incident_and_one_at_its_end() -> None:
     assert world.run(10) == ["page: opened i1", "chat: opened i1"], "it was opened again"
 
 
-def test_who_acknowledges_stops_it_for_everybody_and_nobody_is_escalated_to() -> None:
+def test_an_acknowledgement_notifies_everyone_and_stops_escalation() -> None:
     world = World()
     world.opens("i1")
     world.run(800)
@@ -105,7 +105,7 @@ def test_who_acknowledges_stops_it_for_everybody_and_nobody_is_escalated_to() ->
     assert world.run(10) == ["chat: closed i1", "page: closed i1"]
 
 
-def test_without_an_acknowledgement_the_next_level_is_told() -> None:
+def test_an_unacknowledged_incident_is_escalated() -> None:
     world = World()
     world.opens("i1")
     world.run(899)
@@ -114,7 +114,7 @@ def test_without_an_acknowledgement_the_next_level_is_told() -> None:
     assert world.run(10) == ["chat: acked i1", "lead: acked i1", "page: acked i1"]
 
 
-def test_a_receiver_that_is_down_is_told_later_and_holds_nobody_up() -> None:
+def test_a_receiver_that_is_down_is_retried_and_delays_no_other() -> None:
     world = World()
     world.down = {"page"}
     world.opens("i1")
@@ -123,7 +123,7 @@ def test_a_receiver_that_is_down_is_told_later_and_holds_nobody_up() -> None:
     assert world.run(100) == ["page: opened i1"]
 
 
-def test_where_nobody_takes_the_first_word_the_next_level_is_told_all_the_same() -> None:
+def test_escalation_happens_even_if_the_first_notice_was_never_delivered() -> None:
     world = World()
     world.down = {"page", "chat"}
     world.opens("i1")
@@ -139,14 +139,14 @@ def test_where_nobody_takes_the_first_word_the_next_level_is_told_all_the_same()
     assert world.past.undelivered == {}
 
 
-def test_a_word_that_a_silence_held_back_is_not_late() -> None:
+def test_the_escalation_timer_starts_after_a_silence() -> None:
     world = World()
     world.silence(world.now_s + 5000, node="n1")
     world.opens("i1")
     assert world.run(5100) == ["page: opened i1", "chat: opened i1"], "nobody had a chance to acknowledge"
 
 
-def test_whoever_was_never_told_of_it_is_not_told_that_it_is_over() -> None:
+def test_a_receiver_that_missed_the_opening_gets_no_closing_notice() -> None:
     world = World()
     world.down = {"page"}
     world.opens("i1")
@@ -156,7 +156,7 @@ def test_whoever_was_never_told_of_it_is_not_told_that_it_is_over() -> None:
     assert world.run(100) == ["chat: closed i1"]
 
 
-def test_what_is_over_before_anybody_was_told_is_not_told() -> None:
+def test_an_incident_handled_before_the_first_notice_sends_nothing() -> None:
     world = World()
     world.opens("i1", rack="r9")
     world.run(10)
@@ -166,7 +166,7 @@ def test_what_is_over_before_anybody_was_told_is_not_told() -> None:
     assert world.run(100) == []
 
 
-def test_of_what_a_damaged_journal_has_lost_nothing_is_said_and_the_rest_is() -> None:
+def test_an_incident_lost_from_a_damaged_journal_does_not_block_others() -> None:
     world = World()
     world.opens("i1")
     world.run()
@@ -180,7 +180,7 @@ def test_a_rack_is_one_notice_and_one_more_when_it_grows() -> None:
     world.opens("i1", node="n1", rack="r9")
     world.run(20)
     world.opens("i2", node="n2", rack="r9")
-    assert world.run(60) == ["page: opened i1 i2"], "the first is waited on for 30 s"
+    assert world.run(60) == ["page: opened i1 i2"], "the group waits 30 s for more"
     world.opens("i3", node="n3", rack="r9")
     world.opens("i4", node="n4", rack="r9b")
     assert world.run(300) == ["page: opened i4", "page: grown i1 i2 i3"]
@@ -191,7 +191,7 @@ def test_a_rack_is_one_notice_and_one_more_when_it_grows() -> None:
     assert world.run(100) == ["page: acked i1 i2 i3"]
 
 
-def test_an_incident_that_becomes_worse_is_told_to_its_new_route() -> None:
+def test_an_incident_that_worsens_goes_to_its_new_route() -> None:
     world = World()
     world.opens("i1", severity="warning")
     assert world.run(10) == ["chat: opened i1"]
@@ -201,7 +201,7 @@ def test_an_incident_that_becomes_worse_is_told_to_its_new_route() -> None:
     assert sorted(world.run(10)) == ["chat: closed i1", "chat: closed i1", "page: closed i1"]
 
 
-def test_a_silence_ends_and_what_still_holds_is_told_then() -> None:
+def test_incidents_still_open_are_sent_when_a_silence_ends() -> None:
     world = World()
     world.silence(world.now_s + 100.0, node="n1 n7")
     world.opens("i1")
@@ -211,7 +211,7 @@ def test_a_silence_ends_and_what_still_holds_is_told_then() -> None:
     world.silence(world.now_s + 5000.0, node="n*")
     assert world.run(2000) == [], "nobody is escalated to"
     world.change("i1", closed=True)
-    assert world.run(10) == ["chat: closed i1", "page: closed i1"], "an end is told in any case"
+    assert world.run(10) == ["chat: closed i1", "page: closed i1"], "closing is sent despite the silence"
 
 
 STEPS = st.lists(
@@ -224,7 +224,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 @settings(deadline=None)
-def test_nobody_is_told_the_same_twice_and_all_come_to_rest(steps: list[tuple[str, int]]) -> None:
+def test_no_notice_is_sent_twice_and_notices_eventually_stop(steps: list[tuple[str, int]]) -> None:
     world = World()
     for what, number in steps:
         name = f"i{number}"
@@ -247,7 +247,7 @@ def test_nobody_is_told_the_same_twice_and_all_come_to_rest(steps: list[tuple[st
     for name in world.subjects:
         world.change(name, closed=True)
     world.run(400)
-    assert world.past.threads == {}, "whoever was told of something knows that it is over"
+    assert world.past.threads == {}, "every notified receiver got the closing notice"
     assert world.run(3000) == []
     opened = sum("opened" in line for line in world.sent)
     assert opened >= sum("closed" in line for line in world.sent)
@@ -277,7 +277,7 @@ def test_text_from_outside_is_one_line_and_no_markup() -> None:
     assert not [word for word in ("@channel", "@all", "](") if word in messages.slack(loud)["text"]]
 
 
-def test_what_has_no_node_and_no_job_leaves_no_gap() -> None:
+def test_a_message_without_node_and_job_has_no_gaps() -> None:
     labels = {"incident": "i1", "kind": "test", "severity": "info", "node": "", "rack": "", "job": ""}
     subject = Subject(labels={**labels, "owner": ""}, title="a test", opened_unix_s=0.0)
     notice = Notice(thread="i1", route="all", receiver="page", event="closed", incidents=["i1"])
@@ -306,15 +306,15 @@ def test_each_kind_has_its_form() -> None:
         ("[[receiver]]\nname='a'\nkind='mail'\nurl='smtp://x'", "needs sender and to"),
         ("[[receiver]]\nname='a'\nkind='pagerduty'\nurl='https://x'", "routing key"),
         ("[[receiver]]\nname='a'\nkind='fax'\nurl='https://x'", "fax"),
-        ("[[route]]\nname='a'\nreceivers=['b']", "no receiver b"),
-        ("[[route]]\nname='a'\nmatch={colour='red'}", "no label colour"),
+        ("[[route]]\nname='a'\nreceivers=['b']", "unknown receiver b"),
+        ("[[route]]\nname='a'\nmatch={colour='red'}", "unknown label colour"),
         ("[[route]]\nname='a'\nseverity_min='bad'", "severity_min"),
-        ("[[route]]\nname='a'\n[[route]]\nname='a'", "stands in it twice"),
+        ("[[route]]\nname='a'\n[[route]]\nname='a'", "is defined more than once"),
         ("[[route]]\nname='a'\nreceiver=['b']", "receiver"),
         ("[[route]]\nname='a'\nwait_s=nan", "wait_s"),
         ("[[route]]\nname='a'\nagain_s=inf", "again_s"),
         ("[[route]]\nname='a'\n[[route.escalate]]\nafter_s=nan\nreceivers=[]", "after_s"),
-        ("[[route]]\nname='a'\nmatch={rack=' '}", "fits nothing"),
+        ("[[route]]\nname='a'\nmatch={rack=' '}", "never matches"),
         ("[[", "end of document"),
     ],
 )
@@ -326,7 +326,7 @@ def test_a_wrong_file_is_refused_and_named(tmp_path: Path, text: str, says: str)
     assert says in str(refused.value)
 
 
-def test_without_a_file_nobody_is_told(tmp_path: Path) -> None:
+def test_without_a_file_nobody_is_notified(tmp_path: Path) -> None:
     world = World()
     world.opens("i1")
     assert due(world.now_s, world.subjects, load(tmp_path / "notify.toml"), world.past) == []
@@ -334,7 +334,7 @@ def test_without_a_file_nobody_is_told(tmp_path: Path) -> None:
     assert CONFIG.owner_of("") == ""
 
 
-def test_what_joins_an_acknowledged_group_has_its_own_time_until_it_is_escalated() -> None:
+def test_an_incident_joining_an_acknowledged_group_has_its_own_escalation_timer() -> None:
     grave = msgspec.structs.replace(CONFIG.route[1], group_by=["rack"], again_s=0.0)
     config, world = msgspec.structs.replace(CONFIG, route=[grave]), World()
     world.opens("i-1")

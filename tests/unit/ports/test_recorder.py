@@ -1,4 +1,4 @@
-"""Writing recordings: what is written is read again, also of a file that nobody closed; bounded readers."""
+"""Writing recordings: round trips, files that were never closed, and bounded taps."""
 
 import asyncio
 import json
@@ -94,7 +94,7 @@ def test_another_file_is_not_overwritten_and_a_wrong_name_is_refused(tmp_path: P
     (tmp_path / "a.jsonl").write_text("mine")
     with pytest.raises(ConfigError, match="exists already"):
         Recorder(tmp_path / "a.jsonl", HEADER, START_UNIX_S)
-    with pytest.raises(ConfigError, match="is named"):
+    with pytest.raises(ConfigError, match="name must end in"):
         Recorder(tmp_path / "a.zst", HEADER, START_UNIX_S)
     assert (tmp_path / "a.jsonl").read_text() == "mine"
 
@@ -122,7 +122,7 @@ def test_lines_are_the_same_however_they_are_cut(data: bytes, cuts: list[int]) -
     assert found == data.split(b"\n")[:-1]
 
 
-def test_a_tap_has_its_nodes_from_now_on() -> None:
+def test_a_tap_receives_only_new_records_of_its_nodes() -> None:
     async def main() -> None:
         onward: list[int] = []
         all_taps = Taps(lambda record: onward.append(record.seq))
@@ -132,7 +132,7 @@ def test_a_tap_has_its_nodes_from_now_on() -> None:
             all_taps.feed(record(1.0, node="n2", seq=9))
             assert [r.seq for r in await tap.batch(10.0)] == [6]
             assert await tap.batch(0.01) == []
-            all_taps.feed(record(2.0, seq=1))  # the node has got a new disk, and counts anew
+            all_taps.feed(record(2.0, seq=1))  # the node has a new disk, and its sequence restarts
             assert [r.seq for r in await tap.batch(10.0)] == [1]
         all_taps.feed(record(1.0, seq=7))
         assert await tap.batch(0.01) == []
@@ -141,8 +141,8 @@ def test_a_tap_has_its_nodes_from_now_on() -> None:
     asyncio.run(main())
 
 
-def test_a_tap_that_is_not_read_is_bounded_and_says_what_went(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(taps, "KEPT_MAX", 3)
+def test_an_unread_tap_is_bounded_and_reports_the_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(taps, "BUFFERED_MAX", 3)
 
     async def main() -> None:
         tap = Tap(frozenset(), {})
@@ -157,7 +157,7 @@ def test_a_tap_that_is_not_read_is_bounded_and_says_what_went(monkeypatch: pytes
     asyncio.run(main())
 
 
-def test_the_beginning_names_nodes_and_jobs_of_what_is_recorded() -> None:
+def test_the_header_names_the_recorded_nodes_and_jobs() -> None:
     def node(name: str, rank: int) -> Node:
         ranks = [
             RankStatus(job="j", rank=rank, world_size=2, session=name, pid=1, epoch=0, step=1, connected=True)

@@ -1,4 +1,4 @@
-"""Reading recordings, and playing them: torn, packed, unordered between nodes, from a newer writer."""
+"""Reading and replaying recordings: torn, compressed, unordered between nodes, from a newer writer."""
 
 import gzip
 import json
@@ -44,7 +44,7 @@ def test_what_is_unknown_or_torn_is_no_reason_to_fail(tmp_path: Path, name: str)
     assert read(path) == ([(1.5, "a7", "beat"), (2.0, "a7", "hologram")], 3)
 
 
-def test_a_packed_file_that_ends_early_is_read_up_to_there(tmp_path: Path) -> None:
+def test_a_truncated_compressed_file_is_read_up_to_the_damage(tmp_path: Path) -> None:
     path = write(
         tmp_path / "r.jsonl.gz", HEADER, *[BEAT | {"seq": n, "x": n * 7919 % 1000} for n in range(4000)]
     )
@@ -54,7 +54,7 @@ def test_a_packed_file_that_ends_early_is_read_up_to_there(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("name", ["r.jsonl.gz", "r.jsonl.zst"])
-def test_what_is_packed_is_read_and_damage_is_told(tmp_path: Path, name: str) -> None:
+def test_compressed_files_are_read_and_damage_is_reported(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
     with path.open("wb") as raw, compressing_writer(path, raw) as out:
         out.write(write(tmp_path / "plain", HEADER, BEAT, BEAT | {"t": 10**400}).read_bytes())
@@ -65,10 +65,10 @@ def test_what_is_packed_is_read_and_damage_is_told(tmp_path: Path, name: str) ->
     recording = Recording(path)
     assert len(list(recording.records())) == 1
     recording.close()
-    assert "breaks off" in recording.warnings[-1]
+    assert "truncated or corrupt" in recording.warnings[-1]
 
 
-def test_null_in_a_truth_is_as_good_as_left_out(tmp_path: Path) -> None:
+def test_null_in_a_ground_truth_file_equals_a_missing_key(tmp_path: Path) -> None:
     fault = {"t": 1, "decisive_t": 1, "kind": "gpu_lost", "fault": "node", "preempt_job": True}
     fault |= {"node": None, "nodes": ["a7"], "device": None, "pci": None, "group_cap": 2}
     write(tmp_path / "r.truth.json", {"faults": [fault]})
@@ -78,7 +78,7 @@ def test_null_in_a_truth_is_as_good_as_left_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["", "\n", "{}\n", "[1]\n", '{"recording": "x"}\n', "\x1f\x8b"])
 def test_another_file_is_no_recording(tmp_path: Path, text: str) -> None:
     (tmp_path / "x").write_bytes(text.encode("latin1"))
-    with pytest.raises(ConfigError, match="no recording"):
+    with pytest.raises(ConfigError, match="not a recording"):
         Recording(tmp_path / "x")
 
 
@@ -89,8 +89,8 @@ def test_records_carry_the_boot_of_the_last_beat(tmp_path: Path) -> None:
     recording.close()
 
 
-def test_a_line_of_last_week_that_is_told_at_the_start_moves_nobody_now(tmp_path: Path) -> None:
-    """Nobody acts again on what a log from its beginning tells; in its own zone a line may seem hours old."""
+def test_an_old_log_line_replayed_at_startup_moves_no_job(tmp_path: Path) -> None:
+    """Old lines of a log read from its start are not acted on; a time zone can make one look hours old."""
     header = HEADER | {"start": "2026-11-01T03:12:00Z"}
     for date, moves in (("Sun Oct 25 03:12:01 2026", False), ("Sat Oct 31 20:12:01 2026", True)):
         line = {"t": 1.6, "node": "a7", "kind": "log", "source": "kmsg"}
@@ -128,7 +128,7 @@ def test_jobs_by_node() -> None:
     assert job_members(jobs) == {"a": {"j"}, "b": {"j", "k"}}
 
 
-def test_one_clock_ahead_moves_nobody_elses_time() -> None:
+def test_one_fast_clock_does_not_advance_the_fleet_time() -> None:
     clock = FleetClock(["a", "b", "c", "d"])
     for second in range(100):
         assert clock.feed("a", second + 5000.0) <= second + 31.0
@@ -147,7 +147,7 @@ def test_a_clock_that_jumps_back_counts_on() -> None:
     assert clock.now_s == 49.0
 
 
-def test_a_silent_part_does_not_stop_the_time() -> None:
+def test_silent_nodes_do_not_stop_the_fleet_time() -> None:
     clock = FleetClock([f"n{number}" for number in range(8)])
     for second in range(20):
         for number in (1, 2, 3):
@@ -178,7 +178,7 @@ def test_the_lines_have_the_keys_of_the_contract(tmp_path: Path) -> None:
     ]
 
 
-def test_the_command_prints_one_object_a_line_and_twice_the_same(tmp_path: Path) -> None:
+def test_the_command_prints_one_object_per_line_deterministically(tmp_path: Path) -> None:
     lost = {"t": 2.0, "node": "a7", "kind": "log", "source": "kmsg", "line": LOST}
     path = write(tmp_path / "r.jsonl.gz", HEADER, BEAT, "torn", lost)
     command = [sys.executable, "-c", "from gridctl.cli.app import invoke; invoke()", "replay", str(path)]
@@ -186,7 +186,7 @@ def test_the_command_prints_one_object_a_line_and_twice_the_same(tmp_path: Path)
     assert once.stdout == again.stdout
     kinds = [json.loads(line)["type"] for line in once.stdout.splitlines()]
     assert kinds == ["verdict", "finding", "incident", "verdict", "decision"]
-    assert b"1 lines could not be read" in once.stderr
+    assert b"skipped 1 unreadable line" in once.stderr
     table = subprocess.run(command, capture_output=True, check=True).stdout
     assert b"gpu_lost" in table
 

@@ -1,4 +1,4 @@
-"""Lists of nodes both ways, the shapes of Slurm's releases, and whose a reason is."""
+"""Expanding and compressing host lists, the JSON of Slurm releases, and who owns a drain reason."""
 
 import json
 
@@ -15,7 +15,7 @@ from gridctl.runbook.slurm.drains import objection, reason_of
 
 
 @given(st.sets(st.from_regex(r"(n|r1-n|a\.b)(0{0,2}(8|9|10|11|99|100)|[0-9]{12}|)", fullmatch=True)))
-def test_any_names_come_back(names: set[str]) -> None:
+def test_host_lists_round_trip(names: set[str]) -> None:
     assert sorted(expand(compress(names))) == sorted(names)
 
 
@@ -27,12 +27,12 @@ def test_lists_as_slurm_writes_them() -> None:
 @pytest.mark.parametrize(
     "text", ["n[", "n[]", "n[3-1]", "a,,b", "a b", "n[a]", "n[1-999999999]", "[0-999][0-999]"]
 )
-def test_what_is_no_list(text: str) -> None:
+def test_invalid_host_lists_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"list|backwards"):
         expand(text)
 
 
-def test_old_and_new_releases_say_the_same() -> None:
+def test_old_and_new_slurm_formats_parse_alike() -> None:
     node = {"name": "n", "reason": "r", "comment": ""}
     old = shapes.node({**node, "state": "mixed", "state_flags": ["DRAIN"], "active_features": "a,b"})
     assert old == shapes.node({**node, "state": ["MIXED", "DRAIN"], "active_features": ["a", "b"]})
@@ -46,13 +46,13 @@ def test_old_and_new_releases_say_the_same() -> None:
 @pytest.mark.parametrize(
     "told", [{"errors": [{"error": "x"}], "nodes": []}, {"sinfo": []}, {"nodes": [{}]}, 3]
 )
-def test_an_answer_that_is_none_is_no_empty_cluster(told: object) -> None:
+def test_an_invalid_response_is_not_an_empty_cluster(told: object) -> None:
     with pytest.raises(shapes.SlurmUnreachable):
         shapes.parse_list(json.dumps(told).encode(), "nodes", shapes.node)
 
 
 @given(st.text(), st.text())
-def test_only_a_reason_that_is_all_ours_is_lifted(who: str, why: str) -> None:
+def test_only_a_drain_reason_written_entirely_by_gridctl_is_lifted(who: str, why: str) -> None:
     def lifted(reason: str) -> bool:
         return not objection("resume", SlurmNode(name="n", state=State("DOWN"), reason=reason))
 
@@ -75,5 +75,5 @@ def test_only_a_reason_that_is_all_ours_is_lifted(who: str, why: str) -> None:
         ("", False),
     ],
 )
-def test_which_jobs_are_seen_to_outlive_a_node_that_is_down(script: str, outlives: bool) -> None:
+def test_which_job_scripts_survive_a_node_going_down(script: str, outlives: bool) -> None:
     assert (not why_down_kills(script)) == outlives

@@ -1,4 +1,4 @@
-"""How many micro-batches a slow rank keeps, and the load whose results are known."""
+"""Rebalancing micro-batches away from a slow rank, and the burn-in load with known results."""
 
 import itertools
 
@@ -23,7 +23,7 @@ def test_no_other_shares_make_a_shorter_step(
     assert lost_share(counts, slow, speed) == pytest.approx(min(lost_share(c, slow, speed) for c in every))
 
 
-def test_by_hand_and_a_second_slow_rank() -> None:
+def test_worked_example_and_a_second_slow_rank() -> None:
     assert rebalanced([8, 8, 8, 8], 1, 0.5) == [9, 5, 9, 9]
     assert lost_share([8, 8, 8, 8], 1, 0.5) == 0.5
     assert rebalanced([10, 4, 9, 9], 2, 0.5)[1] == 4

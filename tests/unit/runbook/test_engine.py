@@ -1,4 +1,4 @@
-"""The runbook engine against a scripted world: order, turning back, resuming, never twice."""
+"""The runbook engine against a scripted fleet: step order, rollback, resuming, no repeated effects."""
 
 import pytest
 from hypothesis import given
@@ -47,7 +47,7 @@ def test_a_swap_goes_through_all_steps_in_order() -> None:
 
 @pytest.mark.parametrize("step", ["preflight", "cordon", "specialise", "open", "join"])
 @pytest.mark.parametrize("how", ["fail", "refuse", "silent"])
-def test_a_failure_before_the_cut_undoes_everything_in_reverse_order(step: str, how: str) -> None:
+def test_a_failure_before_the_cutover_undoes_everything_in_reverse_order(step: str, how: str) -> None:
     world = World(PLAN, {f"r1.{step}.0": how})
     world.drive(START)
     found = world.progress()
@@ -65,7 +65,7 @@ def test_a_failure_before_the_cut_undoes_everything_in_reverse_order(step: str, 
     assert {op.split(".")[1] for op in undone} == begun
 
 
-def test_a_spare_that_somebody_else_has_is_left_alone_and_no_other_is_parked_in_its_place() -> None:
+def test_a_spare_taken_by_someone_else_is_left_alone_and_not_replaced() -> None:
     nodes = fleet(n2={"ranks": [rank(1), rank(2)]}, n3={"ranks": []}, n4={"spares": [spare("a"), spare("b")]})
     world = World(plan_for(nodes), {"r1.specialise.0": "fail", "r1.specialise.1": "refuse"})
     world.drive(START)
@@ -74,7 +74,7 @@ def test_a_spare_that_somebody_else_has_is_left_alone_and_no_other_is_parked_in_
     assert undone == ["r1.specialise.undo1.0", "r1.reserve.undo1.0"]
 
 
-def test_while_nobody_knows_whether_a_spare_was_taken_no_other_is_parked_in_its_place() -> None:
+def test_a_spare_is_not_replaced_while_it_is_unknown_whether_it_was_taken() -> None:
     world = World(PLAN, {"r1.specialise.0": "silent", "r1.specialise.undo1.0": "refuse"})
     world.drive(Started("ann"))
     assert world.progress().state == "held"
@@ -83,7 +83,7 @@ def test_while_nobody_knows_whether_a_spare_was_taken_no_other_is_parked_in_its_
     assert not [op for op in world.effects if op.startswith("r1.reserve.undo")], "it was never taken"
 
 
-def test_in_the_place_of_a_spare_that_has_died_in_the_run_another_is_parked() -> None:
+def test_a_spare_that_died_during_the_run_is_replaced() -> None:
     world = World(PLAN, {"r1.join.0": "fail", "r1.specialise.undo1.0": "gone"})
     world.drive(START)
     assert world.progress().state == "aborted"
@@ -91,7 +91,7 @@ def test_in_the_place_of_a_spare_that_has_died_in_the_run_another_is_parked() ->
 
 
 @pytest.mark.parametrize(("outcome", "code"), [("abort", "cut-aborted"), ("returned", "target-lost")])
-def test_a_cut_that_did_not_commit_turns_back_and_says_why(outcome: str, code: str) -> None:
+def test_a_cutover_that_did_not_commit_is_rolled_back_with_a_reason(outcome: str, code: str) -> None:
     world = World(PLAN, {"r1.cut.0": outcome})
     world.drive(START)
     found = world.progress()
@@ -100,32 +100,32 @@ def test_a_cut_that_did_not_commit_turns_back_and_says_why(outcome: str, code: s
     assert not world.cordoned
 
 
-def test_a_cut_whose_report_was_lost_is_read_off_the_ranks() -> None:
+def test_a_lost_cutover_report_is_inferred_from_the_ranks() -> None:
     world = World(PLAN, {"r1.cut.0": "lost"})
     world.drive(START)
     assert world.progress().state == "done"
     assert world.effects.count("r1.cut.0") == 1
 
 
-def test_a_cut_that_never_began_anything_ends_as_an_abort_once_its_deadlines_have_passed() -> None:
+def test_a_cutover_that_never_started_aborts_after_its_deadlines() -> None:
     world = World(PLAN, {"r1.cut.0": "silent"})
     world.drive(START)
     found = world.progress()
     assert (found.state, found.code) == ("aborted", "cut-aborted")
-    assert "old members train on" in found.text
+    assert "old members are still in the old generation" in found.text
 
 
-def test_a_cut_refused_at_the_door_turns_back_at_once() -> None:
+def test_a_refused_cutover_is_rolled_back_at_once() -> None:
     world = World(PLAN, {"r1.cut.0": "refuse"})
     world.drive(START)
     assert (world.progress().state, world.progress().code) == ("aborted", "busy")
 
 
-def test_a_run_whose_rank_ends_while_it_is_watched_lets_go_and_keeps_the_old_process() -> None:
+def test_a_rank_exiting_during_the_watch_ends_the_run_and_keeps_the_old_process() -> None:
     world = World(PLAN, lost_after=[1])
     world.drive(START)
     assert (world.progress().state, world.progress().code) == ("failed", "job-lost")
-    assert "rank 1 ended" in world.progress().text
+    assert "rank 1 exited" in world.progress().text
     assert not world.released
     assert {"r1.end.0", "r1.end.1", "r1.end.2"} <= set(world.effects)
 
@@ -158,10 +158,10 @@ def test_a_release_that_fails_is_tried_again_under_a_new_id_and_then_left() -> N
     world.drive(START)
     world.drive(Started("ann", accept=True))
     assert world.progress().state == "done"
-    assert world.progress().text == "release: left as it is: refused"
+    assert world.progress().text == "release: left as is: refused"
 
 
-def test_a_spare_that_warmed_up_with_other_numerics_turns_the_run_back() -> None:
+def test_a_spare_that_warmed_up_with_other_numerics_aborts_the_run() -> None:
     world = World(PLAN, facts={"threads": "2"})
     world.drive(START)
     found = world.progress()
@@ -169,25 +169,25 @@ def test_a_spare_that_warmed_up_with_other_numerics_turns_the_run_back() -> None
     assert "rank 1 fact threads: was 1, is 2" in found.text
 
 
-def test_a_spare_whose_loader_does_not_go_on_alike_turns_the_run_back() -> None:
+def test_a_spare_whose_loader_diverges_aborts_the_run() -> None:
     world = World(
         PLAN, late=[Blocker(code="loader-reopened", text="loader gives another batch", fatal=False)]
     )
     world.drive(START)
     found = world.progress()
     assert (found.state, found.failed, found.code) == ("aborted", "specialise", "not-possible")
-    assert found.text.endswith("as the plan says: loader gives another batch")
+    assert found.text.endswith("as planned: loader gives another batch")
 
 
-def test_a_spare_that_ran_another_script_turns_the_run_back_and_says_so() -> None:
+def test_a_spare_that_ran_a_different_script_aborts_the_run() -> None:
     world = World(PLAN, facts={"script": "0ther", "threads": "2"})
     world.drive(START)
     found = world.progress()
     assert (found.state, found.failed, found.code) == ("aborted", "specialise", "not-possible")
-    assert "the script on n4, or a module that it imports, is another one than rank 1 runs" in found.text
+    assert "the script on n4, or a module it imports, differs from what rank 1 runs" in found.text
 
 
-def test_what_cannot_be_undone_is_held_then_failed_with_what_is_left() -> None:
+def test_a_failed_undo_holds_the_run_and_a_second_failure_fails_it() -> None:
     script = {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent", "r1.cordon.undo2.0": "silent"}
     world = World(PLAN, script)
     world.drive(START)
@@ -199,7 +199,7 @@ def test_what_cannot_be_undone_is_held_then_failed_with_what_is_left() -> None:
     assert "r1.specialise.undo2.0" not in world.effects
 
 
-def test_what_could_be_undone_at_the_second_try_ends_aborted() -> None:
+def test_an_undo_that_succeeds_on_retry_ends_the_run_as_aborted() -> None:
     world = World(PLAN, {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent"})
     world.drive(START)
     world.drive(Started("ann"))
@@ -222,8 +222,8 @@ def test_an_abort_at_any_moment_undoes_all_or_comes_too_late(at: int) -> None:
 @pytest.mark.parametrize(
     ("end", "says"), [("aborted", "aborted by bob: x"), ("rolled-back", "rolled back by bob: x")]
 )
-def test_a_step_that_fails_after_a_person_has_aborted_is_not_why_the_run_ends(end: str, says: str) -> None:
-    """The step in hand is waited for; it may fail because of the very abort."""
+def test_an_operator_abort_remains_the_cause_when_a_step_then_fails(end: str, says: str) -> None:
+    """The running step is awaited, and may fail because of the abort itself."""
     state, _ = advance(RunState(checks=CHECKS, run="r1", plan=PLAN), START)
     assert (state.step, state.stage) == ("preflight", "calls")
     state, _ = advance(state, RollbackRequested("bob", "x", end))
@@ -233,7 +233,7 @@ def test_a_step_that_fails_after_a_person_has_aborted_is_not_why_the_run_ends(en
     assert found.steps["preflight"].error == "no boundary came"
 
 
-def test_after_the_commit_going_back_is_ignored() -> None:
+def test_a_rollback_after_the_commit_is_ignored() -> None:
     world = World(PLAN, losses_after=float("nan"))
     world.drive(START)
     before = len(world.journal)
@@ -265,7 +265,7 @@ SCRIPTS = st.fixed_dictionaries(
 def test_after_any_crash_the_journal_leads_to_an_end_and_nothing_is_done_twice(
     script: dict[str, str], crashes: list[int]
 ) -> None:
-    """Any prefix of the journal, any outcome of any call: an end is reached, and it is the right one."""
+    """Any journal prefix and any call outcomes must lead to the correct final state."""
     world = World(PLAN, script)
     for crash in sorted(crashes):
         world.crash_after = crash

@@ -58,7 +58,7 @@ def test_a_plan_shows_one_of_three_states(reported: dict[str, Any], shown: str) 
 
 
 @pytest.mark.parametrize("reported", [{}, {"unverified": ["no source"]}])
-def test_a_difference_that_nobody_confirmed_turns_the_run_back(reported: dict[str, Any]) -> None:
+def test_an_unconfirmed_difference_aborts_the_run(reported: dict[str, Any]) -> None:
     world, run = applied(planned(**reported), {"differs": ["the next batch of loader"]})
     assert (run.state, run.identity, world.committed, world.cordoned) == ("aborted", "", False, False)
     assert run.text.count("the next batch of loader") == 1
@@ -85,10 +85,10 @@ def test_a_finished_run_says_what_was_verified(
     assert run_page(run).facts.count(line) == 1
     console = " ".join(run_lines(run, NOW, 200))
     assert line[1] in console.lower()
-    assert ("Done, and verified" in console) == (identity == "yes")
+    assert ("Done and verified" in console) == (identity == "yes")
 
 
-def test_unverified_holds_back_an_automatic_swap_but_no_recovery() -> None:
+def test_unverified_identity_blocks_an_automatic_swap_but_not_a_recovery() -> None:
     plan = planned(unverified=["no source"])
     assert gates.for_a_person(plan) == ["unverified: no source"]
     assert gates.for_a_person(replace(plan, standing=True)) == []

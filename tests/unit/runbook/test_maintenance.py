@@ -42,15 +42,15 @@ def utc(text: str) -> float:
         ("Sat 02:00-06:00 Europe/Berlin", "2027-01-09 05:00", "2027-01-16 01:00", 4),  # just over
         ("Fri 22:00-04:00 Asia/Kolkata", "2027-01-08 20:00", "2027-01-08 16:30", 6),  # Saturday there
         ("Sun 01:00-05:00 Europe/Berlin", "2027-03-27 12:00", "2027-03-28 00:00", 3),  # an hour is skipped
-        ("Sun 02:30-05:00 Europe/Berlin", "2027-03-27 12:00", "2027-03-28 01:00", 2),  # its begin is
-        ("Sun 01:00-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-30 23:00", 5),  # one comes twice
-        ("Sun 02:30-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-31 01:30", 2.5),  # its begin does
-        ("Sun 02:10-02:50 Europe/Berlin", "2027-03-27 12:00", "2027-04-04 00:10", 2 / 3),  # all of it is
+        ("Sun 02:30-05:00 Europe/Berlin", "2027-03-27 12:00", "2027-03-28 01:00", 2),  # starts in that hour
+        ("Sun 01:00-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-30 23:00", 5),  # an hour repeats
+        ("Sun 02:30-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-31 01:30", 2.5),  # starts in that hour
+        ("Sun 02:10-02:50 Europe/Berlin", "2027-03-27 12:00", "2027-04-04 00:10", 2 / 3),  # all skipped
         ("2027-01-09 20:00-24:00 UTC", "2027-01-01 00:00", "2027-01-09 20:00", 4),
         ("now+90m", "2027-01-01 00:00", "2027-01-01 00:00", 1.5),
     ],
 )
-def test_windows_by_hand(text: str, now: str, start: str, hours: float) -> None:
+def test_window_examples(text: str, now: str, start: str, hours: float) -> None:
     assert window(text, utc(now)) == (utc(start), utc(start) + hours * 3600)
 
 
@@ -62,7 +62,7 @@ def test_windows_by_hand(text: str, now: str, start: str, hours: float) -> None:
         *(f"{day} 23:00-06:00 UTC" for day in ("2020-01-01", "9999-12-31")),
     ],
 )
-def test_what_is_no_window(text: str) -> None:
+def test_invalid_windows_are_refused(text: str) -> None:
     with pytest.raises(Refused, match="window"):
         window(text, NOW)
 
@@ -82,7 +82,7 @@ STOPS = st.lists(
 
 
 @given(STOPS, st.integers(0, 5), st.integers(1, 4), st.integers(1, 3), st.randoms(use_true_random=False))
-def test_rounds_against_a_slow_twin(
+def test_rounds_match_a_reference_implementation(
     stops: list[DueNode], spares: int, parallel: int, per_rack: int, chance: random.Random
 ) -> None:
     def fits(together: list[DueNode]) -> bool:
@@ -121,17 +121,17 @@ def test_the_spare_goes_first_and_one_spare_allows_one_at_a_time() -> None:
     assert (minutes(made), whys(made)) == ([("n4", 0), ("n1", 25), ("n2", 50), ("n3", 75)], {})
 
 
-def test_what_does_not_fit_into_the_window_is_said() -> None:
+def test_nodes_that_do_not_fit_into_the_window_are_reported() -> None:
     made = planned(scene(), window="now+1h")
-    assert whys(made) == dict.fromkeys(("n2", "n3"), "no time is left for it")
+    assert whys(made) == dict.fromkeys(("n2", "n3"), "no time left in the window")
     assert "2 of 4 nodes" in made.notes[0]
-    with pytest.raises(Refused, match="no time is left"):
+    with pytest.raises(Refused, match="too little time left"):
         planned(scene(), window="now+20m")
 
 
 def test_no_spare_in_the_rack() -> None:
     apart = {"n4": {"rack": "r2"}}
-    assert "may go to another" in whys(planned(scene(apart)))["n1"]
+    assert "may move to another" in whys(planned(scene(apart)))["n1"]
     strict = planned(scene(apart, policy=Policy(require_same_rack=True)))
     assert whys(strict) == dict.fromkeys(NAMES[:3], "too few spares in its rack")
 
@@ -144,17 +144,17 @@ def test_a_job_needs_a_fresh_checkpoint() -> None:
     assert [waits(60, "written"), waits(601, "written"), waits(60, "rejected")] == [False, True, True]
 
 
-def test_what_people_have_and_what_cannot_be_moved_is_left_alone() -> None:
+def test_nodes_held_by_others_or_running_unmovable_jobs_are_skipped() -> None:
     theirs = Reservation(name="bo", nodes=["n3"], start_unix_s=int(NOW), end_unix_s=int(NOW) + 86400)
     drained = SlurmNode(name="n1", state=State("IDLE", ("DRAIN",)), reason="bad cable", reason_by="bo")
     job = SlurmJob(id=7, name="x", user="bo", state="RUNNING", nodes=["n4"], priority=1, end_unix_s=None)
     cordon = {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": "fan"}
     said = whys(planned(scene({"n2": cordon}, slurm=SlurmView([drained], [theirs]), slurm_jobs=[job])))
-    for name, part in zip(NAMES, ("bad cable", "nhc has", "reservation bo", "job 7"), strict=True):
+    for name, part in zip(NAMES, ("bad cable", "cordoned by nhc", "reservation bo", "job 7"), strict=True):
         assert part in said[name]
 
 
-def test_a_drain_by_our_own_command_is_somebodys_too() -> None:
+def test_a_drain_made_through_gridctl_by_an_operator_is_respected() -> None:
     def drained(name: str, why: str) -> SlurmNode:
         return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
 
@@ -177,7 +177,7 @@ def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
     return Incident(**about, node=node, job="lm", choice=choice, findings=[{"action": asked}])
 
 
-def test_what_was_put_off_lands_in_the_next_window_by_cost_for_each_gpu_hour_saved() -> None:
+def test_deferred_work_goes_into_the_next_window_ordered_by_cost_per_gpu_hour_saved() -> None:
     there = scene(
         incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n3", 50, "reset_gpu_before_reuse")]
     )
@@ -192,7 +192,7 @@ def test_what_was_put_off_lands_in_the_next_window_by_cost_for_each_gpu_hour_sav
     assert [its.node for its in later.visits] == ["n2"]
 
 
-def test_a_renewal_does_not_stand_in_for_what_was_put_off() -> None:
+def test_routine_service_does_not_replace_deferred_work() -> None:
     there = scene(incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n2", 1, "inspect_cable")])
     works = [(its.node, its.work, its.renews) for its in planned(there, nodes="n[1-2]").visits]
     assert works == [("n1", "reboot", True), ("n2", "evict", False)]
@@ -201,7 +201,7 @@ def test_a_renewal_does_not_stand_in_for_what_was_put_off() -> None:
 
 def test_windows_that_overlap_share_no_node() -> None:
     first = replace(planned(scene(), nodes="n[1-2]"), state="running")
-    with pytest.raises(Refused, match="m-1 has n2 at that time"):
+    with pytest.raises(Refused, match="m-1 covers n2 at that time"):
         planned(scene(), first, nodes="n[2-3]")
     assert "count against the limits of each" in planned(scene(), first, nodes="n3").notes[-1]
     assert planned(scene(), first, nodes="n2", window="2030-01-01 02:00-06:00 UTC").visits
@@ -221,7 +221,7 @@ def test_the_tiers_add_up_to_the_soak(soak_s: float) -> None:
         ({"ecc_dbe_total": 5, "ecc_sbe_total": 5}, "ecc_dbe went from 4 to 5"),
         ({"ecc_dbe_total": 4, "ecc_sbe_total": 16}, "ecc_sbe went from 5 to 16"),
         ({"ecc_dbe_total": 0, "ecc_sbe_total": 5}, "ecc_dbe went from 4 to 0"),
-        ({"ecc_sbe_total": 5}, "ecc_dbe is not told any more"),
+        ({"ecc_sbe_total": 5}, "ecc_dbe is no longer reported"),
         ({"ecc_dbe_total": 4, "ecc_sbe_total": 5, "remap_pending": 1}, "remap_pending is 1"),
     ],
 )
@@ -230,9 +230,9 @@ def test_counters_under_load(after: dict[str, float], fault: str) -> None:
     assert list(acceptance.faults(report, 1)) == [f"gpu:0: {fault}"] * bool(fault)
 
 
-def test_blind_has_not_passed() -> None:
+def test_a_gpu_without_telemetry_fails_acceptance() -> None:
     silent = LoadReport(0, "", {"gpu:0": {"temp_c": 40}}, {})
-    assert list(acceptance.faults(silent, 1)) == ["0 of 1 GPUs tell of themselves", "gpu:0 has fallen silent"]
+    assert list(acceptance.faults(silent, 1)) == ["0 of 1 GPU reporting", "gpu:0 stopped reporting"]
 
 
 def test_a_replacement_is_known_by_its_serials() -> None:
@@ -244,4 +244,4 @@ def test_a_replacement_is_known_by_its_serials() -> None:
     assert "comes from n9" in not_replaced("n1", before, {**before, "gpu:1": "Z"}, [case])
     assert "no serial" in not_replaced("n1", {}, {}, [])
     assert list(renamed([case], fleet())) == ["n4"]
-    assert not renamed([case], fleet(n3={"serial": "SN4"})), "a maker's placeholder"
+    assert not renamed([case], fleet(n3={"serial": "SN4"})), "a duplicate serial is a vendor placeholder"

@@ -1,4 +1,4 @@
-"""Plans as data: digest, dry run, references; the watch's judgement; the incident's timeline."""
+"""Plans as data: digest, dry run, references; the post-swap watch; the incident timeline."""
 
 import math
 
@@ -29,7 +29,7 @@ def test_the_digest_survives_the_journal_and_notices_any_change() -> None:
         assert digest(msgspec.structs.replace(PLAN, **change)) != PLAN.digest
 
 
-def test_the_chair_is_a_survivor_away_from_source_and_target() -> None:
+def test_the_coordinator_is_a_survivor_away_from_source_and_target() -> None:
     assert PLAN.chair.role == "survivor"
     assert PLAN.chair.node == "n1"
     beside = fleet(n1={"ranks": []}, n2={"ranks": [rank(0), rank(1)]}, n4={"spares": [spare(), spare("b")]})
@@ -54,7 +54,7 @@ def test_every_call_carries_what_its_agent_expects() -> None:
     assert {call.args["me"]["role"] for call in join.calls} == {"survivor", "source", "target"}
 
 
-def test_a_dry_run_of_the_rest_has_what_is_left_in_that_direction() -> None:
+def test_a_dry_run_of_a_started_run_lists_the_remaining_calls_in_each_direction() -> None:
     begun = Progress(started=("preflight", "engage", "cordon"), done={"preflight": [], "engage": []})
     on = [call for call in dry_run_remaining(PLAN, begun, URLS, back=False) if call.kind]
     assert on[0].step == "cordon"
@@ -68,7 +68,7 @@ def test_a_dry_run_of_the_rest_has_what_is_left_in_that_direction() -> None:
     assert {call.step for call in dry_run_remaining(PLAN, turned, URLS, back=False)} == {"engage"}
 
 
-def test_a_command_line_stands_neither_in_the_plan_nor_in_a_dry_run() -> None:
+def test_the_command_line_is_in_neither_the_plan_nor_the_dry_run() -> None:
     shown = dry_run(PLAN, URLS)
     for text in (msgspec.json.encode(PLAN), msgspec.json.encode(shown)):
         assert b"--token" not in text
@@ -82,12 +82,12 @@ def test_a_command_line_stands_neither_in_the_plan_nor_in_a_dry_run() -> None:
     assert sum(call.url.endswith("/v1/lease") for call in shown) == 4
 
 
-def test_secrets_are_hidden_wherever_they_stand() -> None:
+def test_secrets_are_redacted_at_any_depth() -> None:
     args = {"env": {"HF_TOKEN": "x", "LANG": "C"}, "list": [{"api_key": "y"}]}
     assert redacted(args) == {"env": {"HF_TOKEN": HIDDEN, "LANG": "C"}, "list": [{"api_key": HIDDEN}]}
 
 
-def test_the_newest_living_claim_holds_a_rank() -> None:
+def test_a_rank_belongs_to_the_newest_live_process() -> None:
     nodes = fleet(
         n2={"ranks": [rank(1, state="frozen")]},
         n4={"ranks": [rank(1, session="spare", epoch=1)], "spares": []},
@@ -103,7 +103,7 @@ def test_the_newest_living_claim_holds_a_rank() -> None:
 BAND = {0: entries(20)}
 
 
-def test_the_watch_finds_what_left_the_band() -> None:
+def test_the_watch_detects_values_outside_the_band() -> None:
     assert judge(BAND, {0: entries(5)}).problem == ""
     assert "loss is not a finite" in judge(BAND, {0: entries(5, loss=math.nan)}).problem
     assert "loss is not a finite" in judge(BAND, {0: entries(5, loss=None)}).problem
@@ -119,7 +119,9 @@ def test_the_watch_finds_what_left_the_band() -> None:
     band=st.lists(st.floats(0, 1e6, allow_nan=False), min_size=1),
     new=st.lists(st.one_of(st.none(), st.floats()), min_size=1),
 )
-def test_a_gradient_norm_is_judged_as_its_slow_twin_says(band: list[float], new: list[float | None]) -> None:
+def test_the_gradient_norm_check_matches_a_reference_implementation(
+    band: list[float], new: list[float | None]
+) -> None:
     before = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(band)]}
     after = {0: [StepEntry(i, 0.0, 0.1, 1.0, norm) for i, norm in enumerate(new)]}
     limit = 4 * sorted(band)[-1]
@@ -127,7 +129,7 @@ def test_a_gradient_norm_is_judged_as_its_slow_twin_says(band: list[float], new:
     assert bool(judge(before, after).problem) == bad
 
 
-def test_a_timeline_is_told_in_the_order_of_what_happened() -> None:
+def test_a_timeline_is_in_event_order() -> None:
     incidents = Incidents()
 
     def take(seq: int, kind: str, /, **data: object) -> None:

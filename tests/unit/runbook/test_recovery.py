@@ -1,4 +1,4 @@
-"""Plans for a job whose others stand because a rank's process has died."""
+"""Plans for a job that is stalled because a rank's process has died."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def standing(number: int, **more: Any) -> Any:
 
 
 def nodes(**changes: dict[str, Any]) -> dict[str, Node]:
-    """Rank 1 on n2 has died; ranks 0 and 2 stand, and rank 2 can speak for it."""
+    """Rank 1 on n2 has died; ranks 0 and 2 are stalled, and rank 2 holds its buddy state."""
     base = {
         "n1": {"ranks": [standing(0)]},
         "n2": {"ranks": [rank(1, state="lost")]},
@@ -35,16 +35,16 @@ def nodes(**changes: dict[str, Any]) -> dict[str, Node]:
     return fleet(**{**base, **changes})
 
 
-def test_a_job_stands_while_its_survivors_hold_the_step() -> None:
+def test_a_job_is_stalled_while_its_survivors_hold_the_step() -> None:
     assert jobs(nodes().values())[0].state == "standing"
     silent = nodes()["n2"]
     unknown = {**nodes(), "n2": msgspec.structs.replace(silent, reachable=False)}
-    assert jobs(unknown.values())[0].state == "standing", "for want of a rank of which nobody knows more"
+    assert jobs(unknown.values())[0].state == "standing", "waiting for a rank whose state is unknown"
     nobody = nodes(n2={"ranks": []})
-    assert jobs(nobody.values())[0].state == "incomplete", "where rank 1 was, nobody has seen"
+    assert jobs(nobody.values())[0].state == "incomplete", "the node of rank 1 was never seen"
 
 
-def test_the_keeper_of_its_memory_speaks_for_the_dead_rank() -> None:
+def test_the_buddy_is_the_source_for_a_dead_rank() -> None:
     plan = plan_for(nodes())
     move = plan.moves[0]
     assert (move.rank, move.dead, move.origin) == (1, True, "n2")
@@ -66,7 +66,7 @@ def test_the_keeper_of_its_memory_speaks_for_the_dead_rank() -> None:
     launch = steps["specialise"].calls[0].args["launch"]["$launch"]
     assert launch["node"] == "n2"
     assert "n2" in {call.node for call in steps["end"].calls}
-    assert any("has died" in note and "rank 2, a replica" in note for note in plan.notes)
+    assert any("has died" in note and "donor replica rank 2" in note for note in plan.notes)
     assert plan.cost.steps_lost == 0
 
 
@@ -79,7 +79,7 @@ def test_a_new_owner_that_died_at_once_is_replaced_while_the_old_one_is_frozen()
 
 def test_all_dead_ranks_come_back_at_one_boundary() -> None:
     both = nodes(n3={"ranks": [rank(2, state="lost")]}, n4={"spares": [spare(), spare("b")]})
-    with pytest.raises(Refused, match="no living rank keeps") as refused:  # rank 2 kept rank 1's memory
+    with pytest.raises(Refused, match="no live rank holds") as refused:  # rank 2 was rank 1's buddy
         plan_for(both)
     assert refused.value.code == "state-lost"
     four = [
@@ -92,13 +92,13 @@ def test_all_dead_ranks_come_back_at_one_boundary() -> None:
     assert [(move.rank, move.source.session) for move in plan.moves] == [(1, "s2"), (3, "s0")]
 
 
-def test_another_node_of_a_standing_job_cannot_be_left_first() -> None:
+def test_no_other_node_of_a_stalled_job_can_be_swapped_first() -> None:
     with pytest.raises(Refused, match="gridctl swap plan n2") as refused:
         plan_for(nodes(), node="n3")
     assert refused.value.code == "job-stands"
 
 
-def test_where_a_connection_broke_and_nobody_died_the_rank_speaks_for_itself() -> None:
+def test_a_rank_is_its_own_source_when_only_a_connection_broke() -> None:
     plan = plan_for(nodes(n2={"ranks": [standing(1)]}))
     move = plan.moves[0]
     assert (move.dead, move.source.session, move.holder, plan.standing) == (False, "s1", "s1", True)
@@ -109,7 +109,7 @@ def test_where_a_connection_broke_and_nobody_died_the_rank_speaks_for_itself() -
     assert any("no process has died" in note for note in plan.notes)
 
 
-def test_a_job_that_is_over_is_not_in_the_way() -> None:
+def test_a_finished_job_does_not_block_the_plan() -> None:
     """Its dead rank is still remembered on the node."""
     over = rank(0, job="old", state="lost", session="o", world_size=1)
     assert plan_for(nodes(n2={"ranks": [over, rank(1, state="lost")]})).job == "lm"
@@ -120,7 +120,7 @@ def context(plan: Plan, seen: dict[str, Node], step: str = "cut") -> Context:
     return Context(plan=plan, step=found, values=[msgspec.to_builtins(report(2))], nodes=seen)
 
 
-def test_the_checks_of_a_recovery_want_the_others_standing() -> None:
+def test_the_checks_of_a_recovery_require_the_other_ranks_to_be_stalled() -> None:
     plan = plan_for(nodes())
     assert CHECKS["all-training"](context(plan, nodes())) is None
     gone = nodes(n3={"ranks": [rank(2, state="lost")]})
@@ -128,7 +128,7 @@ def test_the_checks_of_a_recovery_want_the_others_standing() -> None:
     assert CHECKS["reports-hold"](context(plan, nodes(), "preflight")) is None
 
 
-def test_how_a_recovery_ended_is_read_off_its_ranks() -> None:
+def test_the_outcome_of_a_recovery_is_inferred_from_its_ranks() -> None:
     plan = plan_for(nodes())
     assert settled(context(plan, nodes()), final=False) is None
     assert settled(context(plan, nodes()), final=True).code == "cut-aborted"  # type: ignore[union-attr]
@@ -137,7 +137,7 @@ def test_how_a_recovery_ended_is_read_off_its_ranks() -> None:
     assert settled(context(plan, moved), final=False).code == "committed"  # type: ignore[union-attr]
 
 
-def test_after_a_return_the_others_still_stand_and_nobody_says_that_they_train() -> None:
+def test_after_a_return_the_other_ranks_are_reported_as_stalled_not_training() -> None:
     plan = plan_for(nodes())
     step = next(s for s in plan.steps if s.name == "cut")
     cut = CutReport(handover="h1", outcome="returned", epoch=2, boundary_step=60, reason="target:1 is gone")
@@ -145,12 +145,12 @@ def test_after_a_return_the_others_still_stand_and_nobody_says_that_they_train()
         Context(plan=plan, step=step, values=[msgspec.to_builtins(cut)], nodes=nodes())
     )
     assert said is not None
-    assert said.text == "target:1 is gone; the others still stand, now in epoch 2"
-    for state in ("standing", "training"):  # they try the step once, and stand again
+    assert said.text == "target:1 is gone; the other ranks are still stalled, now in generation 2"
+    for state in ("standing", "training"):  # they try the step once, and stall again
         back = {"n1": {"ranks": [standing(0, epoch=2)]}, "n3": {"ranks": [standing(2, epoch=2, state=state)]}}
         seen = settled(context(plan, nodes(**back)), final=False)
         assert seen is not None
-        assert (seen.code, seen.text.endswith("the others still stand, now in epoch 2")) == (
+        assert (seen.code, seen.text.endswith("the other ranks are still stalled, now in generation 2")) == (
             "target-lost",
             True,
         )
@@ -159,11 +159,11 @@ def test_after_a_return_the_others_still_stand_and_nobody_says_that_they_train()
 @pytest.mark.parametrize(
     ("silent", "stopped", "told"),
     [
-        ("n1", "", "rank 0 of lm is on n1, which does not answer"),
-        ("", "n1", "rank 0 of lm on n1 (process 100) has not come to stand"),
+        ("n1", "", "rank 0 of lm is on n1, which is unreachable"),
+        ("", "n1", "rank 0 of lm on n1 (process 100) has not stalled"),
     ],
 )
-def test_who_is_missing_among_those_that_stand_is_named(silent: str, stopped: str, told: str) -> None:
+def test_a_survivor_that_has_not_stalled_is_named(silent: str, stopped: str, told: str) -> None:
     found = nodes(**({stopped: {"ranks": [rank(0)]}} if stopped else {}))
     if silent:
         found[silent] = msgspec.structs.replace(found[silent], reachable=False, error="no answer")
@@ -174,28 +174,28 @@ def test_who_is_missing_among_those_that_stand_is_named(silent: str, stopped: st
     assert not any("is standing" in text for text in texts)
 
 
-def test_a_rank_that_ended_in_the_watch_is_where_jobs_says_it_is() -> None:
+def test_a_rank_that_exits_during_the_watch_points_to_gridctl_jobs() -> None:
     world = World(plan_for(fleet()), lost_after=[1])
     world.to_the_end()
     text = next(data["text"] for _, data in world.journal if data.get("code") == "job-lost")
-    assert "`gridctl jobs lm` names the node" in text
+    assert "`gridctl jobs lm` shows the node" in text
     assert "swap plan n2" not in text
 
 
 def began_anew(complete: bool = True, **more: Any) -> dict[str, Node]:
-    """The agent of n2 has begun anew and knows of no rank; before, it had rank 1."""
+    """The agent of n2 has restarted and reports no rank; it had rank 1 before."""
     found = nodes(n2={"ranks": [], "complete": complete})
     return {**found, "n2": msgspec.structs.replace(found["n2"], missed=[rank(1, state="lost", **more)])}
 
 
-def test_what_a_new_agent_does_not_know_any_more_has_died_where_the_others_stand() -> None:
+def test_a_rank_unknown_to_a_restarted_agent_is_dead_if_the_others_are_stalled() -> None:
     plan = plan_for(began_anew())
     assert [(m.rank, m.dead, m.origin, m.source.session, m.holder) for m in plan.moves] == [
         (1, True, "n2", "s2", "")
     ]
     found = jobs(began_anew(complete=False).values())[0]
     assert (found.state, found.ranks[1].state) == ("standing", "unknown")
-    with pytest.raises(Refused, match="has just begun to") as refused:
+    with pytest.raises(Refused, match="just came back") as refused:
         plan_for(began_anew(complete=False))
     assert refused.value.code == "node-unreachable"
     elsewhere = nodes(n2={"ranks": []}, n4={"ranks": [standing(1, epoch=1, session="new")]})
@@ -203,7 +203,7 @@ def test_what_a_new_agent_does_not_know_any_more_has_died_where_the_others_stand
     assert jobs(elsewhere.values())[0].ranks[1].node == "n4"
 
 
-def test_what_a_dead_process_wrote_down_is_known_though_its_agent_died_with_it() -> None:
+def test_the_record_of_a_dead_process_survives_the_death_of_its_agent() -> None:
     before = nodes(n2={"ranks": [rank(1)]})
     others = list(before.values())
     mark = f"50 {'ab' * 32}"
@@ -218,12 +218,12 @@ def test_what_a_dead_process_wrote_down_is_known_though_its_agent_died_with_it()
 
 
 def silent(**changes: dict[str, Any]) -> dict[str, Node]:
-    """n2 does not answer; rank 1 trained there when it was heard last, and the others stand."""
+    """n2 is unreachable; rank 1 was training there at the last poll, and the others are stalled."""
     found = nodes(**{"n2": {"ranks": [rank(1)]}, **changes})
     return {**found, "n2": msgspec.structs.replace(found["n2"], reachable=False, error="timed out")}
 
 
-def test_a_silent_node_is_taken_for_dead_on_a_persons_word_only() -> None:
+def test_an_unreachable_node_is_assumed_dead_only_on_request() -> None:
     with pytest.raises(Refused) as refused:
         plan_for(silent())
     assert refused.value.code == "node-unreachable"
@@ -233,27 +233,31 @@ def test_a_silent_node_is_taken_for_dead_on_a_persons_word_only() -> None:
     assert [(m.rank, m.dead, m.origin, m.source.session, m.holder) for m in plan.moves] == [
         (1, True, "n2", "s2", "")
     ]
-    assert "taken for dead on your word" in plan.notes[0]
+    assert "assumed dead at your request" in plan.notes[0]
     assert "GRIDAGENT_HOLD_S" in plan.notes[0]
-    assert any("is taken for dead, and the others stand" in note for note in plan.notes)
+    assert any("is assumed dead, and the other ranks are stalled" in note for note in plan.notes)
     calls = [call for step in plan.steps for call in (*step.calls, *step.inverse)]
-    assert "n2" not in {call.node for call in calls}, "whoever does not answer is asked nothing"
+    assert "n2" not in {call.node for call in calls}, "no calls go to an unreachable node"
 
 
 @pytest.mark.parametrize(
     ("found", "code", "words"),
     [
-        (nodes(), "bad-request", "n2 answers"),
+        (nodes(), "bad-request", "n2 is reachable"),
         (
             {**nodes(), "n2": msgspec.structs.replace(nodes()["n2"], reachable=False, status=None)},
             "bad-request",
-            "n2 has told this controller nothing yet",
+            "n2 has not reported to this controller yet",
         ),
-        (silent(n1={"ranks": [rank(0)]}), "not-now", "no job stands for want of a rank on n2"),
-        (silent(n1={"ranks": [rank(0)]}, n3={"ranks": [rank(2)]}), "not-now", "as long as the others train"),
+        (silent(n1={"ranks": [rank(0)]}), "not-now", "no job is stalled waiting for a rank on n2"),
+        (
+            silent(n1={"ranks": [rank(0)]}, n3={"ranks": [rank(2)]}),
+            "not-now",
+            "while the other ranks are, or may be, training",
+        ),
     ],
 )
-def test_nothing_is_taken_for_dead_that_speaks_or_may_train(
+def test_a_node_that_responds_or_may_be_training_is_not_assumed_dead(
     found: dict[str, Node], code: str, words: str
 ) -> None:
     with pytest.raises(Refused, match=words) as refused:
@@ -261,16 +265,16 @@ def test_nothing_is_taken_for_dead_that_speaks_or_may_train(
     assert refused.value.code == code
 
 
-def test_a_node_that_answers_again_makes_such_a_plan_stale() -> None:
+def test_an_assume_dead_plan_is_stale_once_the_node_responds() -> None:
     plan = plan_for(silent(), assume_dead=True)
     gates.check_still_unreachable(plan, silent())
     gates.check_still_unreachable(plan_for(nodes()), nodes())
-    with pytest.raises(Refused, match="answers again") as refused:
+    with pytest.raises(Refused, match="is reachable again") as refused:
         gates.check_still_unreachable(plan, nodes())
     assert refused.value.code == "stale-plan"
 
 
-def test_a_rank_whose_start_nobody_knows_is_started_as_its_deputy_with_its_own_number() -> None:
+def test_a_rank_with_an_unknown_launch_is_started_like_its_donor_with_its_own_number() -> None:
     found = silent()
     selection = select(Request(node="n2", who="ann", assume_dead=True), found, Policy())
     base = LaunchSpec(
@@ -285,7 +289,7 @@ def test_a_rank_whose_start_nobody_knows_is_started_as_its_deputy_with_its_own_n
     )
     ids = ("p1", "h1", "i1")
     plan = build(selection, [report(2)], [base], found, Policy(), ids=ids, now_unix_s=NOW)
-    assert any("started as rank 2 was, with its own number" in note for note in plan.notes)
+    assert any("started like rank 2, with its own rank number" in note for note in plan.notes)
     call = next(step for step in plan.steps if step.name == "specialise").calls[0]
     (wanted,) = launches_in(call.args)
     assert (wanted["node"], wanted["rank"]) == ("n3", 2)
@@ -307,10 +311,10 @@ TOLD = st.lists(
 
 
 @given(st.lists(TOLD, max_size=6), TOLD)
-def test_what_is_missed_is_what_was_there_and_is_of_the_others_epoch(
+def test_missed_ranks_were_reported_earlier_and_belong_to_a_live_generation(
     answers: list[list[tuple[int, int, str]]], others: list[tuple[int, int, str]]
 ) -> None:
-    """Against a twin that keeps every answer of the node and looks through them all."""
+    """Compare with a reference that keeps and scans every status of the node."""
 
     def ranks(told: list[tuple[int, int, str]], at: str) -> list[RankStatus]:
         return [rank(r, epoch=epoch, state=state, session=f"{at}{r}.{epoch}") for r, epoch, state in told]

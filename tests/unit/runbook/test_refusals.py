@@ -1,4 +1,4 @@
-"""Everything that a swap is refused for, with the words that a person reads."""
+"""Every reason for refusing a swap, with its message."""
 
 import re
 from typing import Any
@@ -44,40 +44,40 @@ def skewed(nodes: dict[str, Node], name: str, skew_s: float) -> dict[str, Node]:
         (fleet(n4={"spares": [spare(state="warm")]}), {}, "no-spare", "no spare is parked"),
         (fleet(n4={"quarantined": True}), {}, "spare-quarantined", "n4 is quarantined"),
         (fleet(n4={"cordoned": True, "cordon_owner": "slurm"}), {}, "spare-quarantined", "cordoned by slurm"),
-        (fleet(n4={"spares": [spare(gpus=[0])]}), {}, "spare-size", "has 1 GPUs, the rank uses 0"),
+        (fleet(n4={"spares": [spare(gpus=[0])]}), {}, "spare-size", "has 1 GPU, the rank uses 0"),
         (fleet(n4={"gpu_model": "H200"}), {}, "spare-size", "n4 has GPUs of model H200, n2 of unknown"),
         (fleet(n4={"driver": "560"}), {}, "spare-driver", "n4 runs driver 560, n2 555"),
         (
             fleet(n4={"rack": "r9"}),
             {"require_same_rack": True},
             "spare-rack",
-            "n4 stands in rack r9, n2 in r1",
+            "n4 is in rack r9, n2 in r1",
         ),
         (
             fleet(n2={"rack": ""}, n4={"rack": ""}),
             {"require_same_rack": True},
             "spare-rack",
-            "n4 stands in rack unknown, n2 in unknown",
+            "n4 is in rack unknown, n2 in unknown",
         ),
-        (fleet(n4={"serial": "SN2"}), {}, "same-host", "both say chassis serial SN2"),
+        (fleet(n4={"serial": "SN2"}), {}, "same-host", "both report chassis serial SN2"),
         (fleet(n4={"frozen": ["fleet"]}), {}, "frozen", "the fleet is frozen on n4"),
         (
             fleet(n1={"frozen": ["lm"], "frozen_by": {"lm": "bob (smoke)"}}),
             {},
             "frozen",
-            "job lm is frozen on n1 by bob (smoke): `gridctl thaw`",
+            "job lm is frozen on n1 by bob (smoke): run `gridctl thaw`",
         ),
-        (fleet(n4={"wire": 99}), {}, "version-skew", "speaks version 99 of the messages, this controller 2"),
+        (fleet(n4={"wire": 99}), {}, "version-skew", "uses protocol version 99, this controller 2"),
         (fleet(), {"require_attestation": True}, "not-attested", "n2 is not_attested"),
         (blind(fleet(), "n2"), {}, "node-unreachable", "unknown, which is not the same as failed"),
-        (blind(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which does not answer"),
+        (blind(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which is unreachable"),
         (
             skewed(fleet(), "n3", -61.0),
             {},
             "clock-skew",
             "the clock of n3 is -61.0 s off, the policy allows 5 s",
         ),
-        (fleet(n3={"ranks": []}), {}, "node-unreachable", "nobody reports rank 2 of lm"),
+        (fleet(n3={"ranks": []}), {}, "node-unreachable", "no agent reports rank 2 of lm"),
         (fleet(n3={"ranks": [rank(2, connected=False)]}), {}, "rank-silent", "rank 2 of lm on n3 is lost"),
         (fleet(n2={"ranks": []}), {}, "nothing-to-move", "no live rank runs on n2"),
         (fleet(n2={"ranks": [rank(1, state="finished")]}), {}, "nothing-to-move", "no live rank runs on n2"),
@@ -89,10 +89,10 @@ def test_a_plan_is_refused(nodes: dict[str, Node], policy: dict[str, Any], code:
     assert not found.blockers or any(b.fatal for b in found.blockers)
 
 
-def test_a_blind_spare_is_not_called_missing() -> None:
+def test_an_unreachable_spare_is_reported_as_unreachable() -> None:
     found = refused(blind(fleet(), "n4"))
     assert found.code == "no-spare"
-    assert "n4 could not be asked" in found.text
+    assert "could not reach n4" in found.text
 
 
 @pytest.mark.parametrize(
@@ -104,14 +104,12 @@ def test_a_blind_spare_is_not_called_missing() -> None:
             "cordoned",
             "by gridctl: r-1",
         ),
-        ({"cordoned": True, "quarantined": True}, "quarantined", "by somebody: no reason given"),
+        ({"cordoned": True, "quarantined": True}, "quarantined", "by unknown: no reason given"),
         ({"cordoned": True, "spares": [spare(state="warm")]}, "warm", ""),
         ({"cordoned": True, "spares": [spare(connected=False)]}, "lost", ""),
     ],
 )
-def test_a_spare_that_takes_no_rank_is_not_shown_as_parked(
-    changes: dict[str, Any], state: str, why: str
-) -> None:
+def test_an_unusable_spare_is_not_shown_as_parked(changes: dict[str, Any], state: str, why: str) -> None:
     (found,) = spares(fleet(n4=changes).values())
     assert (found.state, found.why) == (state, why)
     (silent,) = spares(blind(fleet(n4=changes), "n4").values())
@@ -122,7 +120,7 @@ def test_all_ranks_on_the_node_leave_no_survivor() -> None:
     ranks = [rank(0), rank(1), rank(2)]
     found = refused(fleet(n1={"ranks": []}, n2={"ranks": ranks}, n3={"ranks": []}))
     assert found.code == "no-survivor"
-    assert "at least one must stay to arbitrate" in found.text
+    assert "at least one must stay as coordinator" in found.text
 
 
 def test_unknown_names_are_refused_with_the_known_ones() -> None:
@@ -140,7 +138,7 @@ def test_a_spare_that_was_asked_for_by_name_is_not_replaced_by_another_one() -> 
 
 def test_two_ranks_need_two_spares() -> None:
     nodes = fleet(n2={"ranks": [rank(1), rank(2)]}, n3={"ranks": []})
-    assert "2 ranks would move, but only 1 usable" in refused(nodes).text
+    assert "needs 2 spares, only 1 parked and usable" in refused(nodes).text
     nodes = fleet(n2={"ranks": [rank(1), rank(2)]}, n3={"ranks": []}, n4={"spares": [spare("a"), spare("b")]})
     plan = plan_for(nodes)
     assert [(m.rank, m.target.session) for m in plan.moves] == [(1, "a"), (2, "b")]
@@ -168,8 +166,8 @@ def test_a_spare_that_another_jobs_plan_has_chosen_is_left_to_it_while_there_are
     last = select(theirs, two_jobs("a"), Policy(), mine)
     assert [spare.session for spare in last.spares] == ["a"]
     assert last.notes == [
-        "no other spare is left than the spare on n4, and plan p1 (lm leaves n2) has chosen it too: whichever"
-        " is applied first has it"
+        "only the spare on n4 is left, and plan p1 (lm leaves n2) also chose it:"
+        " the plan applied first gets it"
     ]
 
 
@@ -178,23 +176,23 @@ def test_a_spare_that_a_run_has_chosen_is_not_chosen_again() -> None:
     running = Claims(runs={"r1": first})
     second = select(Request(node="n3"), two_jobs("a", "b"), Policy(), running)
     assert [spare.session for spare in second.spares] == ["b"]
-    assert "run r1 (lm leaves n2) moves a rank to that node: wait for its end" in second.notes[0]
+    assert "run r1 (lm leaves n2) is moving a rank to that node: wait for it to finish" in second.notes[0]
     with pytest.raises(Refused, match=r"taken by run r1 \(lm leaves n2\)") as caught:
         select(Request(node="n3"), two_jobs("a"), Policy(), running)
     assert caught.value.code == "no-spare"
 
 
-def test_nothing_is_applied_that_would_take_the_spare_of_a_run_or_its_node() -> None:
+def test_a_plan_that_needs_the_spare_or_a_node_of_another_run_is_refused() -> None:
     first = plan_for(two_jobs("a", "b"))
     gates.check_nodes(first, Claims(plans=[first]))
-    with pytest.raises(Refused, match=r"run r1 \(lm leaves n2\) has the spare on n4") as caught:
+    with pytest.raises(Refused, match=r"run r1 \(lm leaves n2\) is using the spare on n4") as caught:
         gates.check_nodes(first, Claims(runs={"r1": first}))
     assert caught.value.code == "busy"
     beside = plan_for(two_jobs("b"))
-    with pytest.raises(Refused, match="has n1, n2, n4, and a node serves one run at a time"):
+    with pytest.raises(Refused, match="is using n1, n2, n4, and a node serves one run at a time"):
         gates.check_nodes(beside, Claims(runs={"r1": first}))
     shares = msgspec.structs.replace(beside, node="n8", members=first.members[:1], moves=[])
-    with pytest.raises(Refused, match="has n1, and a node serves one run at a time"):
+    with pytest.raises(Refused, match="is using n1, and a node serves one run at a time"):
         gates.check_nodes(shares, Claims(runs={"r1": first}))
     elsewhere = [msgspec.structs.replace(member, node="n9") for member in first.members]
     gates.check_nodes(msgspec.structs.replace(shares, members=elsewhere), Claims(runs={"r1": first}))
@@ -209,7 +207,7 @@ def test_a_device_moves_alone_and_its_node_is_not_cordoned() -> None:
     assert refused(nodes, devices=["gpu:7"]).code == "nothing-to-move"
 
 
-def test_what_makes_it_impossible_or_not_bit_identical_is_said_with_all_of_it() -> None:
+def test_fatal_and_bit_identity_blockers_are_all_reported() -> None:
     unregistered = Blocker(code="unregistered-tensor", text="ema is not registered", fatal=True)
     with pytest.raises(Refused) as caught:
         built(report(1, blockers=[unregistered]))
@@ -223,10 +221,10 @@ def test_what_makes_it_impossible_or_not_bit_identical_is_said_with_all_of_it() 
 
 
 @pytest.mark.parametrize("there", ["", "new1"], ids=["older", "newer"])
-def test_a_spare_with_other_code_of_the_agent_is_refused_before_anybody_confirms(there: str) -> None:
+def test_a_spare_with_different_agent_code_is_refused_before_confirmation(there: str) -> None:
     facts = {"agent_code": there} if there else {}
     with pytest.raises(
-        Refused, match="the spare on n4 runs other code of gridctl-agent than rank 1"
+        Refused, match="the spare on n4 runs different gridctl-agent code than rank 1"
     ) as caught:
         built(report(1, facts={"agent_code": "old1"}), fleet(n4={"spares": [spare(facts=facts)]}))
     assert caught.value.code == "agent-code-differs"
@@ -242,12 +240,12 @@ def test_a_spare_with_other_code_of_the_agent_is_refused_before_anybody_confirms
         ({"LOSS_SCALE": "aa"}, {"LOSS_SCALE": "aa"}, {}, ""),
         ({"A\x1b[2J\n": "aa"}, {}, {}, "A\\\\x1b\\[2J\\\\n"),
         ({f"V{number}": "aa" for number in range(9)}, {}, {}, "V0, V1, V2, V3, V4, V5 and 3 more"),
-        ({"=": "aa"}, {"LR": "aa"}, {}, "LR, too many to tell them singly"),
-        (None, {}, {}, "rank 1 does not tell"),
-        ({}, None, {}, "the spare on n4 does not tell"),
+        ({"=": "aa"}, {"LR": "aa"}, {}, "LR, too many to list"),
+        (None, {}, {}, "rank 1 does not report"),
+        ({}, None, {}, "the spare on n4 does not report"),
     ],
 )
-def test_variables_that_a_script_would_find_otherwise_are_named_before_anybody_confirms(
+def test_differing_environment_variables_are_named_before_confirmation(
     rank_has: dict[str, str] | None, spare_has: dict[str, str] | None, carried: dict[str, str], named: str
 ) -> None:
     nodes = fleet(n4={"spares": [spare(environment=spare_has)]})
@@ -264,11 +262,11 @@ def test_variables_that_a_script_would_find_otherwise_are_named_before_anybody_c
     assert b"0.7" not in text
 
 
-def test_what_may_be_a_secret_is_neither_carried_nor_compared_and_the_plan_says_so() -> None:
+def test_possible_secrets_are_neither_passed_on_nor_compared_and_the_plan_says_so() -> None:
     plan = built(report(1), start=msgspec.structs.replace(launch(1), withheld=2))
     assert plan.bit_identical
     assert any(
-        note.startswith("2 environment variable(s) of rank 1 look like secrets") for note in plan.notes
+        note.startswith("rank 1 has 2 environment variables that may be secret") for note in plan.notes
     )
 
 
@@ -283,21 +281,21 @@ def built(
     return build(chosen, [said], [start or launch(1)], nodes, policy, ids=("p", "h", "i"), now_unix_s=NOW)
 
 
-def test_the_cost_is_said_before_anybody_confirms() -> None:
+def test_the_cost_is_shown_before_confirmation() -> None:
     cost = plan_for(fleet()).cost
     assert (cost.steps_lost, cost.state_bytes) == (0, 60_000_000)
-    assert "estimate without a measurement" in cost.basis
+    assert "estimate without measurements" in cost.basis
     nodes, policy = fleet(), Policy()
     chosen = select(Request(node="n2"), nodes, policy)
     ids = ("p", "h", "i")
     rates = [(100_000_000, 200.0), (50_000_000, 50.0)]
     plan = build(chosen, [report(1)], [launch(1)], nodes, policy, ids=ids, now_unix_s=NOW, rates=rates)
     assert plan.cost.pause_s == pytest.approx(0.12)
-    assert "2 earlier cuts here" in plan.cost.basis
+    assert "2 earlier cutovers in this fleet" in plan.cost.basis
 
 
 # --------------------------------------------------------------------------------------------------
-# Gates
+# Checks before a plan is applied
 
 
 PLAN = plan_for(fleet())
@@ -311,7 +309,7 @@ def code(call: Any) -> str:
     return caught.value.code
 
 
-def test_the_gate_wants_this_plan_a_name_and_a_reason() -> None:
+def test_confirmation_requires_the_digest_a_name_and_a_reason() -> None:
     gates.check_confirmation(PLAN, GATE)
     gates.check_confirmation(PLAN, Gate(digest=PLAN.digest, who="ann", reason="r", yes=True))
     for wrong, expected in (
@@ -328,7 +326,7 @@ def test_the_gate_wants_this_plan_a_name_and_a_reason() -> None:
     assert code(lambda: gates.check_confirmation(changed, GATE)) == "wrong-digest"
 
 
-def test_an_old_plan_and_one_whose_ground_has_shifted_are_refused() -> None:
+def test_expired_and_stale_plans_are_refused() -> None:
     gates.check_fresh(PLAN, NOW + 299, fleet())
     assert code(lambda: gates.check_fresh(PLAN, NOW + 300, fleet())) == "expired-plan"
     assert code(lambda: gates.check_fresh(PLAN, NOW - 3600, fleet())) == "expired-plan"  # a clock set back

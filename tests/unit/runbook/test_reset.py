@@ -1,4 +1,4 @@
-"""Plans that reset or reboot, and the engine with them: evidence first or a word why not, never twice."""
+"""Reset and reboot plans and their runs: evidence or a waiver first, and never a second reset."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -41,14 +41,14 @@ def names(made: Plan) -> list[str]:
     return [step.name for step in made.steps]
 
 
-def test_evidence_is_a_step_unless_it_was_taken_or_a_person_does_without() -> None:
+def test_evidence_is_a_step_unless_already_collected_or_waived() -> None:
     assert names(plan("gpu:1")) == ["engage", "evidence", "reset", "back", "end"]
     taken = plan("gpu:1", about=incident(TAKEN))
     assert names(taken) == ["engage", "reset", "back", "end"]
     assert any("/e/n5.tar.gz" in note for note in taken.notes)
     waived = plan("gpu:1", waiver="it burns")
     assert names(waived) == ["engage", "reset", "back", "end"]
-    assert any("on the word of ann: it burns" in note for note in waived.notes)
+    assert any("waived by ann: it burns" in note for note in waived.notes)
     assert waived.digest != taken.digest
     elsewhere = plan("gpu:1", about=incident({**TAKEN, "node": "n1"}, {**TAKEN, "state": "failed"}))
     assert "evidence" in names(elsewhere)
@@ -81,32 +81,32 @@ def test_a_silent_node_is_unknown_and_not_reset() -> None:
     assert refused.value.code == "node-unreachable"
 
 
-def test_a_job_that_stands_for_want_of_a_rank_there_comes_first() -> None:
+def test_a_job_stalled_on_a_rank_of_the_node_must_be_recovered_first() -> None:
     dead = idle(ranks=[rank(2, state="lost")])
     others = {f"n{i + 1}": {"ranks": [rank(i, state="standing")]} for i in (0, 1)}
     nodes = {**fleet(**others, n3={"ranks": []}), "n5": dead}
     wish = Request(node="n5", who="ann", runbook="reset")
-    with pytest.raises(Refused, match="stands for want of a rank") as refused:
+    with pytest.raises(Refused, match="is stalled, waiting for a rank") as refused:
         reset.build(wish, nodes, {}, incident(), Policy(), plan_id="p", now_unix_s=NOW)
     assert refused.value.code == "job-stands"
 
 
 @pytest.mark.parametrize("devices", [["gpu:0", "gpu:1"], ["nic:a"], ["gpu:7"]])
-def test_a_device_that_nobody_could_see_again_is_refused(devices: list[str]) -> None:
+def test_a_device_whose_recovery_cannot_be_verified_is_refused(devices: list[str]) -> None:
     with pytest.raises(Refused):
         plan(*devices)
 
 
-def test_who_computes_on_a_gpu_unknown_to_us_is_in_the_way_of_its_reset_and_links_go_down_with_it() -> None:
-    with pytest.raises(Refused, match=r"2 process\(es\) compute on gpu:1 of n5"):
+def test_foreign_processes_block_a_gpu_reset_and_nvlink_loss_is_noted() -> None:
+    with pytest.raises(Refused, match=r"2 processes on gpu:1 of n5"):
         plan("gpu:1", values={"processes": 2})
     assert plan(values={"processes": 2}).action, "a reboot may be what ends them"
     assert not any("NVLinks" in note for note in plan("gpu:1", values={"processes": 0}).notes)
     linked = plan("gpu:1", values={"processes": None, "nvlink_down": 0})
-    assert any("NVLinks of gpu:1 go down with it" in note for note in linked.notes)
+    assert any("NVLinks of gpu:1 go down during the reset" in note for note in linked.notes)
 
 
-def test_a_plan_is_gated_as_others_are_and_says_what_it_takes_away() -> None:
+def test_a_reset_plan_needs_confirmation_and_lists_what_it_discards() -> None:
     made = plan("gpu:1")
     nodes = {"n5": idle()}
     gates.check_confirmation(made, Gate(who="ann", digest=made.digest, typed="n5", reason="r"))
@@ -115,7 +115,7 @@ def test_a_plan_is_gated_as_others_are_and_says_what_it_takes_away() -> None:
         gates.check_fresh(made, NOW + 300, nodes)
     with pytest.raises(Refused, match="boot boot5"):
         gates.check_fresh(made, NOW, {"n5": idle(boot_id="b9")})
-    assert any("no way back" in note and DESTROYED_BY[made.action] in note for note in made.notes)
+    assert any("cannot be undone" in note and DESTROYED_BY[made.action] in note for note in made.notes)
     assert {made.action, plan().action} <= DESTROYED_BY.keys() & {*ACTIONS}
     calls = dry_run(made, {"n5": "https://n5", "n1": "https://n1"})
     assert [call.kind for call in calls if call.when == "do" and call.kind] == [
@@ -125,15 +125,15 @@ def test_a_plan_is_gated_as_others_are_and_says_what_it_takes_away() -> None:
     ]
 
 
-def test_two_resets_of_two_nodes_have_nothing_in_common_but_one_node_has_one_run() -> None:
+def test_runs_on_different_nodes_are_independent_but_a_node_has_one_run() -> None:
     run = Run(id="r1", plan="p1", incident="i1", node="n5", job="", who="ann", state="held")
     gates.check_no_other_run("n1", "", [run])
     with pytest.raises(Refused, match="run r1 on node n5 is held"):
         gates.check_no_other_run("n5", "lm", [run])
     swap = plan_for({**fleet(n4={"spares": []}), "n5": node(status("n5", spares=[spare()]))})
-    with pytest.raises(Refused, match=r"run r1 \(gpu:1 of n5 is reset\) has n5"):
+    with pytest.raises(Refused, match=r"run r1 \(gpu:1 of n5 is reset\) is using n5"):
         gates.check_nodes(swap, Claims({"r1": plan("gpu:1")}))
-    with pytest.raises(Refused, match=r"run r2 \(lm leaves n2\) has n5"):
+    with pytest.raises(Refused, match=r"run r2 \(lm leaves n2\) is using n5"):
         gates.check_nodes(plan("gpu:1"), Claims({"r2": swap}))
 
 
@@ -149,8 +149,8 @@ def test_an_action_names_its_command() -> None:
 
 @dataclass
 class Bench(World):
-    """A world with one node to reset. Further words of its script: "exits" (with a status), "interrupted"
-    (the agent ended in the middle, and it had its effect), "nothing" (likewise, and it had none)."""
+    """A fake with one node to reset. Additional script values: "exits" (with a status), "interrupted"
+    (the agent exited midway, after the effect), "nothing" (the same, before the effect)."""
 
     evidence: bool = False  #: was taken
     resets: int = 0
@@ -183,7 +183,7 @@ class Bench(World):
         return msgspec.to_builtins(report)
 
     def hear(self) -> None:
-        """From now on the agent answers, from its journal where it has begun."""
+        """Make the agent respond from now on, from its journal if the operation had started."""
         op = "r1.reset.0"
         self.script[op] = "ok"
         del self.answers[op]
@@ -206,7 +206,7 @@ def ends(bench: Bench) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("devices", [["gpu:1"], []])
-def test_a_run_takes_evidence_resets_and_sees_it_back(devices: list[str]) -> None:
+def test_a_run_collects_evidence_resets_and_verifies_recovery(devices: list[str]) -> None:
     bench = Bench(plan(*devices))
     assert ends(bench) == ("done", "")
     assert (bench.resets, bench.evidence) == (1, True)
@@ -221,14 +221,14 @@ def test_without_evidence_the_run_ends_before_anything_was_destroyed(how: str) -
     assert code in ("evidence-failed", "node-unreachable", "busy")
 
 
-def test_evidence_that_is_gone_when_it_counts_stops_it() -> None:
-    """The plan was made when there was some; the journal of the incident says otherwise now."""
+def test_evidence_missing_at_run_time_aborts_the_run() -> None:
+    """Evidence existed when the plan was made, but the incident no longer lists it."""
     bench = Bench(plan("gpu:1", about=incident(TAKEN)))
     assert ends(bench) == ("aborted", "no-evidence")
     assert bench.resets == 0
 
 
-def test_who_comes_meanwhile_stops_it() -> None:
+def test_a_spare_parked_after_planning_aborts_the_run() -> None:
     bench = Bench(plan("gpu:1", waiver="w"), comes=True)
     assert ends(bench) == ("aborted", "not-idle")
     assert bench.resets == 0
@@ -241,45 +241,45 @@ def test_who_comes_meanwhile_stops_it() -> None:
 def test_a_command_that_fails_ends_the_run_and_the_node_stays_cordoned(
     what: str, code: str, undone: list[str]
 ) -> None:
-    """Nobody may put work on what it has left; a command that was never run leaves all as it was."""
+    """A failed command leaves the node unfit for work; one that never ran changes nothing."""
     bench = Bench(plan("gpu:1", waiver="w", it=idle(cordoned=False)), {"r1.reset.0": what})
     assert ends(bench) == ("aborted", code)
     assert [op for op in bench.effects if "cordon" in op] == ["r1.cordon.0", *undone]
     if what == "exits":
-        said = "ended with status 3: busy. What it has done is not known, so the node stays cordoned"
+        said = "ended with status 3: busy. Its effect is unknown, so the node stays cordoned"
         assert said in bench.progress().text
 
 
-def test_the_gpu_that_the_plan_saw_is_meant_and_not_whichever_has_its_number() -> None:
+def test_the_gpu_is_identified_by_uuid_not_by_index() -> None:
     made = plan("gpu:1")
     (call,) = (call for step in made.steps for call in step.calls if call.kind == "node.reset")
     assert call.args == {"boot": "boot5", "device": "gpu:1", **WHICH}
     assert "gpu:1 is GPU-1 at 0000:2a:00.0" in made.notes
     bench = Bench(plan("gpu:1", waiver="w"), numbered={**WHICH, "uuid": "GPU-2"})
     assert ends(bench) == ("held", "not-back")
-    assert "gpu:1 of n5 is another GPU now" in bench.progress().text
+    assert "gpu:1 of n5 is a different GPU now" in bench.progress().text
 
 
-def test_a_gpu_whose_agent_died_in_it_waits_for_a_person_and_is_not_reset_again() -> None:
+def test_a_reset_interrupted_by_an_agent_crash_is_held_and_not_repeated() -> None:
     bench = Bench(plan("gpu:1", waiver="w"), {"r1.reset.0": "interrupted"})
     assert ends(bench) == ("held", "outcome-unknown")
     before = len(bench.journal)
     bench.drive(RollbackRequested("bob", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
-    assert len(bench.journal) == before, "there is no way back from what may have been destroyed"
+    assert len(bench.journal) == before, "a possibly executed reset cannot be rolled back"
     assert ends(bench) == ("done", "")
     assert bench.effects.count("r1.reset.0") == 1
 
 
-def test_a_gpu_whose_agent_says_nothing_is_asked_again_and_nobody_accepts_for_it() -> None:
+def test_a_reset_with_a_silent_agent_is_queried_again_and_cannot_be_accepted() -> None:
     bench = Bench(plan("gpu:1", waiver="w"), {"r1.reset.0": "lost"})
     assert ends(bench) == ("held", "node-unreachable")
-    assert ends(bench) == ("held", "node-unreachable"), "it still says nothing"
+    assert ends(bench) == ("held", "node-unreachable"), "the agent is still silent"
     bench.hear()
     assert ends(bench) == ("done", "")
     assert bench.resets == 1
 
 
-def test_a_reboot_in_which_the_agent_died_is_known_by_the_boot() -> None:
+def test_an_interrupted_reboot_is_resolved_by_the_boot_id() -> None:
     assert ends(Bench(plan(waiver="w"), {"r1.reset.0": "interrupted"})) == ("done", "")
     assert ends(Bench(plan(waiver="w"), {"r1.reset.0": "lost"})) == ("done", "")
     same = Bench(plan(waiver="w"), {"r1.reset.0": "nothing"})
@@ -287,10 +287,10 @@ def test_a_reboot_in_which_the_agent_died_is_known_by_the_boot() -> None:
     assert "the same boot" in same.progress().text
 
 
-def test_a_gpu_that_is_not_back_is_held_with_what_is_seen_and_then_left() -> None:
+def test_a_gpu_that_does_not_recover_holds_the_run_and_then_fails_it() -> None:
     bench = Bench(plan("gpu:1", waiver="w"), heals=False)
     assert ends(bench) == ("held", "not-back")
-    assert "still asks for recovery action 1 of gpu:1" in bench.progress().text
+    assert "still requests recovery action 1 for gpu:1" in bench.progress().text
     assert ends(bench) == ("failed", "not-back")
     healed = Bench(plan("gpu:1", waiver="w"), heals=False)
     healed.drive(START)
@@ -302,13 +302,13 @@ def test_a_gpu_that_is_not_back_is_held_with_what_is_seen_and_then_left() -> Non
     ("values", "seen"),
     [
         ({"lost": 1}, "is lost"),
-        ({"temp_c": None, "recovery_action": None, "lost": None}, "tells no value"),
-        ({"recovery_action": None}, "is not told"),
-        ({"recovery_action": "\x1b[31m"}, "is not told"),
+        ({"temp_c": None, "recovery_action": None, "lost": None}, "reports no values"),
+        ({"recovery_action": None}, "does not report whether"),
+        ({"recovery_action": "\x1b[31m"}, "does not report whether"),
         ({"recovery_action": 2.0}, "recovery action 2"),
     ],
 )
-def test_what_is_seen_of_a_gpu_that_is_not_back(values: dict[str, Any], seen: str) -> None:
+def test_the_reason_why_a_gpu_has_not_recovered_is_reported(values: dict[str, Any], seen: str) -> None:
     made = plan("gpu:1", waiver="w")
     report = msgspec.to_builtins(ResetReport(status=0, t_unix_s=NOW - 1))
     step = next(step for step in made.steps if step.name == "back")
@@ -321,10 +321,10 @@ def test_what_is_seen_of_a_gpu_that_is_not_back(values: dict[str, Any], seen: st
         return problem.text if problem else ""
 
     assert seen in look(samples(**values))
-    assert "told nothing since" in look({"gpu:1": Sample(NOW - 1, {"recovery_action": 0.0})})
-    assert "told nothing since" in look({})
+    assert "has not reported since" in look({"gpu:1": Sample(NOW - 1, {"recovery_action": 0.0})})
+    assert "has not reported since" in look({})
     assert look(samples(recovery_action=0.0)) == ""
-    assert look({"gpu:1": Sample(NOW, {"temp_c": 40.0, "lost": 0})}) == "", "a driver without such a word"
+    assert look({"gpu:1": Sample(NOW, {"temp_c": 40.0, "lost": 0})}) == "", "a driver without this field"
 
 
 PLANS = [

@@ -1,4 +1,4 @@
-"""How a cut ended whose report was lost, read off what the agents say of the processes."""
+"""Inferring the outcome of a cutover whose report was lost from the agents' process states."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ def test_verdict(
         assert (verdict.code if verdict else "") == expected
 
 
-def test_processes_that_nobody_knows_any_more_are_lost_only_in_the_end() -> None:
+def test_unreported_processes_count_as_lost_only_in_the_final_check() -> None:
     plan = plan_for(fleet())
     cut = next(step for step in plan.steps if step.commits)
     empty = fleet(n1={"ranks": []}, n2={"ranks": []}, n3={"ranks": []}, n4={"spares": []})

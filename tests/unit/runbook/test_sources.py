@@ -1,4 +1,4 @@
-"""Which source a plan takes, who is whose buddy, when a job may be fenced: on a fleet that is plain data."""
+"""State sources of a plan, buddy assignment, and when a job may be fenced, on a fleet of plain data."""
 
 from collections import Counter
 from typing import Any
@@ -48,14 +48,14 @@ def recovery(nodes: dict[str, Node], shelves: StoredSnapshots | None = None, **w
         (False, {"step": 12}, "replica", False),
     ],
 )
-def test_a_standby_serves_as_far_as_it_has_come(
+def test_a_standby_is_the_source_only_if_it_has_caught_up(
     sharded: bool, standby: dict[str, Any], source: str, proven: bool
 ) -> None:
     found = recovery(stands(sharded=sharded, **standby))
     assert (found.way.live, not found.blockers) == ({1: source}, proven)
 
 
-def test_before_a_take_over_only_those_are_spared_a_question_who_have_just_told_that_the_job_stands() -> None:
+def test_a_takeover_polls_all_nodes_except_those_that_just_reported_the_stall() -> None:
     nodes = stands(sharded=False, step=50)
     (job,) = jobs(nodes.values())
     assert nodes_to_poll(job, nodes, NOW + 0.1) == {"n4"}
@@ -65,7 +65,7 @@ def test_before_a_take_over_only_those_are_spared_a_question_who_have_just_told_
 
 
 @pytest.mark.parametrize("standby", [{}, {"step": 49}, {"step": 48, "tail": True}])
-def test_no_other_shard_is_taken_for_a_dead_ranks(standby: dict[str, Any]) -> None:
+def test_another_ranks_shard_never_replaces_a_dead_ranks(standby: dict[str, Any]) -> None:
     with pytest.raises(Refused, match="no other rank has its shard"):
         recovery(stands(sharded=True, **standby))
 
@@ -75,7 +75,7 @@ TIER = st.sampled_from(["memory", "disk", "remote"])
 
 @example({(number, step, "disk") for number in range(3) for step in (40, 45)})
 @given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40, 45]), TIER), min_size=5))
-def test_all_go_back_to_the_newest_step_that_all_have(there: set[tuple[int, int, str]]) -> None:
+def test_all_ranks_roll_back_to_the_newest_common_step(there: set[tuple[int, int, str]]) -> None:
     """Step 45 was rolled back once."""
     shelves = StoredSnapshots(
         [Copy("n1", Snapshot("0123abcd", number, 0, step, tier)) for number, step, tier in there], ""
@@ -93,7 +93,7 @@ def test_all_go_back_to_the_newest_step_that_all_have(there: set[tuple[int, int,
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=2, max_size=12))
-def test_each_node_keeps_one_others_copies_and_of_another_rack_where_that_can_be(racks: list[str]) -> None:
+def test_each_node_has_one_buddy_in_another_rack_where_possible(racks: list[str]) -> None:
     nodes = {f"n{at}": node(status(f"n{at}", rack=rack)) for at, rack in enumerate(racks)}
     found = buddies(nodes, nodes)
     assert set(found.values()) == nodes.keys()
@@ -103,9 +103,9 @@ def test_each_node_keeps_one_others_copies_and_of_another_rack_where_that_can_be
 
 
 @pytest.mark.parametrize(
-    ("quiet_s", "attempts", "why"), [(0.2, True, "does not hang"), (60, False, "would end")]
+    ("quiet_s", "attempts", "why"), [(0.2, True, "is not hung"), (60, False, "would exit")]
 )
-def test_a_job_that_trains_or_would_end_is_not_fenced(quiet_s: float, attempts: bool, why: str) -> None:
+def test_a_job_that_is_training_or_would_exit_is_not_fenced(quiet_s: float, attempts: bool, why: str) -> None:
     told = {"t_step_unix_s": NOW - quiet_s, "protection": Protection(attempts=attempts)}
     nodes = fleet(**{f"n{at + 1}": {"ranks": [rank(at, **told)]} for at in range(3)})
     with pytest.raises(Refused, match=why):
