@@ -115,7 +115,7 @@ def test_stored_telemetry_of_the_nodes_is_in_the_recording(history: Measured) ->
     assert len(steps) == 300
     assert {r.kind for r in found} == {"sample", "progress", "log", "note"}
     assert [r.t_unix_s for r in found] == sorted(r.t_unix_s for r in found)
-    assert not any("samples of" in lack or "steps" in lack for lack in made.lacking)
+    assert not any("no samples" in lack or "steps" in lack for lack in made.lacking)
 
 
 def packed(path: Path, records: list[StreamRecord]) -> str:
