@@ -16,8 +16,7 @@ from textual.widgets import DataTable, Static
 
 from gridctl.control import connect
 from gridctl.home import Home
-from gridctl.model.live import Live
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Live, Picture
 from gridctl.tui.views.columns import NODES
 
 FILTER = "r003"

@@ -34,8 +34,7 @@ from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.peers import Meetings
-from gridagent.session_state import Session
-from gridagent.sessions import Sessions
+from gridagent.sessions import Session, Sessions
 from gridagent.telemetry import Source
 from gridagent.telemetry.gpu.source import Gpus
 from gridagent.telemetry.heartbeat import Heartbeat

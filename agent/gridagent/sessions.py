@@ -9,9 +9,11 @@ import contextlib
 import os
 import re
 import socket
+import statistics
 import struct
 import sys
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -22,7 +24,6 @@ from gridagent.errors import OpFailed, SessionLost
 from gridagent.framing import Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_name_error
-from gridagent.session_state import Session
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
     WIRE_VERSION,
@@ -37,8 +38,10 @@ from gridagent.wire import (
     RankStatus,
     Reply,
     SpareStatus,
+    StepEntry,
 )
 
+MEDIAN_STEPS = 50
 HELLO_S = 10.0
 RECONNECT_S = 10.0
 SWEEP_S = 0.5
@@ -57,6 +60,84 @@ MARK_AGE_S_MAX = 7 * 86400.0
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 AskHandler = Callable[[Session, Ask], Awaitable[Any]]
+
+
+class Session:
+    """One training process or parked spare."""
+
+    def __init__(self, hello: Hello, pid: int) -> None:
+        self.id = hello.session
+        self.pid = pid
+        self.writer: asyncio.StreamWriter | None = None
+        self.lost_since_s = 0.0
+        self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
+        self.t_step_unix_s = 0.0
+        self.loss: float | None = None
+        self.gpus: list[int] = []
+        self.digests: dict[str, str] = {}
+        self.state = "parked"
+        self.apply_hello(hello)
+
+    def apply_hello(self, hello: Hello) -> None:
+        """Update the session from the process's latest `Hello`."""
+        self.role, self.job, self.rank = hello.role, hello.job, hello.rank
+        self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
+        self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
+        self.buddy_of, self.protection, self.following = hello.ward, hello.protection, hello.following
+        self.gpus = hello.gpus or self.gpus
+        if hello.role == "rank":
+            self.state = hello.state or "training"
+
+    @property
+    def connected(self) -> bool:
+        return self.writer is not None
+
+    @property
+    def ended(self) -> bool:
+        return self.state in ("finished", "lost")
+
+    def advance(self, entries: list[StepEntry]) -> None:
+        """Record finished steps."""
+        for entry in entries:
+            self.steps_s.append(entry.step_s)
+            self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
+            self.loss = entry.loss if entry.loss is not None else self.loss
+
+    def as_rank(self) -> RankStatus:
+        """Return the session as an entry of `NodeStatus.ranks`."""
+        return RankStatus(
+            job=self.job,
+            rank=self.rank,
+            world_size=self.world_size,
+            session=self.id,
+            pid=self.pid,
+            epoch=self.epoch,
+            step=self.step,
+            connected=self.connected,
+            state=self.state,
+            ward=self.buddy_of,
+            t_step_unix_s=self.t_step_unix_s,
+            step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
+            loss=self.loss,
+            gpus=self.gpus,
+            digests=self.digests,
+            protection=self.protection,
+            seat=self.seat,
+        )
+
+    def as_spare(self) -> SpareStatus:
+        """Return the session as an entry of `NodeStatus.spares`."""
+        return SpareStatus(
+            session=self.id,
+            pid=self.pid,
+            connected=self.connected,
+            state=self.state,
+            facts=self.facts,
+            environment=self.environment,
+            following=self.following,
+            seat=self.seat,
+            gpus=self.gpus,
+        )
 
 
 class Sessions:

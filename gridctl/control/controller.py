@@ -13,8 +13,7 @@ from gridctl.control.checkpoints.manager import CheckpointManager
 from gridctl.control.fleet.freezes import relay_missed
 from gridctl.control.fleet.inventory import journal_facts
 from gridctl.control.fleet.peer_probes import PeerProbes
-from gridctl.control.fleet.poll_timer import PollTimer
-from gridctl.control.fleet.poller import POLL_S
+from gridctl.control.fleet.poller import POLL_S, PollTimer
 from gridctl.control.fleet.preconnect import Preconnector
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.streams import NodeStreams

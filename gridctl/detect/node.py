@@ -18,12 +18,10 @@ from gridctl.detect.hardware.memory import Memory
 from gridctl.detect.hardware.repeats import RepeatFaults
 from gridctl.detect.hardware.stale import Stale
 from gridctl.detect.hardware.thresholds import Levels
-from gridctl.detect.liveness.heartbeat import silence_finding, unreachable_finding
+from gridctl.detect.liveness.heartbeat import NodeLiveness, silence_finding, unreachable_finding
 from gridctl.detect.liveness.holds import Holds
-from gridctl.detect.liveness.missing_gpus import MissingGpus
-from gridctl.detect.liveness.node_heartbeat import NodeLiveness
+from gridctl.detect.liveness.missing_gpus import MissingGpus, UnmonitoredGpus
 from gridctl.detect.liveness.sources import Sources
-from gridctl.detect.liveness.unmonitored import UnmonitoredGpus
 from gridctl.detect.unchanged import Shape, UnchangedSamples, Value, comparable
 from gridctl.detect.verdict import grounds, weight
 from gridctl.model.actions import stronger

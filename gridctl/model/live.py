@@ -1,4 +1,4 @@
-"""The console's view of a fleet: a row for each node and job, and incremental updates.
+"""The console's view of a fleet: a row for each node and job, incremental updates, and their sum.
 
 GET /v1/live streams one line a second: the first is complete, later ones have only the changes. Rows omit
 values that change every second and that the client can compute (the age of an answer), so an idle fleet costs
@@ -8,6 +8,7 @@ an empty line.
 from operator import attrgetter
 
 import msgspec
+from msgspec.structs import replace
 
 from gridctl.model.fleet import Spare
 from gridctl.model.runs import Run
@@ -131,3 +132,69 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spares: list[Spare] | None = None
     incidents: list[IncidentRow] | None = None
     runs: list[Run] | None = None  #: unfinished runs and the newest finished ones, with their steps
+
+
+class Picture(msgspec.Struct, frozen=True, kw_only=True):
+    """A fleet at one moment."""
+
+    t_unix_s: float = 0.0  #: by the controller's clock; 0: nothing received yet
+    health: Health | None = None
+    nodes: dict[str, NodeRow] = {}
+    jobs: list[JobRow] = []
+    spares: list[Spare] = []
+    incidents: list[IncidentRow] = []
+    runs: list[Run] = []
+
+    def updated(self, line: Live) -> "Picture":
+        """Return the state after applying an update."""
+        before = Picture() if line.whole else self
+        gone = set(line.gone)
+        changed = {row.name: row for row in line.nodes}
+        nodes = before.nodes
+        changed |= {
+            figures.name: replace(
+                row,
+                temp_c=figures.temp_c,
+                power_w=figures.power_w,
+                util_pct=figures.util_pct,
+                step_s=figures.step_s,
+            )
+            for figures in line.figures
+            if (row := nodes.get(figures.name)) is not None
+        }
+        if gone or changed:
+            nodes = nodes | changed
+            for name in gone - changed.keys():
+                nodes.pop(name, None)
+        return Picture(
+            t_unix_s=line.t_unix_s,
+            health=before.health if line.health is None else line.health,
+            nodes=nodes,
+            jobs=before.jobs if line.jobs is None else line.jobs,
+            spares=before.spares if line.spares is None else line.spares,
+            incidents=before.incidents if line.incidents is None else line.incidents,
+            runs=before.runs if line.runs is None else line.runs,
+        )
+
+
+def update_between(before: Picture | None, now: Picture) -> Live:
+    """Return the update from `before` to `now`; a complete one if `before` is None."""
+    known = before or Picture()
+    rows, figures = [], []
+    for name, row in now.nodes.items():
+        if (was := known.nodes.get(name)) is None or (was is not row and steady(was) != steady(row)):
+            rows.append(row)
+        elif was != row:
+            figures.append(Figures(name, row.temp_c, row.power_w, row.util_pct, row.step_s))
+    return Live(
+        t_unix_s=now.t_unix_s,
+        whole=before is None,
+        health=None if now.health == known.health else now.health,
+        nodes=rows,
+        figures=figures,
+        gone=[name for name in known.nodes if name not in now.nodes],
+        jobs=None if now.jobs == known.jobs else now.jobs,
+        spares=None if now.spares == known.spares else now.spares,
+        incidents=None if now.incidents == known.incidents else now.incidents,
+        runs=None if now.runs == known.runs else now.runs,
+    )

@@ -16,8 +16,7 @@ from gridctl import __version__
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.findings import SEVERITIES, WatchedNode
 from gridctl.model.fleet import Node, jobs, spares
-from gridctl.model.live import Health, IncidentRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Health, IncidentRow, Picture
 from gridctl.model.rows import job_row, node_row
 from gridctl.ports.recording.reader import Header, Recording, job_members
 from gridctl.replay.playback import Playback

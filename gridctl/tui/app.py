@@ -18,8 +18,7 @@ from textual.theme import Theme
 from textual.widgets import Input, Static
 
 from gridctl.errors import GridctlError, Refused, UsageError
-from gridctl.model.live import Live
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider

@@ -11,7 +11,7 @@ from textual.pilot import Pilot
 from textual.widgets import Input
 
 from gridctl.tui.data.navigation import Trail
-from gridctl.tui.settings.list_layouts import ListLayout, SavedLayouts
+from gridctl.tui.settings.preferences import ListLayout, SavedLayouts
 from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
 from support.console.console_world import WHOLE, World, play
 

@@ -39,10 +39,9 @@ from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.hello import build_hello
 from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.replication.snapshots import Snapshots
-from gridagent.train.report import describe
+from gridagent.train.report import build_hello, describe
 from gridagent.train.runtime import Runtime
 from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.state.inventory import RankState, StateError, digests

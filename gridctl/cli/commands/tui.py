@@ -153,8 +153,7 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     listen = _Listener(console.home, prefetch=not replay)
     from gridctl.tui.app import ConsoleApp, known_keys
     from gridctl.tui.settings.keys import keymap
-    from gridctl.tui.settings.list_layouts import SavedLayouts
-    from gridctl.tui.settings.preferences import Preferences
+    from gridctl.tui.settings.preferences import Preferences, SavedLayouts
     from gridctl.tui.settings.themes import themes
 
     gc.freeze()  # imported objects are permanent: skip them, so that collections do not delay keys

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gridctl import __version__
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import WAITING, Node, Spare, jobs, spares, state_of
-from gridctl.model.live import Health, JobRow, NodeRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Health, JobRow, NodeRow, Picture
 from gridctl.model.rows import incident_row, job_row, node_row
 
 if TYPE_CHECKING:

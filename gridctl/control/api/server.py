@@ -28,7 +28,7 @@ from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import jobs, spares
-from gridctl.model.live_state import update_between
+from gridctl.model.live import update_between
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.notices import SilenceRequest
 from gridctl.model.plans import Gate, Request

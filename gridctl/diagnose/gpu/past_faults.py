@@ -6,7 +6,7 @@ import msgspec
 
 from gridagent.signals.nvidia import canonical_pci
 from gridagent.signals.values import number
-from gridctl.diagnose.gpu.episode import MEMORY_XIDS
+from gridctl.diagnose.gpu.episodes import MEMORY_XIDS
 from gridctl.diagnose.input.fields import key_of
 from gridctl.rules.hardware import hardware
 

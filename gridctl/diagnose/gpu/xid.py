@@ -5,8 +5,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from gridagent.plural import plural
-from gridctl.diagnose.gpu.episode import MEMORY_XIDS, Group, History
-from gridctl.diagnose.gpu.episodes import Incidents
+from gridctl.diagnose.gpu.episodes import MEMORY_XIDS, Group, History, Incidents
 from gridctl.diagnose.gpu.past_faults import ANY, Past
 from gridctl.diagnose.input.timestamps import clusters
 from gridctl.model.diagnosis import Diagnosis

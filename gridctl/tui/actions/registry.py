@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
 from gridctl.model.evidence import EvidenceRequest
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Picture
 from gridctl.model.plans import Gate
 from gridctl.model.runs import ENDS, IncidentAction, Run
 

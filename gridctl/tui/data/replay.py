@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
-from gridctl.model.live import Live
-from gridctl.model.live_state import Picture, update_between
+from gridctl.model.live import Live, Picture, update_between
 from gridctl.tui.data.times import utc
 
 if TYPE_CHECKING:  # imports all of detection, which only a replay needs

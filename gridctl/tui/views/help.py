@@ -7,7 +7,7 @@ from textual.binding import ActiveBinding
 from gridctl.tui.views.base import View
 from gridctl.tui.views.detail import Heading, PageView
 from gridctl.tui.widgets.status_bar import key_word
-from gridctl.tui.widgets.wrapping import hanging
+from gridctl.tui.widgets.text import hanging
 from gridctl.visible import visible
 
 _LEGEND = """\

@@ -8,8 +8,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.live import IncidentRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import IncidentRow, Picture
 from gridctl.model.runs import Incident, Run
 from gridctl.tui.data.times import clock, day, format_duration, moment
 from gridctl.tui.views.base import Change, Subject

@@ -8,10 +8,9 @@ from textual.app import ComposeResult
 
 from gridctl.errors import UsageError
 from gridctl.model.filter.parser import Where, parse
-from gridctl.model.live import IncidentRow, NodeRow, steady
-from gridctl.model.live_state import Picture
+from gridctl.model.live import IncidentRow, NodeRow, Picture, steady
 from gridctl.model.runs import ENDS, Run
-from gridctl.tui.settings.list_layouts import ListLayout
+from gridctl.tui.settings.preferences import ListLayout
 from gridctl.tui.views import columns
 from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.widgets.filtering import Search

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 from textual.content import Content
 
-from gridctl.model.live import LETTERS, NodeRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import LETTERS, NodeRow, Picture
 from gridctl.model.runs import Incident
 from gridctl.tui.data.series import EVERY_S, FIGURES, GPUS_MAX, KEPT, NodeFigures
 from gridctl.tui.data.times import clock, format_duration
@@ -19,8 +18,7 @@ from gridctl.tui.views.detail import Heading, PageView, dimmed
 from gridctl.tui.views.incident import evidence_lines
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.plotting import sparkline
-from gridctl.tui.widgets.text import fitted, short
-from gridctl.tui.widgets.wrapping import table
+from gridctl.tui.widgets.text import fitted, short, table
 
 if TYPE_CHECKING:
     from gridctl.assess.outlook import NodeRisk

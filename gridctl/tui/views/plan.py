@@ -6,7 +6,7 @@ from typing import Any
 from gridagent.plural import plural
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import ENDS, Run, StepRun
-from gridctl.tui.widgets.wrapping import hanging, table
+from gridctl.tui.widgets.text import hanging, table
 from gridctl.visible import visible
 
 #: The mark of each step state, shown beside the state's name.

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from gridctl.errors import GridctlError
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Picture
 from gridctl.model.policy import Policy
 from gridctl.tui.views.base import Change
 from gridctl.tui.views.lists import ListView

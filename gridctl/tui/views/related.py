@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable
 
-from gridctl.model.live import IncidentRow, NodeRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import IncidentRow, NodeRow, Picture
 from gridctl.tui.views.base import Subject
 
 

@@ -8,10 +8,8 @@ from operator import attrgetter
 from textual.keys import format_key
 
 from gridagent.plural import plural
-from gridctl.model.live import LETTERS
-from gridctl.model.live_state import Picture
-from gridctl.tui.widgets.text import short
-from gridctl.tui.widgets.wrapping import hanging
+from gridctl.model.live import LETTERS, Picture
+from gridctl.tui.widgets.text import hanging, short
 from gridctl.visible import visible
 
 #: The most lines that a long message may take.

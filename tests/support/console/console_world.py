@@ -14,8 +14,7 @@ from gridctl.errors import NoResponse
 from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.model.runs import Incident, TimelineEntry
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.settings.list_layouts import SavedLayouts
-from gridctl.tui.settings.preferences import Preferences
+from gridctl.tui.settings.preferences import Preferences, SavedLayouts
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
 

@@ -45,7 +45,7 @@ def strike(moment, step):
 def may_go(session):
     if session.epoch != seen["generation"]:
         seen.update(generation=session.epoch, until=session.step + WATCHED_STEPS)
-    leader, wanted = session.shadows.leader, FOLDER / f"wanted-{session.step}"
+    leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
     if session.attention or (leader and not leader.settled.is_set()):
         wanted.touch()
     limit = words("limit")

@@ -2,8 +2,7 @@
 
 import pytest
 
-from gridctl.model.live import IncidentRow, JobRow, NodeRow
-from gridctl.model.live_state import Picture
+from gridctl.model.live import IncidentRow, JobRow, NodeRow, Picture
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.related import related

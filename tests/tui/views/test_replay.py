@@ -14,7 +14,7 @@ from textual.widgets import Input
 
 from gridctl.config import detect_policy
 from gridctl.errors import ConfigError, UsageError
-from gridctl.model.live_state import Picture
+from gridctl.model.live import Picture
 from gridctl.model.policy import Policy
 from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback

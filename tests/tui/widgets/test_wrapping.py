@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.tui.widgets.wrapping import hanging, table
+from gridctl.tui.widgets.text import hanging, table
 
 
 @given(st.text("ab ", max_size=30), st.text("abc -", max_size=200), st.integers(1, 120))

@@ -14,7 +14,8 @@ from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines,
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import lines_of, mentions
 from gridctl.model.diagnosis import InputText
-from gridctl.rules.rulings import clean, diagnosis_for_rule, limits, rules
+from gridctl.rules.cluster import limits, rules
+from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 
 RECORDS = [{"t": 1, "a": 5}, {"t": 2, "a": 6}]
 LINES = "\n".join(json.dumps(record) for record in RECORDS)

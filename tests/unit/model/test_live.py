@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from gridagent.wire import NodeStatus, RankStatus
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, Sample, jobs
-from gridctl.model.live import Health, JobRow, Live, NodeRow
-from gridctl.model.live_state import Picture, update_between
+from gridctl.model.live import Health, JobRow, Live, NodeRow, Picture, update_between
 from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.runs import Incident
 
