@@ -59,8 +59,6 @@ MARK_AGE_S_MAX = 7 * 86400.0
 #: Session ids become file names.
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
-AskHandler = Callable[[Session, Ask], Awaitable[Any]]
-
 
 class Session:
     """One training process or parked spare."""
@@ -138,6 +136,9 @@ class Session:
             seat=self.seat,
             gpus=self.gpus,
         )
+
+
+AskHandler = Callable[[Session, Ask], Awaitable[Any]]
 
 
 class Sessions:

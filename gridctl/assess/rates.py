@@ -10,8 +10,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from gridctl.assess.costs import After, Priors, Repeat, priors, read_data_file
+from gridctl.assess.costs import After, Priors, Repeat, priors
 from gridctl.errors import ConfigError
+from gridctl.package_data import package_text
 from gridctl.rules.tables import parse_table
 
 HOURS_PER_YEAR = 8766.0
@@ -165,8 +166,12 @@ def _quantile(shape: float, p: float) -> float:
 
 def tables() -> Tables:
     """Return the built-in tables. Raises `ConfigError` if they contradict each other."""
-    classes = {row.name: row for row in parse_table(read_data_file("classes.tsv"), FaultClass, "classes.tsv")}
-    signals = {row.kind: row for row in parse_table(read_data_file("signals.tsv"), Signal, "signals.tsv")}
+    classes = {
+        row.name: row for row in parse_table(package_text("assess/classes.tsv"), FaultClass, "classes.tsv")
+    }
+    signals = {
+        row.kind: row for row in parse_table(package_text("assess/signals.tsv"), Signal, "signals.tsv")
+    }
     return checked(Tables(priors=priors(), classes=classes, signals=signals))
 
 

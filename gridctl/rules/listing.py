@@ -7,11 +7,12 @@ import msgspec
 from gridagent.plural import plural
 from gridctl.package_data import package_text
 from gridctl.rules.classify import EVENT_NUMBERS, NVLINK5
-from gridctl.rules.hardware import Rule, hardware
+from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import (
     DetectPolicy,
     LevelRow,
     PolicyRow,
+    Rule,
     SourceRow,
     builtin,
     parse_table,

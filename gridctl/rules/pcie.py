@@ -15,11 +15,14 @@ class ErrorSources:
         """Return the address of the device that a line is about."""
         port = host, line.pci
         if line.says == "report":
-            self._sources.pop(port, None)
-            if line.source != line.pci and len(self._sources) < _PORTS_MAX:
+            if port in self._sources or (line.source != line.pci and len(self._sources) < _PORTS_MAX):
                 self._sources[port] = line.source
             return line.source
         return self._sources.get(port, line.pci) if line.says in ("failed", "recovered") else line.pci
+
+    def is_port(self, pci: str, host: str = "") -> bool:
+        """Return whether the device at this address has reported another one's error."""
+        return (host, pci) in self._sources
 
 
 def uncorrected_rule(*, gpu: bool, outcome: str, serious: bool) -> str:

@@ -155,7 +155,7 @@ class _ClientConnection:
                 found.unread.append(f"{tier}: {error}")
             else:
                 found.copies.extend(stock.copies())
-                found.invalid_manifests.extend(stock.invalid_manifests.values())
+                found.flaws.extend(stock.invalid_manifests.values())
         return found
 
     @_verb

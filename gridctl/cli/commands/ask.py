@@ -76,7 +76,7 @@ def ask(
         present(listing(known.values(), QUESTIONS, ""), output)
         return
     if question not in known:
-        raise UsageError(f"unknown query {question!a}; `gridctl ask` lists them")
+        raise UsageError(f"unknown question {question!a}; `gridctl ask` lists them")
     found, scope = known[question], parse_options(since, until, where, by.value if by else "")
     history = open_history(Console.of(context).home)
     sql = compose(history, found, scope, load_policy(console.home))

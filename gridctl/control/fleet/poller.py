@@ -1,4 +1,4 @@
-"""Poll every node's status: regularly, with backoff while it is unreachable, and at once for a blocked job."""
+"""Poll every node's status: regularly, with backoff if it is unreachable, and at once for a blocked job."""
 
 import asyncio
 import contextlib

@@ -42,7 +42,7 @@ class SlurmManager:
         self._next_poll_s, self._last_error = 0.0, ""
 
     async def handle(self, verb: str, request: SlurmRequest) -> tuple[Any, str]:
-        """Return a list or a change's description, and `Slurm.fallback_reason`. Raises `Refused` or `ConfigError`."""
+        """Return a list or a change, and `Slurm.fallback_reason`. Raises `Refused` or `ConfigError`."""
         slurm = self.slurm()
         try:
             if verb in LISTS:

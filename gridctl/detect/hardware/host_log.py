@@ -94,7 +94,7 @@ class HostLog:
         if not isinstance(found, Finding) or found.kind != "gpu_lost" or found.rule.endswith("+site"):
             return found
         for pci, (at_unix_s, text) in self._links.items():
-            own = pci[:-2] == found.pci[:-2] or pci in self._sources
+            own = pci[:-2] == found.pci[:-2] or self._sources.is_port(pci)
             if own and 0 <= found.t_unix_s - at_unix_s <= self._window_s:
                 row = hardware().rules["gpu_lost.pcie_first"]
                 why = [*found.why, f"{row.meaning}: {text[:_TEXT_CHARS_MAX]!r}"]

@@ -230,7 +230,9 @@ def _swap_decision(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
         severity="critical",
         action=RECOVER,
         when="now",
-        why=[f"{job.name} is stalled at step {job.step}, waiting for rank{'s' * (',' in ranks)} {ranks}"],
+        why=[
+            f"{job.name} is stalled at step {job.step}, waiting for {'ranks' if dead[1:] else 'rank'} {ranks}"
+        ],
         rule=RULE,
         decision="swap_now",
         rules=[RULE],

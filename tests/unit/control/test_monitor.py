@@ -191,7 +191,7 @@ def test_two_ranks_that_die_on_one_node_are_both_reported(watching: Watching) ->
         True
     ] * 2
     assert [decision.why for decision in watching.proposed] == [
-        ["lm is stalled at step 50, waiting for rank 1, 2"]
+        ["lm is stalled at step 50, waiting for ranks 1, 2"]
     ]
 
 
