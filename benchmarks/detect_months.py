@@ -135,7 +135,7 @@ def by_class(score: Score) -> list[str]:
 def forecasts(outcomes: list[Outcome]) -> list[str]:
     """Return a row for each class with faults, comparing the daily forecasts with the base rate."""
     lines = [
-        "| class | forecasts | faults | Brier | of the base rate | skill | verdict |",
+        "| class | forecasts | faults | Brier | Brier of the base rate | skill | verdict |",
         "|---|---|---|---|---|---|---|",
     ]
     for its in skills(outcomes):
@@ -145,7 +145,8 @@ def forecasts(outcomes: list[Outcome]) -> list[str]:
             lines.append(f"| {its.name} | {its.forecasts} | {its.events} | {scores} | {its.verdict} |")
     bins = skills([msgspec.structs.replace(o, name="") for o in outcomes])[0].calibration if outcomes else []
     said = [f"{one.p_mean:.2g} predicted, {one.happened:.2g} observed ({one.forecasts})" for one in bins]
-    return [*lines, "", f"Calibration of all one-day forecasts: {'; '.join(said)}."]
+    heading = "Calibration of all next-day forecasts (number of forecasts in brackets)"
+    return [*lines, "", f"{heading}: {'; '.join(said)}."]
 
 
 def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -> list[str]:
@@ -157,12 +158,12 @@ def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -
         "",
         *by_class(score),
         "",
-        f"* Preemptions: {row['preemptions']}, unnecessary: {row['unnecessary']}"
-        f" (at most {most} of all preemptions, with 95 % confidence).",
+        f"* Preemptions: {row['preemptions']}; unnecessary: {row['unnecessary']}"
+        f" (with 95 % confidence, at most {most} of all preemptions).",
         f"* Unnecessary preemptions per node-month: {row['unnecessary']} / {row['node_months']:.1f}.",
-        f"* Slowest detection of a decisive fault, from a log line: {row['streamed_decisive_max_s']} s;"
-        f" from metrics or silence: {row['polled_decisive_max_s'] or 0:.1f} s.",
-        f"* Unmonitored node time: {100 * (row['blind_share'] or 0):.3f} %.",
+        f"* Longest delay for a decisive fault: {row['streamed_decisive_max_s']} s if detected from a log"
+        f" line; {row['polled_decisive_max_s'] or 0:.1f} s if detected from values or silence.",
+        f"* Unmonitored share of node-time: {100 * (row['blind_share'] or 0):.3f} %.",
         "",
         *forecasts(outcomes),
     ]

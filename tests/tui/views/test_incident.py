@@ -82,7 +82,7 @@ def test_missing_parts_are_stated() -> None:
         **{**{name: getattr(bare, name) for name in bare.__struct_fields__}, "findings": [FINDING]}
     )
     text = "\n".join(incident_lines(due, Picture()))
-    assert "takes away the GPU's error counters" in text
+    assert "discards the GPU's error counters" in text
     assert "gridctl reset plan n2 --gpu 1" in text
 
 
