@@ -1,39 +1,39 @@
 """Explores every interleaving of a handover. In tests/: `python -m support.protocol.model --faults 2`.
 
-The world: a chair, its members, one FIFO channel each way per member (they are TCP), the chair's record
-file, and training in the abstract. A rank's training thread stands before step S - 1 < S and either
-begins S or is held; a step is done when all ranks of one epoch have begun it (the collective), so
-"nobody begins S in two epochs" is stronger than "no step is done in two epochs".
+The model: a coordinator, its members, one FIFO channel each way per member (they are TCP), the coordinator's
+record file, and abstract training. A rank's training thread starts before step S and either begins S or is
+held. A step is done when all ranks of one generation have begun it (the collective), so "no ranks begin S
+in two generations" is stronger than "no step is done in two generations".
 
-Free in any order: every delivery, every step of a training thread, the end of a disk write, capture,
-restore and gather, and every deadline, as early as it likes. One fault of the budget each: a process
-dies; a channel breaks (what was in flight arrives up to any point, then both ends see Lost); a message is
-delivered and a copy of it again at any later time; the operator cancels; capture, restore or gather
-fails; a restored digest differs; the driver refuses; a *hard* deadline fires while its chair would still
-have answered (a stalled process). A chair that is killed while it writes leaves the record or not.
+These moves are free and happen in any order: every delivery, every step of a training thread, the end of a
+disk write, capture, restore and gather, and every deadline, however early. Each of these costs one fault:
+a process dies; a channel breaks (messages in flight arrive up to any point, then both ends see Lost); a
+message is delivered again at any later time; the operator cancels; capture, restore or gather fails; a
+restored digest differs; the driver refuses; a *hard* deadline fires although the coordinator would still
+have answered (a stalled process). A coordinator killed while writing may or may not leave the record.
 
-Not faults here: agents and the controller, because neither is a party; their death reaches no machine.
-A process that was killed never comes back under the same hand-over id. What restarts is the reader of
-the records: `fold_records` over the file must agree with what the processes did, in every state.
+Failures of agents and the controller are not modelled: neither is a party, so no machine sees them.
+A killed process never returns under the same handover id. Only the reader of the records restarts:
+`fold_records` over the file must agree with what the processes did, in every state.
 
-Faults are explored in layers, fewest first: a world that was seen with fewer faults, or with no excuse
-for a death, is not explored again, because everything that can follow has been covered. A machine whose
-phase is final takes no event (checked for every machine met), so what is under way to it is dropped.
-Texts (reasons, findings) take no part in a world's identity: no decision depends on them but on whether
-there is one. Neither does what a machine will not read again in its phase (`READ_BEFORE`).
+Faults are explored in layers, fewest first. A state already seen with fewer faults, or with no fault that
+excuses a death, is not explored again, because all its successors are covered. A machine in a final phase
+ignores every event (checked for every machine reached), so messages in flight to it are dropped.
+Texts (reasons, findings) are not part of a state's identity: decisions depend only on whether there is one.
+Neither are attributes that a machine will not read again in its phase (`READ_BEFORE`).
 
-Lean exploration (all but `--full`) also leaves out orders that cannot matter:
+Lean exploration (the default; see `--full`) also skips orders that cannot matter:
 
-* The chair and the member in its process hear each other at once: no channel lies between them. The driver
-  hands these messages through a queue, so delays are possible; only `--full` has them.
-* A member that may stop at S does so at once: before it heard Go it answers a deadline, a loss, a refusal
-  and an Abort at S exactly as it does on the way there.
-* A machine in its final phase begins step S at once if it may: that only makes the checks stricter.
-* An abort is durable at once: without the record its reader says abort too, and that Abort is sent later
-  is as if it arrived later.
-* When the chair is final or dead, the members move one after the other, and nothing is captured, restored or
-  gathered any more: no message connects the members, the records stay as they are, and every check but the
-  last looks at one member and the records.
+* The coordinator and the member in its process receive each other's messages immediately, as no channel lies
+  between them. The driver passes these through a queue, so delays are possible; only `--full` has them.
+* A member that may stop at S does so immediately: until it receives Go, it handles a deadline, a loss, a
+  refusal and an Abort at S exactly as it does before S.
+* A machine in its final phase begins step S immediately if it may, which only makes the checks stricter.
+* An abort is durable immediately: without the record the reader also concludes abort, and an Abort sent
+  later is equivalent to one that arrives later.
+* When the coordinator is final or dead, the members move one after the other, and nothing more is captured,
+  restored or gathered: no message connects the members, the records no longer change, and every check but
+  the last involves only one member and the records.
 
 `--full` makes all these moves in all orders; a test compares the two where both are feasible.
 """
@@ -53,7 +53,7 @@ from support.protocol.world import Model, Violation, World
 
 @dataclass
 class Found:
-    """What an exploration met."""
+    """The result of an exploration."""
 
     states: int
     transitions: int
@@ -70,7 +70,7 @@ class Explorer:
         self.endings: Counter[Ending] = Counter()
 
     def explore(self, faults: int) -> Found:
-        """Raises Violation, with the way there, as soon as a rule is broken or a path does not end."""
+        """Raise Violation, with a trace, as soon as a rule is broken or a path does not end."""
         layer: list[tuple[World, World | None]] = [(self.model.start, None)]
         for left in range(faults, -1, -1):
             following: list[tuple[World, World | None]] = []
@@ -97,7 +97,7 @@ class Explorer:
     def _walk(
         self, start: World, parent: World | None, later: list[tuple[World, World | None]] | None
     ) -> None:
-        """Depth first over the moves that cost nothing; what a fault leads to is for `later`."""
+        """Walk the free moves depth first, and collect the results of faults in `later`."""
         self.came_from[start] = parent
         path: list[tuple[World, Iterator[World]]] = [(start, self._free(start, later))]
         on_path = {start}
@@ -137,7 +137,7 @@ class Explorer:
             raise (violation if violation.trace else self._traced(violation, world)) from None
 
     def _traced(self, violation: Violation, world: World) -> Violation:
-        """Names every move on the way to `world` and what was being done there."""
+        """Attach the moves that lead to `world`, and the move in progress there."""
         trace = [_words(self.model.doing)]
         parent = self.came_from[world]
         while parent is not None:
@@ -159,7 +159,7 @@ def _words(label: tuple[object, ...]) -> str:
 
 
 def main() -> None:
-    """Explores from the command line and prints what it met."""
+    """Explore from the command line and print the result."""
     options = argparse.ArgumentParser(description=main.__doc__)
     options.add_argument("--survivors", type=int, default=2)
     options.add_argument("--pairs", type=int, default=1, help="sources, each with its target")

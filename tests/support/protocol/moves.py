@@ -1,4 +1,4 @@
-"""What may happen next in the world of a hand-over, for free or as a fault, and what must hold in it."""
+"""The possible next moves in a handover, with or without a fault, and the invariants."""
 
 from collections.abc import Iterator
 
@@ -25,18 +25,18 @@ from support.protocol.world import (
     World,
 )
 
-Ending = tuple[str, tuple[str, ...]]  # what the records say, then the phase of the chair and of every member
+Ending = tuple[str, tuple[str, ...]]  # the recorded outcome, then the phases of coordinator and members
 
 
 def free_moves(model: Model, world: World) -> Iterator[Step]:
-    """Everything that may happen next and is nobody's fault."""
+    """Yield every possible next move that is not a fault."""
     chair = world[0]
     if chair != DEAD:
         machine = model.machines.values[chair]
         if machine.phase == Phase.IDLE:
             yield Step(model, world, "start").to_chair(ev.Start(0))
         if machine.deadline() is not None:
-            yield Step(model, world, "deadline of the chair").to_chair(ev.Tick())
+            yield Step(model, world, "deadline of the coordinator").to_chair(ev.Tick())
         if machine._writing is not None:
             step = Step(model, world, machine._writing.kind, "is durable").append(machine._writing)
             yield step.to_chair(ev.Recorded(machine._writing))
@@ -45,7 +45,7 @@ def free_moves(model: Model, world: World) -> Iterator[Step]:
         moves = [*_deliveries(model, world, i), *_again(model, world, i), *_work(model, world, i)]
         yield from moves
         if over and moves:
-            return  # from here on the members do not meet again: one after the other is every order
+            return  # members no longer interact, so one order covers all orders
 
 
 def _deliveries(model: Model, world: World, i: int) -> Iterator[Step]:
@@ -56,13 +56,13 @@ def _deliveries(model: Model, world: World, i: int) -> Iterator[Step]:
             step = Step(model, world, "from" if up else "to", name, model.messages.values[queue[0]])
             yield step.deliver(i, step.pop(i, up), up)
     if channel & BROKEN and not channel & CHAIR_TOLD:
-        yield Step(model, world, "chair sees the end of", name).told(i, CHAIR_TOLD)
+        yield Step(model, world, "coordinator loses the channel to", name).told(i, CHAIR_TOLD)
     if channel & BROKEN and not channel & MEMBER_TOLD and mid != DEAD:
-        yield Step(model, world, name, "sees the end of the chair").told(i, MEMBER_TOLD)
+        yield Step(model, world, name, "loses the channel to the coordinator").told(i, MEMBER_TOLD)
 
 
 def _again(model: Model, world: World, i: int) -> Iterator[Step]:
-    """Second deliveries of messages that a fault made copies of."""
+    """Yield second deliveries of messages that a fault duplicated."""
     bag = model.stales.values[world[3]]
     for number, (party, up, message) in enumerate(bag):
         if party == i:
@@ -73,14 +73,14 @@ def _again(model: Model, world: World, i: int) -> Iterator[Step]:
 
 
 def _work(model: Model, world: World, i: int) -> Iterator[Step]:
-    """A process by itself: its training thread, its share of the transfer, its deadlines."""
+    """Yield a process's local moves: its training thread, its share of the transfer, its deadlines."""
     name = model.parties[i].id
     mid, down, _, channel, flags, epoch = model.processes.values[world[4 + i]]
     if mid == DEAD:
         return
     machine = model.machines.values[mid]
     if model.free_to_train(i, flags, epoch) and not flags & BEGUN:
-        yield Step(model, world, name, "begins S in epoch", epoch).flag(i, BEGUN)
+        yield Step(model, world, name, "begins S in generation", epoch).flag(i, BEGUN)
     if flags & STOP and machine.phase in (Phase.ARMED, Phase.GO):
         yield Step(model, world, name, "reaches S").reach(i)
     if flags & CAPTURING and not flags & CAPTURED:
@@ -101,7 +101,7 @@ def _work(model: Model, world: World, i: int) -> Iterator[Step]:
 
 
 def _hard(machine: Member) -> bool:
-    """Does this deadline end the process? It is set so late that the chair's own has long fired."""
+    """Return whether this deadline ends the process. It is set well after the coordinator's."""
     return machine.phase >= (Phase.COMMITTED if machine.me.role == TARGET else Phase.PREPARED)
 
 
@@ -142,7 +142,7 @@ def _deaths(model: Model, world: World, i: int) -> Iterator[Step]:
 
 def _copies(model: Model, world: World, i: int) -> Iterator[Step]:
     if i == 0:
-        return  # its messages never leave the chair's process
+        return  # its messages never leave the coordinator's process
     _, down, ups, _, _, _ = model.processes.values[world[4 + i]]
     for up, queue in ((True, ups), (False, down)):
         if queue:
@@ -172,7 +172,7 @@ def _failures(model: Model, world: World, i: int) -> Iterator[Step]:
 
 
 def check(model: Model, world: World) -> None:
-    """What must hold in every world."""
+    """Check the invariants that must hold in every state."""
     told = model.fold(world[1]).epoch
     begun: set[int] = set()
     owned: list[int] = []
@@ -183,22 +183,22 @@ def check(model: Model, world: World) -> None:
         if mid != DEAD and model.free_to_train(i, flags, epoch):
             owned.append(party.rank)
             if epoch != told:
-                raise Violation(f"{party.id} may train in e+{epoch}, the records say epoch {told}")
+                raise Violation(f"{party.id} may train in e+{epoch}, the records say generation {told}")
     if len(begun) > 1:
-        raise Violation(f"step S was begun in epochs {sorted(begun)}")
+        raise Violation(f"step S was begun in generations {sorted(begun)}")
     if begun and begun != {told}:
-        raise Violation(f"step S was begun in e+{begun.pop()}, the records say epoch {told}")
+        raise Violation(f"step S was begun in e+{begun.pop()}, the records say generation {told}")
     if len(set(owned)) != len(owned):
         raise Violation(f"two processes may train one rank: {owned}")
 
 
 def ending(model: Model, world: World) -> Ending:
-    """Where a path ended: nothing can happen any more, so every living machine must be through."""
+    """Return how a path ended, and check that every living machine has finished."""
     report = model.fold(world[1])
     members = {2: model.old, 1: model.new, 0: model.old}.get(report.epoch, [])
     processes = [model.processes.values[number] for number in world[4:]]
     if world[0] != DEAD and not model.final[world[0]]:
-        raise Violation(f"the chair is stuck in {model.machines.values[world[0]].phase.name}")
+        raise Violation(f"the coordinator is stuck in {model.machines.values[world[0]].phase.name}")
     for party, (mid, _, _, _, flags, _) in zip(model.parties, processes, strict=True):
         if mid != DEAD and not model.final[mid]:
             raise Violation(f"{party.id} is stuck in {model.machines.values[mid].phase.name}")
@@ -206,7 +206,7 @@ def ending(model: Model, world: World) -> Ending:
             raise Violation(f"{party.id} keeps what it restored, although the outcome is {report.outcome}")
     late = [model.parties[i].id for i in members if not processes[i][4] & BEGUN]
     if late and all(processes[i][0] != DEAD for i in members):
-        raise Violation(f"all members of epoch {report.epoch} live, but {late} never begin S")
+        raise Violation(f"all members of generation {report.epoch} live, but {late} never begin S")
     mids = [world[0], *(process[0] for process in processes)]
     phases = ["DEAD" if mid == DEAD else model.machines.values[mid].phase.name for mid in mids]
     return report.outcome, tuple(phases)

@@ -1,6 +1,6 @@
-"""The world of one hand-over, and what one step does to it. `model.py` explores it.
+"""The state ("world") of one handover and its transitions. `model.py` explores it.
 
-A world is a tuple of small numbers, because millions of them are compared and kept: every machine state,
+A state is a tuple of small numbers, because millions of them are compared and kept: every machine state,
 message, process and record file is stored once in a table.
 """
 
@@ -20,22 +20,22 @@ DEAD = -1  # in place of a machine: its process is gone
 BOUNDARY = 1
 ANNOUNCED = {ms.Abort: "abort", ms.Commit: "commit", ms.Run: "run", ms.Return: "return", ms.Dead: "dead"}
 
-UNREAD = {"plan", "me", "found", "_alone"}  # constant, or of influence on texts only
+UNREAD = {"plan", "me", "found", "_coordinator_lost"}  # constant, or affecting only texts
 READ_BEFORE = {  # attributes that no decision reads once the machine's phase is that far
     Phase.GO: {"_armed"},
-    Phase.PREPARED: {"_standing", "_cut_due_s"},
+    Phase.PREPARED: {"_at_boundary", "_cut_due_s"},
     Phase.DECIDED: {"_captured", "_restored", "_moved"},
     Phase.ENDING: {"_ready", "reason", "_lost"},
 }
 
-World = tuple[int, ...]  # chair, disk, excused, stale, then one process each; all but `excused` are interned
+World = tuple[int, ...]  # coordinator, disk, excused, stale, then the processes; all but `excused` interned
 Process = tuple[
     int, tuple[int, ...], tuple[int, ...], int, int, int
 ]  # machine, down, up, channel, flags, epoch
 
 
 class Violation(Exception):
-    """An invariant does not hold; `trace` is the way there."""
+    """An invariant does not hold; `trace` lists the moves that led there."""
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
@@ -43,7 +43,7 @@ class Violation(Exception):
 
 
 def plan_of(survivors: int, pairs: int) -> Plan:
-    """`survivors` ranks stay (the first hosts the chair), `pairs` ranks move."""
+    """Return a plan in which `survivors` ranks stay (the first hosts the coordinator) and `pairs` move."""
     ranks = range(survivors + pairs)
     members = [Party(SURVIVOR if rank < survivors else SOURCE, rank) for rank in ranks]
     members += [Party(TARGET, rank) for rank in ranks[survivors:]]
@@ -67,7 +67,7 @@ def _identity(value: Any) -> Any:
 
 
 class Table:
-    """Numbers for values: equal values, equal numbers."""
+    """Interns values: equal values get equal numbers."""
 
     def __init__(self) -> None:
         self.values: list[Any] = []
@@ -81,7 +81,7 @@ class Table:
 
 
 class Model:
-    """All worlds of one plan. `chair` and `member` may be broken on purpose."""
+    """All states of one plan. Tests may pass deliberately broken state machines."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class Model:
         return number
 
     def take(self, mid: int, event: Any) -> tuple[int, list[ev.Effect]]:
-        """What machine `mid` becomes and wants by `event`; every transition is computed once."""
+        """Return the next state and the effects of machine `mid` for `event`, cached."""
         known = self.effects.get((mid, event))
         if known is None:
             machine = copy.copy(self.machines.values[mid])
@@ -149,7 +149,7 @@ class Model:
         return not flags & STOP and (epoch > 0 or self.parties[i].role != TARGET)
 
     def is_still(self, i: int, number: int) -> bool:
-        """Has process `i` no move that lean exploration makes at once?"""
+        """Return whether process `i` has no move that lean exploration makes immediately."""
         if number not in self.still:
             mid, down, up, _, flags, epoch = self.processes.values[number]
             machine = self.machines.values[mid]
@@ -161,7 +161,7 @@ class Model:
         return self.still[number]
 
     def trim(self, number: int, deaf: bool) -> int:
-        """The process without what is under way to somebody who will never take it."""
+        """Return the process without the messages that their recipient will never read."""
         if (number, deaf) not in self.trimmed:
             mid, down, up, channel, flags, epoch = self.processes.values[number]
             if deaf or channel & CHAIR_TOLD:
@@ -175,7 +175,7 @@ class Model:
         return self.trimmed[number, deaf]
 
     def fold(self, disk: int) -> ms.Report:
-        """What a reader of the record file would say."""
+        """Return the outcome according to the record file."""
         if disk not in self.folds:
             self.folds[disk] = ms.fold_records(self.disks.values[disk], 0)
         return self.folds[disk]
@@ -220,7 +220,7 @@ class Step:
         return True
 
     def deliver(self, i: int, message: int, up: bool) -> "Step":
-        """Hands a message over that is no longer in a queue: up to the chair or down to member `i`."""
+        """Deliver a dequeued message: up to the coordinator or down to member `i`."""
         msg = self.model.messages.values[message]
         if up:
             return self.to_chair(ev.Received(msg, self.model.parties[i].id))
@@ -245,16 +245,16 @@ class Step:
         return self.to_member(i, ev.ReachedBoundary(BOUNDARY))
 
     def keep(self, bag: tuple[tuple[int, bool, int], ...]) -> None:
-        """What copies of messages are under way."""
+        """Set the duplicated messages that are in flight."""
         self.stale = self.model.stales.number(bag, bag)
 
     def excuse(self) -> "Step":
-        """From here on a member may have to die."""
+        """Allow members to die from here on."""
         self.excused = 1
         return self
 
     def told(self, i: int, who: int) -> "Step":
-        """One end of channel `i` sees that it is broken: nothing more comes out of it there."""
+        """Let one end of channel `i` see that it is broken; that end receives nothing more."""
         mid, down, ups, channel, flags, epoch = self.process(i)
         self.put(i, (mid, down, ups, channel | who, flags, epoch))
         name = self.model.parties[i].id
@@ -284,7 +284,7 @@ class Step:
                 case ev.Finished(report):
                     told, kept = report, self.model.fold(self.disk)
                     if (told.outcome, told.epoch, told.owners) != (kept.outcome, kept.epoch, kept.owners):
-                        raise Violation(f"the chair reports {told.outcome}, its records say {kept.outcome}")
+                        raise Violation(f"coordinator reports {told.outcome}, records say {kept.outcome}")
         return self
 
     def _announced(self, msg: ms.Message) -> None:
@@ -296,7 +296,7 @@ class Step:
             raise Violation(f"{type(msg).__name__} was sent after the outcome")
 
     def append(self, entry: ms.Entry) -> "Step":
-        """The disk has it."""
+        """Make a record durable."""
         entries = (*self.model.disks.values[self.disk], entry)
         kinds = [e.kind for e in entries]
         if sum(k in ("abort", "commit") for k in kinds) > 1 or len(kinds) > 2:
@@ -327,7 +327,7 @@ class Step:
         return self.kill(i) if die else self
 
     def _act(self, i: int, effect: ev.Effect, flags: int, epoch: int) -> tuple[int, int]:
-        """What the driver does: an effect changes what the training thread may do."""
+        """Apply an effect as the driver would: it changes what the training thread may do."""
         target = self.model.parties[i].role == TARGET
         held = bool(flags & STOP) and not flags & BEGUN
         match effect:
@@ -350,7 +350,7 @@ class Step:
             case ev.Discard() if epoch == 0:
                 return flags & ~GOOD, epoch
         raise Violation(
-            f"{self.model.parties[i].id}: {effect} at the wrong time (flags {flags:b}, epoch {epoch})"
+            f"{self.model.parties[i].id}: {effect} at the wrong time (flags {flags:b}, generation {epoch})"
         )
 
     def break_channel(self, i: int) -> "Step":
@@ -359,7 +359,7 @@ class Step:
         return self
 
     def kill(self, i: int) -> "Step":
-        """The process ends; what it sent may still arrive. Process 0 takes the chair with it."""
+        """End the process; what it sent may still arrive. Process 0 hosts the coordinator."""
         if i == 0:
             self.chair = DEAD
             for other in range(1, len(self.ids)):

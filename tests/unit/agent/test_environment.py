@@ -1,4 +1,4 @@
-"""Variables of a training process: what goes along to a spare, and what is told of the rest."""
+"""Environment variables of a training process: which are carried to a spare, and which are digested."""
 
 import json
 import os
@@ -17,7 +17,7 @@ OWN = {
     "TORCHELASTIC_RUN_ID": "x", "GRIDAGENT_JOB": "lm", "WANDB_RUN_ID": "r", "PYTHONPATH": "/p",
     "https_proxy": "http://p", "INVOCATION_ID": "9", "_": "/usr/bin/env", "BASH_FUNC_module%%": "() { :; }",
 }  # fmt: skip
-#: What may change a result, and what is easily taken for something else.
+#: Variables that may change a result, including ones easily mistaken for host-specific.
 WEIGHS = (
     "LOSS_SCALE", "OMP_NUM_THREADS", "MKL_CBWR", "NCCL_ALGO", "TORCH_LOGS", "CUBLAS_WORKSPACE_CONFIG",
     "PYTORCH_CUDA_ALLOC_CONF", "NVIDIA_TF32_OVERRIDE", "PYTHONHASHSEED", "LD_PRELOAD", "TEMP", "USE_CACHE",
@@ -27,7 +27,7 @@ WEIGHS = (
 
 
 @pytest.mark.parametrize("name", WEIGHS)
-def test_what_may_matter_is_told_and_a_changed_value_is_seen(name: str) -> None:
+def test_a_relevant_variable_is_digested_and_a_changed_value_is_detected(name: str) -> None:
     here, there = variable_digests({**OWN, name: "1"}), variable_digests({**OWN, name: "2"})
     assert here is not None
     assert there is not None
@@ -37,23 +37,23 @@ def test_what_may_matter_is_told_and_a_changed_value_is_seen(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OWN)
-def test_what_is_a_hosts_own_is_not_told(name: str) -> None:
+def test_a_host_specific_variable_is_not_digested(name: str) -> None:
     assert variable_digests({name: OWN[name]}) == {}
 
 
 SECRETS = {"MY_API_KEY": "hush-1", "HF_TOKEN": "hush-2", "DATABASE_URL": "postgres://u:hush-3@db/x"}
 
 
-def test_no_digest_of_a_secret_is_told_but_how_many_there_are() -> None:
+def test_secrets_are_counted_but_not_digested() -> None:
     environ = {**OWN, **SECRETS, "LOSS_SCALE": "0.7"}
     assert (variable_digests(environ) or {}).keys() == {"LOSS_SCALE"}
     assert count_withheld(environ) == len(SECRETS)
     assert count_withheld({"XAUTHORITY": "/x", "SSH_AUTH_SOCK": "/s"}) == 0, (
-        "of a login, which no script computes with"
+        "login variables do not affect a script's results"
     )
 
 
-def test_what_is_told_is_small_ascii_and_without_values() -> None:
+def test_digests_are_small_ascii_and_hold_no_values() -> None:
     odd = {"A\x1b[2J\n": "0.7", "B\udcff": "\udcfe", "C" * 9999: "0.7"}
     found = variable_digests(odd)
     assert found is not None
@@ -66,13 +66,13 @@ def test_what_is_told_is_small_ascii_and_without_values() -> None:
     assert len(variable_digests(dict(list(many.items())[1:])) or {}) == DIGESTS_MAX
 
 
-def test_what_a_process_reads_only_as_it_starts_is_not_carried() -> None:
+def test_variables_read_only_at_process_start_are_not_carried() -> None:
     assert carried_variables({"PYTHONHASHSEED": "1", "OMP_DYNAMIC": "1", "OMP_NUM_THREADS": "1"}, ["*"]) == {
         "OMP_NUM_THREADS": "1"
     }
 
 
-def test_what_gridagent_reads_of_a_job_is_carried() -> None:
+def test_gridagents_job_settings_are_carried() -> None:
     kept = {"GRIDAGENT_HOLD_S": "60", "GRIDAGENT_CUDA_INNER": "gloo"}
     assert carried_variables({**kept, "GRIDAGENT_SOCKET": "/s", "GRIDAGENT_DAMAGE": "bit"}, []) == kept
 
@@ -80,7 +80,7 @@ def test_what_gridagent_reads_of_a_job_is_carried() -> None:
 def test_a_script_cannot_change_what_its_process_was_started_with() -> None:
     script = (
         "import json, os; os.environ['LOSS_SCALE'] = '1'; os.environ['LATER'] = '1'\n"
-        "from gridagent.environment import started_with; print(json.dumps(started_with()))"
+        "from gridagent.environment import initial_environment; print(json.dumps(initial_environment()))"
     )
     environ = {**os.environ, "LOSS_SCALE": "0.7"}
     done = subprocess.run([sys.executable, "-c", script], env=environ, capture_output=True, check=True)
@@ -97,14 +97,16 @@ from gridagent.train.context import CONTEXT
 first = CONTEXT.environment
 launch = wire.LaunchSpec(job="lm", rank=1, world_size=3, argv=["python", sys.argv[1]], cwd="/",
                          env={"MYJOB_LR": "2", "GRIDAGENT_CUDA_INNER": "gloo"})
-park.become(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
+park.run_as_rank(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
 now = CONTEXT.environment
 assert first.keys() ^ now.keys() == {"MYJOB_LR"}, (first, now)
 assert first["LOSS_SCALE"] == now["LOSS_SCALE"]
 """
 
 
-def test_a_spare_tells_what_its_script_finds_and_forgets_what_is_a_jobs(tmp_path: os.PathLike[str]) -> None:
+def test_a_spare_reports_its_scripts_environment_and_drops_its_own_job_settings(
+    tmp_path: os.PathLike[str],
+) -> None:
     script = os.path.join(tmp_path, "script.py")
     with open(script, "w", encoding="utf-8") as file:
         file.write("import os\nprint({k: v for k, v in os.environ.items() if k[:5] in ('GRIDA', 'MYJOB')})\n")
@@ -115,4 +117,4 @@ def test_a_spare_tells_what_its_script_finds_and_forgets_what_is_a_jobs(tmp_path
     assert done.returncode == 0, done.stderr
     assert "'MYJOB_LR': '2'" in done.stdout
     assert "'GRIDAGENT_CUDA_INNER': 'gloo'" in done.stdout
-    assert "GRIDAGENT_HOLD_S" not in done.stdout, "a moved rank holds a void step as its job does"
+    assert "GRIDAGENT_HOLD_S" not in done.stdout, "a moved rank uses its job's hold time"

@@ -1,4 +1,4 @@
-"""What a collection gathers: bounded, hashed, without secrets, whatever the node lacks or says."""
+"""Evidence collection is bounded, hashed and redacted, whatever the node lacks or outputs."""
 
 import gzip
 import hashlib
@@ -27,7 +27,7 @@ HIDDEN = "hunter2zz"
 
 @pytest.fixture
 def order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Order]:
-    """An order for a node without any tool; its files lie below `tmp_path`."""
+    """Make orders for a node without any tools, whose files are under `tmp_path`."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin" / "python"))
     for folder in ("bin", "dev", "var/log", "spool"):
@@ -59,7 +59,7 @@ def program(tmp_path: Path, name: str, body: str) -> None:
 
 
 def unpacked(order: Order, outcome: Outcome) -> dict[str, bytes]:
-    """The archive's files, once every digest was found to be right."""
+    """Verify every digest and return the archive's files."""
     assert outcome.error == ""
     packed = (Path(order.folder) / f"{order.id}.tar.gz").read_bytes()
     assert (len(packed), hashlib.sha256(packed).hexdigest()) == (outcome.bytes, outcome.sha256)
@@ -121,7 +121,7 @@ def test_logs_spool_and_devices(tmp_path: Path, order: Callable[..., Order]) -> 
     assert HIDDEN.encode() not in b"".join(found.values())
 
 
-def test_the_end_of_a_kernel_log_file_where_the_ring_may_not_be_read(
+def test_the_tail_of_a_kernel_log_file_replaces_an_unreadable_ring_buffer(
     tmp_path: Path, order: Callable[..., Order], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(collect, "LOG_BYTES", 64)
@@ -129,7 +129,7 @@ def test_the_end_of_a_kernel_log_file_where_the_ring_may_not_be_read(
     asked = order()
     outcome = gather(asked)
     assert unpacked(asked, outcome)["kernel.log"].splitlines()[-1] == b"kernel: line 0099"
-    assert "cut: the last 64 of" in notes(outcome)["kernel.log"]
+    assert "truncated to the last 64 of" in notes(outcome)["kernel.log"]
 
 
 def test_a_rank_has_its_stacks_and_its_flight_recorder(tmp_path: Path, order: Callable[..., Order]) -> None:
@@ -160,7 +160,7 @@ def test_a_rank_has_its_stacks_and_its_flight_recorder(tmp_path: Path, order: Ca
     assert HIDDEN.encode() not in b"".join(found.values())
 
 
-def test_a_jobs_name_leads_nowhere_in_the_archive(order: Callable[..., Order]) -> None:
+def test_a_job_name_cannot_escape_the_archive(order: Callable[..., Order]) -> None:
     rank = RankProcess(job="../../etc/x\n", rank=0, pid=os.getpid(), state="training")
     over = RankProcess(job="j", rank=1, pid=os.getpid(), state="finished")
     asked = order(ranks=[rank, over])
@@ -168,7 +168,7 @@ def test_a_jobs_name_leads_nowhere_in_the_archive(order: Callable[..., Order]) -
     assert stacks == [f"stacks/.._.._etc_x_-0-{os.getpid()}.txt"]
 
 
-def test_py_spy_is_asked_without_stopping_the_process(tmp_path: Path, order: Callable[..., Order]) -> None:
+def test_py_spy_runs_without_stopping_the_process(tmp_path: Path, order: Callable[..., Order]) -> None:
     program(tmp_path, "py-spy", 'echo "frames of $@"')
     rank = RankProcess(job="j", rank=0, pid=os.getpid(), state="training")
     asked = order(ranks=[rank])
@@ -188,7 +188,7 @@ def test_programs_of_the_node(tmp_path: Path, order: Callable[..., Order]) -> No
     assert found["nvidia-bug-report.log"] == f"report\nAWS_SECRET={REDACTED}\n".encode()
 
 
-def test_a_program_that_hangs_or_floods_is_killed_and_named(
+def test_a_program_that_hangs_or_floods_is_killed_and_reported(
     tmp_path: Path, order: Callable[..., Order], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(collect, "BMC_S", 0.3)
@@ -199,8 +199,8 @@ def test_a_program_that_hangs_or_floods_is_killed_and_named(
     outcome = gather(asked)
     found, told = unpacked(asked, outcome), notes(outcome)
     assert found["bmc-events.txt"] == b"begun\n"
-    assert "did not end within" in told["bmc-events.txt"]
-    assert "told more than 100000 bytes" in told["nvidia-bug-report.log"]
+    assert "timed out after" in told["bmc-events.txt"]
+    assert "wrote more than 100000 bytes" in told["nvidia-bug-report.log"]
     assert len(found["nvidia-bug-report.log"]) == 100_000
 
 
@@ -208,7 +208,7 @@ def test_a_program_that_hangs_or_floods_is_killed_and_named(
 def test_nothing_that_a_program_starts_outlives_the_collection(
     tmp_path: Path, order: Callable[..., Order], told_to_end: bool
 ) -> None:
-    """Neither in a session of its own, nor once its parent is gone; also where the agent ends it."""
+    """Even in its own session, after its parent exits, or when the agent stops the collection."""
     python, left = sys.orig_argv[0], tmp_path / "left"
     os.mkfifo(left)
     away = f"setsid setsid sh -c 'echo $$ > {left}; exec sleep 1000' &"
@@ -228,17 +228,21 @@ def test_nothing_that_a_program_starts_outlives_the_collection(
         os.kill(pid, 0)
 
 
-def test_the_whole_has_bounds_too(tmp_path: Path, order: Callable[..., Order]) -> None:
+def test_the_collection_has_a_time_limit_and_a_size_limit(
+    tmp_path: Path, order: Callable[..., Order]
+) -> None:
     (tmp_path / "var/log/messages").write_text("kernel: a line\n" * 1000)
     late = notes(gather(order(deadline_s=0.0)))
-    assert set(late.values()) == {"left out: the whole had no time left"}
+    assert set(late.values()) == {"skipped: the collection reached its time limit"}
     asked = order(bytes_max=1000, status={"node": "n" * 986})
     outcome = gather(asked)
     assert sum(item.bytes for item in outcome.items) <= 1000
-    assert notes(outcome)["bmc-events.txt"] == "left out: the whole had no room left"
+    assert notes(outcome)["bmc-events.txt"] == "skipped: the collection reached its size limit"
 
 
-def test_one_at_a_time_leftovers_go_and_eight_archives_stay(order: Callable[..., Order]) -> None:
+def test_one_collection_at_a_time_removes_leftovers_and_keeps_eight_archives(
+    order: Callable[..., Order],
+) -> None:
     folder = Path(order().folder)
     (folder / "work-old").mkdir(parents=True)
     (folder / "old.part").touch()
@@ -247,9 +251,9 @@ def test_one_at_a_time_leftovers_go_and_eight_archives_stay(order: Callable[...,
     kept = sorted(path.name for path in folder.glob("*"))
     assert kept == [*(f"ev-{number}.tar.gz" for number in range(2, 10)), "lock"]
     (folder / "ev-y.tar.gz").mkdir()
-    assert "cannot be written" in gather(order(id="ev-y")).error
+    assert "cannot write" in gather(order(id="ev-y")).error
     (folder / "ev-y.tar.gz").rmdir()
-    assert sorted(path.name for path in folder.glob("*")) == kept, "nothing goes for one that did not come"
+    assert sorted(path.name for path in folder.glob("*")) == kept, "a failed collection removes nothing"
     os.utime(folder / "ev-5.tar.gz", (1, 1))
     os.utime(folder / "ev-9.tar.gz", (2**33, 2**33))  # made before the clock was set back
     assert gather(order(id="ev-z")).error == ""
@@ -261,28 +265,30 @@ def test_one_at_a_time_leftovers_go_and_eight_archives_stay(order: Callable[...,
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout
         other.stdout.readline()
-        assert "another collection is at work" in gather(order(id="ev-x")).error
+        assert "another collection is running" in gather(order(id="ev-x")).error
         other.communicate(b"")
 
 
-def test_what_a_program_hides_in_a_folder_counts(tmp_path: Path, order: Callable[..., Order]) -> None:
+def test_output_in_a_subfolder_counts_towards_the_limit(tmp_path: Path, order: Callable[..., Order]) -> None:
     program(tmp_path, "ipmitool", 'mkdir "$TMPDIR/a"; yes > "$TMPDIR/a/big"')
     outcome = gather(order())
-    assert "told more than" in notes(outcome)["bmc-events.txt"]
+    assert "wrote more than" in notes(outcome)["bmc-events.txt"]
 
 
-def test_a_folder_that_is_none_is_a_clear_refusal(tmp_path: Path, order: Callable[..., Order]) -> None:
+def test_a_file_in_place_of_the_folder_is_a_clear_error(tmp_path: Path, order: Callable[..., Order]) -> None:
     (tmp_path / "evidence").write_text("in the way")
-    assert "cannot be written" in gather(order()).error
+    assert "cannot write" in gather(order()).error
 
 
-def test_a_torn_bug_report_is_kept_as_far_as_it_goes(tmp_path: Path, order: Callable[..., Order]) -> None:
+def test_the_readable_part_of_a_truncated_bug_report_is_kept(
+    tmp_path: Path, order: Callable[..., Order]
+) -> None:
     whole = gzip.compress(os.urandom(50_000).hex().encode())
     (tmp_path / "torn.gz").write_bytes(whole[:-2000])
     program(tmp_path, "nvidia-bug-report.sh", f'cp {tmp_path}/torn.gz "$3.gz"')
     asked = order()
     outcome = gather(asked)
-    assert notes(outcome)["nvidia-bug-report.log"] == "torn"
+    assert notes(outcome)["nvidia-bug-report.log"] == "truncated or damaged"
     assert len(unpacked(asked, outcome)["nvidia-bug-report.log"]) > 50_000
 
 
@@ -321,7 +327,7 @@ def test_a_torn_bug_report_is_kept_as_far_as_it_goes(tmp_path: Path, order: Call
         "-----BEGIN RSA PRIVATE KEY-----\n{}\n-----END RSA PRIVATE KEY-----",
     ],
 )
-def test_a_secret_is_taken_out(text: str) -> None:
+def test_a_secret_is_redacted(text: str) -> None:
     told = redacted_text(text.format(HIDDEN))
     assert HIDDEN not in told
     assert REDACTED in told
@@ -336,7 +342,7 @@ def test_a_secret_is_taken_out(text: str) -> None:
         ("DB_PASSWORD :=", HIDDEN),
     ],
 )
-def test_a_value_on_the_line_after_its_name_is_taken_out(lines: tuple[str, str]) -> None:
+def test_a_value_on_the_line_after_its_name_is_redacted(lines: tuple[str, str]) -> None:
     split = SplitSecrets()
     kept = [split.redacted(line, unwrap(line).message) for line in (*lines, "what follows stays")]
     assert kept[0] == lines[0]
@@ -347,7 +353,7 @@ def test_a_value_on_the_line_after_its_name_is_taken_out(lines: tuple[str, str])
     assert split.redacted("the next line", "the next line") == "the next line"
 
 
-def test_what_is_no_secret_stays() -> None:
+def test_only_secrets_are_redacted() -> None:
     for text in (
         "NVRM: Xid (PCI:0000:4e:00): 79, pid=1234, name=python, GPU has fallen off the bus.",
         "usb 1-1: new device at https://host:8080/x",
@@ -377,7 +383,7 @@ def test_what_is_no_secret_stays() -> None:
 
 
 @given(st.text(max_size=200), st.sampled_from(["KEY=", "token: ", "--my-secret ", "PASSWD=", "creds='"]))
-def test_no_surroundings_bring_a_secret_back(around: str, name: str) -> None:
+def test_a_secret_is_redacted_in_any_surrounding_text(around: str, name: str) -> None:
     assert HIDDEN not in redacted_text(f"{around}\n{name}{HIDDEN}\n{around}")
 
 

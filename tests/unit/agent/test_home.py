@@ -1,4 +1,4 @@
-"""agent.toml, launches and sources: clear words, and nothing kept by mistake."""
+"""agent.toml, launches and sources: clear errors, and nothing stored by mistake."""
 
 import os
 import subprocess
@@ -41,21 +41,26 @@ def test_a_small_configuration_is_enough(tmp_path: Path) -> None:
         ('node = "n1"', "listen"),
         ('node = "n1"\nlisten = "10.0.0.7"', "host:port"),
         ('node = "n1"\nlisten = "10.0.0.7:99999"', "host:port"),
-        ('node = "n1"\nlisten = "10.0.0.7:1"\nreset_gpu = ["nvidia-smi", "-r"]', "which GPU: write {uuid}"),
+        (
+            'node = "n1"\nlisten = "10.0.0.7:1"\nreset_gpu = ["nvidia-smi", "-r"]',
+            "identify the GPU: use one of {uuid}",
+        ),
         ('node = "n1"\nlisten = "10.0.0.7:1"\nreboot = "systemctl reboot"', "reboot"),
-        ('node = "n1"\nlisten = "0.0.0.0:7443"', "names no address"),
+        ('node = "n1"\nlisten = "0.0.0.0:7443"', "is a wildcard"),
         ('node = ""\nlisten = "h:1"', "node is empty"),
         (WHOLE + "gpus = 'eight'", "gpus"),
-        (WHOLE + "= 3", "cannot be read"),
+        (WHOLE + "= 3", "cannot read"),
     ],
 )
-def test_a_wrong_one_says_what_is_wrong(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_configuration_gets_a_specific_error(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words) as caught:
         home_with(tmp_path, text).config()
     assert "agent.toml" in str(caught.value)
 
 
-def test_a_missing_one_and_an_unknown_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_configuration_and_an_unknown_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(ConfigError, match="gridagent join"):
         Home(tmp_path).config()
     home_with(tmp_path, WHOLE + "lisen = 1").config()
@@ -83,13 +88,13 @@ WORDS = [pattern.strip("*") for pattern in SECRET_NAMES]
     after=st.text("ABC_", max_size=3),
     case=st.sampled_from([str.upper, str.lower, str.title]),
 )
-def test_no_name_of_a_secret_is_kept(word: str, before: str, after: str, case: object) -> None:
+def test_no_variable_named_like_a_secret_is_carried(word: str, before: str, after: str, case: object) -> None:
     assert callable(case)
     name = before + case(word) + after
     assert carried_variables({name: "v", "RANK": "1"}, ["*"]) == {"RANK": "1"}
 
 
-def test_what_is_kept_is_a_short_list() -> None:
+def test_only_listed_variables_are_carried() -> None:
     kept = {"RANK": "0", "MASTER_ADDR": "a", "OMP_NUM_THREADS": "1", "HF_HOME": "/x", "PYTHONPATH": "/p"}
     assert carried_variables({**kept, "AWS_REGION": "r", "HOME": "/h", "XRANK": "1"}, []) == kept
     assert carried_variables({"AWS_REGION": "r", "AWS_SECRET": "s"}, ["AWS_*"]) == {"AWS_REGION": "r"}
@@ -112,25 +117,25 @@ def test_launches_follow_the_rank(tmp_path: Path) -> None:
     for job in ("j.1", "-", "llm:70b_x", "x" * 64):
         assert launches.get(job, 0) is None
     for job in ("../j", "", ".j", "a/b", "j\n", "j\0", "é", "a b", "x" * 65, "x" * 10_000):
-        with pytest.raises(LaunchError, match="may hold"):
+        with pytest.raises(LaunchError, match=r"invalid job name .*: use 1 to 64"):
             launches.get(job, 0)
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("nvlm", "is no source"),
-        ("nvml:all", "takes nothing"),
-        ("amdsmi:all", "takes nothing"),
-        ("replay:none.jsonl", "no recording"),
-        ("replay:agent.toml", "no recording"),
+        ("nvlm", "unknown source"),
+        ("nvml:all", "takes no options"),
+        ("amdsmi:all", "takes no options"),
+        ("replay:none.jsonl", "not a readable recording"),
+        ("replay:agent.toml", "not a readable recording"),
         ("replay:r.jsonl?speed=0", "speed"),
         ("replay:r.jsonl?speed=nan", "speed"),
         ("replay:r.jsonl?start=later", "start"),
         ("replay:r.jsonl?nod=x", "nod"),
     ],
 )
-def test_a_wrong_source_says_what_is_wrong(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_source_gets_a_specific_error(tmp_path: Path, text: str, words: str) -> None:
     (tmp_path / "r.jsonl").touch()
     with pytest.raises(ConfigError, match=words):
         open_source(text, home_with(tmp_path, WHOLE), "n1")
@@ -138,7 +143,7 @@ def test_a_wrong_source_says_what_is_wrong(tmp_path: Path, text: str, words: str
 
 @pytest.mark.parametrize("home", ["/dev/null", "/dev/null/home"])
 @pytest.mark.parametrize("command", ["serve", "join", "park", "status", "exec"])
-def test_a_home_that_cannot_be_is_an_error_and_no_accident(
+def test_an_unusable_home_is_an_error_and_not_a_crash(
     command: str, home: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     token = JoinToken(
@@ -158,14 +163,14 @@ def test_a_spare_without_an_agent_says_what_it_waits_for(tmp_path: Path) -> None
         assert spare.stderr is not None
         said = spare.stderr.readline()
         spare.kill()
-    assert "spare of node n1" in said
+    assert "spare on node n1" in said
     assert f"gridagent serve --home {tmp_path}" in said
 
 
 def test_a_relative_home_is_measured_as_sessions_see_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """They are told the absolute path of the socket, and could never connect."""
+    """Sessions get the absolute path of the socket, and could never connect to one that is too long."""
     deep = tmp_path / ("x" * 110)
     deep.mkdir()
     home_with(deep, WHOLE)

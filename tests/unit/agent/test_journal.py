@@ -68,7 +68,7 @@ def test_any_data_survives(tmp_path_factory: pytest.TempPathFactory, items: list
 
 
 @given(st.data())
-def test_cut_anywhere_in_the_last_segment_loses_no_whole_record(
+def test_truncating_the_last_segment_anywhere_loses_no_complete_record(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     directory = tmp_path_factory.mktemp("j")
@@ -92,7 +92,7 @@ def test_cut_anywhere_in_the_last_segment_loses_no_whole_record(
         assert any(r.actor == "journal" and r.data["repair"]["bytes"] == log.repair.bytes for r in after)
 
 
-def test_a_torn_tail_is_no_damage_to_readers(tmp_path: Path) -> None:
+def test_readers_tolerate_a_torn_tail(tmp_path: Path) -> None:
     last = filled(tmp_path)[-1]
     with last.open("ab") as file:
         file.write(b'{"seq":10,"t_un')
@@ -102,7 +102,7 @@ def test_a_torn_tail_is_no_damage_to_readers(tmp_path: Path) -> None:
     assert result.torn_bytes == 15
 
 
-def test_what_is_no_file_is_no_segment_and_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_non_regular_file_is_not_a_segment_and_does_not_block(tmp_path: Path) -> None:
     for number, put in enumerate((os.mkfifo, os.mkdir, lambda path: os.symlink("nowhere", path)), start=1):
         folder = tmp_path / str(number)
         segments = filled(folder)
@@ -122,13 +122,13 @@ def lines_of(segments: list[Path]) -> list[bytes]:
 
 
 TAMPER = {
-    "change": (lambda rows: rows[3].replace(b'"index":3', b'"index":7'), 4, "changed"),
-    "change the time": (lambda rows: rows[3].replace(b"1003.0", b"1004.0"), 4, "changed"),
-    "garbage": (lambda rows: b"\xff\x00{{{\n", 4, "no record"),
+    "change": (lambda rows: rows[3].replace(b'"index":3', b'"index":7'), 4, "modified"),
+    "change the time": (lambda rows: rows[3].replace(b"1003.0", b"1004.0"), 4, "modified"),
+    "garbage": (lambda rows: b"\xff\x00{{{\n", 4, "not a valid record"),
     "drop": (lambda rows: b"", 4, "missing"),
     "insert a copy": (lambda rows: rows[3] + rows[3], 5, "repeated"),
-    "cut in the middle": (lambda rows: rows[3][:40] + b"\n", 4, "cut"),
-    "cut without a line end": (lambda rows: rows[3][:40], 4, "no record"),
+    "cut in the middle": (lambda rows: rows[3][:40] + b"\n", 4, "truncated"),
+    "cut without a line end": (lambda rows: rows[3][:40], 4, "not a valid record"),
 }
 
 
@@ -146,7 +146,7 @@ def test_tampering_is_found_where_it_is(tmp_path: Path, name: str) -> None:
 
 
 def forged(row: bytes, **changes: object) -> bytes:
-    """A record changed by somebody who makes the hash fit again."""
+    """Return a changed record with its hash recomputed."""
 
     entry = json.loads(row) | changes
     entry.pop("hash")
@@ -194,7 +194,7 @@ def test_any_changed_byte_is_found(tmp_path_factory: pytest.TempPathFactory, dat
     assert not verify(directory).ok
 
 
-def test_a_clock_that_goes_back_is_reported_and_no_damage(tmp_path: Path) -> None:
+def test_a_clock_that_goes_back_is_reported_but_is_not_damage(tmp_path: Path) -> None:
     clock = iter([5.0, 6.0, 4.0, 7.0, 6.5])
     with Journal(tmp_path, lambda: next(clock)) as log:
         for _ in range(5):
@@ -204,7 +204,7 @@ def test_a_clock_that_goes_back_is_reported_and_no_damage(tmp_path: Path) -> Non
     assert (result.clock_back, result.clock_back_first) == (2, 3)
 
 
-def test_one_writer_and_the_second_is_told_who(tmp_path: Path) -> None:
+def test_a_second_writer_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> None:
 
     with Journal(tmp_path), pytest.raises(JournalLocked, match=str(os.getpid())):
         Journal(tmp_path)
@@ -219,14 +219,14 @@ def test_a_damaged_end_is_refused_and_leaves_the_lock_free(tmp_path: Path) -> No
             Journal(tmp_path)
 
 
-def test_reading_stops_loudly_at_damage(tmp_path: Path) -> None:
+def test_reading_raises_at_damage(tmp_path: Path) -> None:
     first = filled(tmp_path)[0]
     first.write_bytes(b"nonsense\n" + first.read_bytes())
     with pytest.raises(JournalDamaged, match="byte 0"):
         list(read(tmp_path))
 
 
-def test_what_is_no_json_is_refused_and_nothing_is_written(tmp_path: Path) -> None:
+def test_non_json_data_is_refused_and_nothing_is_written(tmp_path: Path) -> None:
     with Journal(tmp_path) as log:
         log.append("note", "x", {"a": 1})
         for bad in ({"a": object()}, {"a": "\ud800"}):
@@ -255,7 +255,7 @@ def test_follow_sees_new_records_over_segments(tmp_path: Path) -> None:
     log.close()
 
 
-def test_readers_of_nothing(tmp_path: Path) -> None:
+def test_a_missing_journal_reads_as_empty(tmp_path: Path) -> None:
     assert list(read(tmp_path / "none")) == []
     assert verify(tmp_path / "none").ok
 

@@ -1,4 +1,4 @@
-"""What `gridagent exec` makes of a command line and of a launcher's variables."""
+"""How `gridagent exec` interprets a command line and a launcher's variables."""
 
 import ipaddress
 import os
@@ -30,7 +30,7 @@ HOLD_S = 600.0
         ("./train.py", ""),
     ],
 )
-def test_auto_wraps_a_python_command_and_names_any_other(given, run, monkeypatch, capsys):
+def test_auto_wraps_a_python_command_and_reports_any_other(given, run, monkeypatch, capsys):
     monkeypatch.setenv("GRIDAGENT_AUTO", "1")
     assert command_to_run(given.split()) == (run or given).split()
     assert ("GRIDAGENT_AUTO" in carried_variables(os.environ, ())) == bool(run)
@@ -84,7 +84,7 @@ def test_a_default_name_is_always_valid():
         )
 
 
-def test_a_shell_in_a_step_of_slurm_is_no_launcher_of_its_ranks():
+def test_a_shell_in_a_slurm_step_does_not_count_as_srun():
     step = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1", "RANK": "0"}
     assert launcher_name({**step, "WORLD_SIZE": "3"}) == launcher_name({}) == ""
     assert launcher_name({**step, "WORLD_SIZE": "1"}) == "srun"
@@ -99,7 +99,7 @@ def test_addresses_are_read_as_the_kernel_prints_them():
         assert parse_address(f"{digits}:{port:04X}") == (str(host), port)
 
 
-def test_what_accelerate_launch_sets_is_no_difference():
+def test_variables_set_by_accelerate_launch_do_not_count_as_differences():
     spare = {"scale": "2"}
     rank = {
         **spare,
@@ -160,7 +160,7 @@ def dead_rank(*, recoverable=True):
     return outcome
 
 
-def test_a_death_is_hidden_only_while_somebody_can_recover_it():
+def test_a_ranks_death_is_hidden_only_while_it_can_be_recovered():
     soon_s, late_s = 11 + GRACE_S, 11 + GRACE_S + HOLD_S
     assert (dead_rank().status(soon_s), dead_rank().status(late_s)) == (None, -9)
     assert dead_rank(recoverable=False).status(soon_s) == -9

@@ -36,7 +36,7 @@ def may_act(lease: Lease, holder: str, fence: int) -> bool:
     return True
 
 
-def test_a_lease_ends_by_itself_and_the_next_needs_a_higher_fence(tmp_path: Path) -> None:
+def test_a_lease_expires_and_the_next_needs_a_higher_fence(tmp_path: Path) -> None:
     clock = Clock()
     lease = clock.lease(tmp_path / "lease")
     assert ask(lease, "a", 3) == LeaseReply(granted=True, fence=3, holder="a", left_s=15.0)
@@ -51,7 +51,7 @@ def test_a_lease_ends_by_itself_and_the_next_needs_a_higher_fence(tmp_path: Path
     assert may_act(lease, "b", 4)
 
 
-def test_a_holders_own_newer_fence_is_asked_for_first_and_another_holder_is_fenced(tmp_path: Path) -> None:
+def test_a_holder_must_acquire_its_newer_fence_first_and_another_holder_is_fenced(tmp_path: Path) -> None:
     lease = Clock().lease(tmp_path / "lease")
     ask(lease, "a", 3)
     codes = []
@@ -63,7 +63,7 @@ def test_a_holders_own_newer_fence_is_asked_for_first_and_another_holder_is_fenc
 
 
 @pytest.mark.parametrize("text", ["{}", '{"fence": -9}', "[]", ""])
-def test_a_file_that_does_not_tell_the_fence_is_refused(tmp_path: Path, text: str) -> None:
+def test_a_file_without_a_valid_fence_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "lease").write_text(text)
     with pytest.raises(ConfigError, match="damaged"):
         Clock().lease(tmp_path / "lease")
@@ -89,7 +89,7 @@ def test_after_a_restart_it_lasts_no_longer_than_it_was_granted(tmp_path: Path) 
     assert clock.lease(tmp_path / "lease").left_s == 15.0
 
 
-def test_what_cannot_be_written_is_renewed_and_given_to_nobody_new(tmp_path: Path) -> None:
+def test_a_lease_that_cannot_be_saved_is_renewed_but_not_newly_granted(tmp_path: Path) -> None:
     clock, path = Clock(), tmp_path / "lease"
     lease = clock.lease(path)
     ask(lease, "a", 1)
@@ -106,7 +106,7 @@ def test_what_cannot_be_written_is_renewed_and_given_to_nobody_new(tmp_path: Pat
     assert lease.fence == 1
 
 
-def test_a_damaged_file_is_not_forgotten(tmp_path: Path) -> None:
+def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "lease").write_text('{"fence": ')
     with pytest.raises(ConfigError, match="damaged"):
         Clock().lease(tmp_path / "lease")
@@ -123,7 +123,7 @@ EVENTS = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(events=st.lists(EVENTS, max_size=25))
-def test_it_behaves_like_a_table_on_paper(
+def test_the_lease_matches_a_reference_model(
     tmp_path_factory: pytest.TempPathFactory, events: list[tuple[object, ...]]
 ) -> None:
     path = tmp_path_factory.mktemp("lease") / "lease"

@@ -87,11 +87,11 @@ def test_every_wrapper_gives_the_same_event(
     assert events(prefix + MESSAGE + "\n") == [CONTAINED]
 
 
-def test_whoever_calls_itself_the_kernel_is_not() -> None:
+def test_a_user_process_tagged_kernel_is_not_the_kernel() -> None:
     assert not unwrap("Feb 22 16:24:18 gpu-a01 user.notice kernel: " + MESSAGE).kernel
 
 
-def test_impossible_dates_are_no_dates() -> None:
+def test_impossible_dates_are_ignored() -> None:
     assert unwrap("2026-99-22T16:24:18Z h kernel: x").t_unix_s is None
     assert unwrap("[Sun Xyz 22 16:24:18 2026] x").t_unix_s is None
 
@@ -106,11 +106,11 @@ def test_impossible_dates_are_no_dates() -> None:
         "[ 1.0] audit: comm=NVRM: Xid (PCI:0000:5d:00): 79, GPU has fallen off the bus.",
     ],
 )
-def test_what_a_process_wrote_is_no_kernel_event(line: str) -> None:
+def test_a_line_written_by_a_process_is_not_a_kernel_event(line: str) -> None:
     assert events(line) == []
 
 
-def test_an_xid_line_that_cannot_be_read_is_told_as_that() -> None:
+def test_a_malformed_xid_line_is_reported_as_unreadable() -> None:
     assert events("[ 1.0] NVRM: Xid (PCI:0000:5d:00): seventy-nine, GPU") == [Unreadable(pci="0000:5d:00.0")]
     assert events("[ 1.0] NVRM: Xid (PCI:0000:5d") == [Unreadable(pci="")]
 
@@ -266,7 +266,7 @@ def test_unknown_is_not_zero() -> None:
         assert number(value) == expected
 
 
-def test_a_teardown_flood_is_one_burst_a_process() -> None:
+def test_a_teardown_flood_is_one_burst_per_process() -> None:
     bursts = Bursts(gap_s=5.0)
     new = 0
     for index in range(1000):
@@ -282,7 +282,7 @@ def test_a_teardown_flood_is_one_burst_a_process() -> None:
         lambda items: sorted(items, key=lambda item: item[1])
     )
 )
-def test_bursts_against_a_slow_twin(items: list[tuple[str, float]]) -> None:
+def test_bursts_match_a_reference_implementation(items: list[tuple[str, float]]) -> None:
     bursts = Bursts(gap_s=5.0)
     for index, (key, t_s) in enumerate(items):
         earlier = [t for k, t in items[:index] if k == key]

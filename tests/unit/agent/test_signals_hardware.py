@@ -36,7 +36,7 @@ def test_times_of_wrappers() -> None:
     assert unwrap("<12>[ 1.0] NVRM: x").kernel is False, "user space cannot write with the kernel's facility"
 
 
-def test_pieces_of_two_lost_gpus_between_each_other() -> None:
+def test_interleaved_fragments_of_two_lost_gpus() -> None:
     parser = KernelParser()
     pieces = (
         "NVRM: The NVIDIA GPU 0000:0f:00.0",
@@ -48,7 +48,7 @@ def test_pieces_of_two_lost_gpus_between_each_other() -> None:
     assert [event.pci for piece in pieces for event in parser.feed(piece)] == ["0000:0f:00.0", "0000:1f:00.0"]
 
 
-def test_what_the_driver_says_beside_xids() -> None:
+def test_driver_messages_other_than_xids() -> None:
     parser = KernelParser()
     uuid = "GPU-00000000-1111-4222-8333-444444444444"
     assert parser.feed(f"NVRM: GPU at PCI:0000:6d:00: {uuid}") == [Identity(pci="0000:6d:00.0", uuid=uuid)]
@@ -278,7 +278,7 @@ def test_host_lines(message: str, event: HostEvent | None) -> None:
     assert host_event(message) == event
 
 
-def test_log_keepers_tell_of_losses() -> None:
+def test_a_log_daemons_loss_message_is_a_gap() -> None:
     assert log_gap("/dev/kmsg buffer overrun, some messages lost.") == HostEvent(says="gap")
     assert log_gap("Journal started") is None
 
@@ -329,7 +329,7 @@ def test_amd_lines(message: str, event: AmdEvent | None) -> None:
     assert amd_event(message) == event
 
 
-def test_blanks_of_64_bits_are_unknown_as_text_too() -> None:
+def test_blank_sentinel_values_are_unknown_as_text_too() -> None:
     for blank in ("9223372036854775794", "2147483632", 9.223372036854775807e18, "140737488355328.0"):
         assert number(blank) is None
     assert number("9007199254740993") == 9007199254740992.0

@@ -10,8 +10,8 @@ from gridagent import wire
 from gridagent.train.agent_link import Link
 
 
-def test_what_is_said_while_the_first_hello_is_made_follows_it() -> None:
-    """Else the agent would keep the older word: that this rank's steps are no attempts, say."""
+def test_a_message_sent_while_the_first_hello_is_built_follows_it() -> None:
+    """Otherwise the agent would keep stale data, such as that the rank's steps do not run as attempts."""
     said = wire.Hello(role="rank", session="s", pid=1)
     sent: Future[bool] = Future()
     sender = threading.Thread(target=lambda: sent.set_result(link.send(said)))
@@ -19,7 +19,7 @@ def test_what_is_said_while_the_first_hello_is_made_follows_it() -> None:
     def hello() -> wire.Hello:
         if sender.ident is None:
             sender.start()
-            sender.join(0.2)  # it ends only if it is turned away
+            sender.join(0.2)  # it finishes this early only if the send is rejected
         return said
 
     with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as agent:

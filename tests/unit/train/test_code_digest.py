@@ -1,4 +1,4 @@
-"""The digest of a script: of what it and its modules say, not of where they lie."""
+"""The digest of a script depends on its contents and those of its modules, not on their location."""
 
 import runpy
 import sys
@@ -16,7 +16,7 @@ DIGEST = script_digest("")
 
 
 def run(folder: Path, monkeypatch: pytest.MonkeyPatch, *, script: str = "", **modules: str) -> str:
-    """The digest that a script takes of itself, as a new process would."""
+    """Return the digest that the script computes of itself in a new process."""
     (folder / "inner").mkdir(parents=True)
     for name, text in {"beside": "A = 1", "inner/__init__": "", "inner/deep": "B = 1", **modules}.items():
         (folder / f"{name}.py").write_text(text)
@@ -29,7 +29,9 @@ def run(folder: Path, monkeypatch: pytest.MonkeyPatch, *, script: str = "", **mo
             sys.modules.pop(name, None)
 
 
-def test_the_same_files_elsewhere_are_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_same_files_in_another_folder_have_the_same_digest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert run(tmp_path / "a", monkeypatch) == run(tmp_path / "b" / "c", monkeypatch)
 
 
@@ -38,14 +40,16 @@ def test_the_same_files_elsewhere_are_the_same(tmp_path: Path, monkeypatch: pyte
     [{"script": "# another one"}, {"beside": "A = 2"}, {"inner/deep": "B = 2"}],
     ids=["script", "beside", "package"],
 )
-def test_any_change_shows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, str]) -> None:
+def test_any_change_alters_the_digest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, str]
+) -> None:
     assert run(tmp_path / "a", monkeypatch) != run(tmp_path / "b", monkeypatch, **change)
 
 
 def test_a_script_that_is_named_relative_to_its_folder_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A spare runs it as it was named, and the script may go to another folder meanwhile."""
+    """A spare runs the script by its original path, and the script may change directory."""
     lines = ["import os", "os.chdir('/')", "from gridagent.train.code_digest import script_digest"]
     lines.append(f"DIGEST = script_digest({str(tmp_path)!r})")
     digests = []
@@ -56,7 +60,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
     assert digests[0] != digests[1]
 
 
-def test_what_answers_oddly_or_is_gone_does_not_stop_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_odd_module_or_a_missing_file_does_not_stop_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
     from gridagent.train.code_digest import script_digest
 
     class Odd:

@@ -1,4 +1,4 @@
-"""Every collective that torch offers, on a stand-in: answered as a real group would, without peers."""
+"""The fake process group answers every torch collective as a real group would, without peers."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ from gridagent.train.collectives.fake_group import FakeGroup, FakeStore
 from gridagent.train.collectives.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
 
 
-def test_every_forwarded_collective_has_a_stand_in() -> None:
+def test_the_fake_group_implements_every_forwarded_collective() -> None:
     missing = [name for name in COLLECTIVES if not callable(getattr(FakeGroup, name, None))]
     assert missing == []
     assert all(name in vars(ForwardingGroup) for name in COLLECTIVES)
@@ -41,7 +41,7 @@ dist.group.WORLD.all_reduce_sparse()
 
 
 def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
-    """A group of one rank over gloo, or over a stand-in: both must answer alike."""
+    """Return a one-rank group backed by gloo or by a fake process group."""
     registry = GroupRegistry()
     registry.fake_group_factory = (lambda _rank, _size: standin) if standin else None
 
@@ -55,7 +55,7 @@ def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
 
 
 def answers(group: ForwardingGroup) -> list[torch.Tensor]:
-    """What every collective leaves behind."""
+    """Run every collective and return the resulting tensors."""
     own = torch.arange(6, dtype=torch.float32)
     made = {
         name: torch.full((6,), -1.0) for name in ("gather", "single", "scatter", "rs", "rss", "a2a", "base")
@@ -79,7 +79,7 @@ def answers(group: ForwardingGroup) -> list[torch.Tensor]:
     return [own, *made.values()]
 
 
-def test_a_stand_in_of_one_rank_answers_as_gloo_does() -> None:
+def test_a_fake_group_of_one_rank_matches_gloo() -> None:
     real = one_rank("real", None)
     alike = one_rank("alike", FakeGroup(0, 1))
     for one, other in zip(answers(real), answers(alike), strict=True):
@@ -101,7 +101,7 @@ def test_shapes_with_more_ranks() -> None:
     assert torch.equal(part, torch.arange(4.0, 8.0))
 
 
-def test_ddp_takes_the_replayed_buckets_over() -> None:
+def test_ddp_adopts_the_replayed_buckets() -> None:
     """The layout of a job whose rank 0 saw its gradients in another order."""
     layout = [[0, 1, 5], [4, 3, 2]]
     registry = GroupRegistry()

@@ -55,7 +55,7 @@ def sent(state):
 
 
 @given(on_the_rank=changes, in_the_warm_up=changes, deferred=st.booleans())
-def test_the_new_process_has_what_the_rank_had(on_the_rank, in_the_warm_up, deferred):
+def test_the_new_process_gets_the_ranks_attributes(on_the_rank, in_the_warm_up, deferred):
     rank, spare = Callback("rank"), Callback("spare")
     source, target = ObjectState({"c": rank}), ObjectState({"c": spare}, deferred=deferred)
     losses = spare.losses
@@ -71,11 +71,11 @@ def test_the_new_process_has_what_the_rank_had(on_the_rank, in_the_warm_up, defe
 
 
 def test_other_callbacks_are_refused():
-    with pytest.raises(StateError, match="the rank has 1 EarlyStopping, and this process has not"):
+    with pytest.raises(StateError, match="the rank has 1 EarlyStopping, but this process does not"):
         ObjectState({}).load_state_dict({"1 EarlyStopping": {"wait": 1}})
 
 
-def test_an_untested_version_and_a_missing_private_name_are_named(monkeypatch):
+def test_an_untested_version_and_a_missing_private_name_are_reported(monkeypatch):
     monkeypatch.setitem(notices.TESTED, "torch", (".".join(torch.__version__.split(".")[:2]),))
     assert notices.untested("torch", needs=[(torch, "nn")]) == ""
     assert "has no _gone" in notices.untested("torch", needs=[(torch, "nn _gone")])
@@ -83,4 +83,4 @@ def test_an_untested_version_and_a_missing_private_name_are_named(monkeypatch):
         monkeypatch.setattr(notices, "version_of", lambda _package, version=version: version)
         assert (notices.untested("torchtitan") == "") == tested
     monkeypatch.setitem(notices.TESTED, "torch", ("1.0",))
-    assert "is not tested with this gridagent; 1.0 is" in notices.untested("torch")
+    assert "is not tested with this gridagent; tested: 1.0" in notices.untested("torch")

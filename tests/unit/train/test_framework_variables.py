@@ -110,7 +110,7 @@ def test_other_values_are_reported_once_they_change(process, start, change):
 
 
 class Counting:
-    """As a collator or a loss function."""
+    """A stateful callable, like a collator or a loss function."""
 
     def __init__(self):
         self.calls = 0

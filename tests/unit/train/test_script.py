@@ -73,7 +73,7 @@ Run = Callable[[str, Callable[[Session], None]], None]
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
     """Run a loop after the prelude, with a function that is called at each boundary."""
     monkeypatch.delenv("GRIDAGENT_SOCKET", raising=False)
-    gc.freeze()  # a Session looks through all objects that are not
+    gc.freeze()  # a Session scans all objects that are not frozen
     dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
 
     def run_script(loop: str, at_boundary: Callable[[Session], None]) -> None:

@@ -1,4 +1,4 @@
-"""Frames sealed from scattered memory and opened into scattered memory, held against plain AES-GCM."""
+"""Frames encrypted from and decrypted into scattered buffers, compared with plain AES-GCM."""
 
 import hashlib
 import itertools
@@ -30,7 +30,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def split(data: bytes, cuts: list[int]) -> list[bytes]:
-    """`data` cut at these places, empty parts included."""
+    """Split `data` at these offsets, keeping empty parts."""
     places = [0, *sorted(cut % (len(data) + 1) for cut in cuts), len(data)]
     return [data[start:stop] for start, stop in itertools.pairwise(places)]
 
@@ -43,7 +43,7 @@ def split(data: bytes, cuts: list[int]) -> list[bytes]:
     st.booleans(),
     st.sampled_from([1, 20, 64 << 10]),
 )
-def test_pieces_are_one_frame_that_plain_aes_gcm_opens(
+def test_pieces_form_one_frame_that_plain_aes_gcm_decrypts(
     data: bytes, cuts: list[int], other: list[int], last: bool, gather_bytes: int
 ) -> None:
     with patch("gridagent.train.transport.encrypted.GATHER_BYTES", gather_bytes):
@@ -85,7 +85,7 @@ def test_a_frame_of_another_size_is_not_written() -> None:
 
 @settings(deadline=None, max_examples=50)
 @given(st.lists(st.binary(max_size=40), min_size=1, max_size=12), st.integers(1, 30))
-def test_hashes_beside_are_the_hashes(parts: list[bytes], chunk_bytes: int) -> None:
+def test_background_hashes_match_hashlib(parts: list[bytes], chunk_bytes: int) -> None:
     ended: list[int] = []
     sizes = [len(part) for part in parts]
     with _Hashes(sizes, "sha256", ended.append) as running:
@@ -95,7 +95,7 @@ def test_hashes_beside_are_the_hashes(parts: list[bytes], chunk_bytes: int) -> N
     assert sorted(ended) == [index for index, part in enumerate(parts) if part]
 
 
-def test_what_fails_beside_is_raised() -> None:
+def test_an_error_in_background_hashing_is_raised() -> None:
     def fail(_index: int) -> None:
         raise ArithmeticError("broken")
 

@@ -13,7 +13,7 @@ from gridagent.train.collectives.startup import Phase
 
 
 class Peers(FakeGroup):
-    """In the place of a live rank's connections: rank 0 sends other numbers each time."""
+    """Fakes a live rank's connections: rank 0 sends different numbers each time."""
 
     def broadcast(self, tensors: list[torch.Tensor], *_: Any, **__: Any) -> Any:
         return super().broadcast([tensor.random_(1, 1 << 40) for tensor in tensors])

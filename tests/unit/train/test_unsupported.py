@@ -1,4 +1,4 @@
-"""DeepSpeed and Megatron-Core are named once they are in use."""
+"""DeepSpeed and Megatron-Core are reported as unsupported once they are in use."""
 
 import sys
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Errors that the parts of an AMD GPU count, summed: against a slow twin, whatever is silent when."""
+"""Summed error counts of an AMD GPU's blocks match a reference, whichever blocks fail to respond."""
 
 import enum
 from pathlib import Path
@@ -22,7 +22,7 @@ class LibraryError(Exception):
 
 
 class Library:
-    """As much of amdsmi as counts errors. A part that is silent has no count."""
+    """The error-counting part of amdsmi. A block that does not respond has no count."""
 
     AmdSmiGpuBlock = Block
     AmdSmiLibraryException = LibraryError
@@ -39,7 +39,7 @@ class Library:
 
 
 def twin(history: list[tuple[int | None, ...]]) -> tuple[int | None, int | None]:
-    """The sum at the end: of the parts that ever counted, if every one of them does now."""
+    """Return the final sum over the blocks that ever had a count, if all of them have one now."""
     ever = [part for part in range(PARTS) if any(counts[part] is not None for counts in history)]
     now = [history[-1][part] for part in ever]
     known = [count for count in now if count is not None]
@@ -47,7 +47,7 @@ def twin(history: list[tuple[int | None, ...]]) -> tuple[int | None, int | None]
 
 
 @given(st.lists(st.tuples(*[st.none() | st.integers(0, 9)] * PARTS), min_size=1, max_size=8))
-def test_a_sum_is_of_all_parts_or_none(history: list[tuple[int | None, ...]]) -> None:
+def test_a_sum_covers_all_blocks_or_is_unknown(history: list[tuple[int | None, ...]]) -> None:
     library: Any = Library()
     gpu = GpuReader(library, 0, None, Path("/"), 30.0)
     for end, counts in enumerate(history, start=1):

@@ -1,4 +1,4 @@
-"""The arithmetic of counters that are reset or go round, by property and against slow twins."""
+"""Property tests of counters that reset or wrap around, against reference implementations."""
 
 import pytest
 from hypothesis import given
@@ -10,7 +10,7 @@ COUNTS = st.integers(0, 2**64)
 
 
 @given(COUNTS, COUNTS)
-def test_a_rise_is_never_negative(before: int, after: int) -> None:
+def test_an_increase_is_never_negative(before: int, after: int) -> None:
     assert increase(before, after) == (after - before if after >= before else after) >= 0
 
 
@@ -18,7 +18,7 @@ def test_a_rise_is_never_negative(before: int, after: int) -> None:
     st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 1000), st.sampled_from(["", "reset", "gone"])))
 )
 def test_a_total_counts_every_event_once(steps: list[tuple[str, int, str]]) -> None:
-    """The slow twin counts the events. A reset shows where the counter is below its last value then."""
+    """The reference counts the events. A reset is visible only if the counter drops below its last value."""
     total, truth, counters = Total(), 0, {"a": 0, "b": 0}
     for key, events, what in steps:
         if what == "reset" and events < counters[key]:

@@ -17,8 +17,8 @@ def values(readings: list[Reading]) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("text", ["-5", "1_000", "9" * 21, "0x10", "\u0663"])
-def test_what_is_no_count_is_no_value(tmp_path: Path, text: str) -> None:
-    """A part of a number, or less than nothing, would pass for a count that was reset."""
+def test_an_invalid_count_gives_no_value(tmp_path: Path, text: str) -> None:
+    """A partial or negative number would look like a counter reset."""
     memory = tmp_path / "sys/devices/system/edac/mc/mc0"
     files = {
         f"{PORT}/counters/link_downed": text,

@@ -46,7 +46,7 @@ def values(readings: list[Reading]) -> dict[str, dict[str, float | None]]:
     return {reading.v["device"]: reading.v["v"] for reading in readings if reading.kind == "sample"}
 
 
-# ---- where there is nothing
+# ---- absent hardware
 
 
 @pytest.mark.parametrize("name", sorted(PROBES))
@@ -186,7 +186,7 @@ def test_pause_frames_come_from_the_driver() -> None:
     assert statistics("eth1", driver) == {}
 
 
-def test_the_kernel_is_asked_for_an_interface_of_its_own_only(tmp_path: Path) -> None:
+def test_the_kernel_is_queried_only_for_this_hosts_interfaces(tmp_path: Path) -> None:
     """A tree of another machine may have an interface of the same name."""
     assert statistics("lo") == {}  # by the real ioctl: the loopback counts nothing
     asked: list[str] = []
@@ -336,7 +336,7 @@ def test_a_supply_without_power_keeps_its_number(tmp_path: Path) -> None:
     assert (found["psu:0"]["ok"], found["psu:1"]["ok"], found["psu:1"]["in_w"]) == (0, 1, 800.0)
 
 
-def test_cpu_power_over_the_end_of_the_counter(tmp_path: Path) -> None:
+def test_cpu_power_across_a_counter_wraparound(tmp_path: Path) -> None:
     zone = "sys/class/powercap/intel-rapl:0"
     plant(
         tmp_path,
@@ -420,7 +420,7 @@ def test_load_memory_and_disks(tmp_path: Path) -> None:
 
 
 class Denying(Tree):
-    """Root may read everything, so the refusal is the kernel's by word only."""
+    """Fakes a permission error, because root can read everything."""
 
     def text(self, name: str) -> str | None:
         if name.endswith("/rx_errors"):
@@ -429,7 +429,7 @@ class Denying(Tree):
         return super().text(name)
 
 
-def test_a_file_that_may_not_be_read_is_told_once_and_its_value_is_null(tmp_path: Path) -> None:
+def test_an_unreadable_file_is_reported_once_and_its_value_is_null(tmp_path: Path) -> None:
     plant(tmp_path, {"sys/class/net/e0/device/v": 1, "sys/class/net/e0/statistics/rx_errors": 1})
     secret = tmp_path / "sys/class/net/e0/statistics/rx_errors"
     secret.chmod(0)

@@ -1,4 +1,4 @@
-"""The sources of logs: the kernel's ring and files that rotate."""
+"""Log sources: the kernel's ring buffer and rotating files."""
 
 import errno
 import os
@@ -17,7 +17,7 @@ from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
 from gridagent.telemetry.logs.kmsg import FIRST_S, LATE_S, Kmsg
 from gridagent.telemetry.logs.logfile import GRACE_S, OLD_MAX, LogFile
 
-#: A deadline for what takes milliseconds on a machine at rest.
+#: A timeout for operations that take milliseconds on an idle machine.
 PATIENCE_S = 30.0
 UPTIME_S = 5000.0
 
@@ -38,7 +38,7 @@ class Clock:
         return self.now_s
 
 
-# ---- the kernel's ring; a file stands for it
+# ---- the kernel's ring buffer, faked by a file
 
 
 def record(seq: int, text: str, at_s: float = UPTIME_S) -> str:
@@ -46,7 +46,7 @@ def record(seq: int, text: str, at_s: float = UPTIME_S) -> str:
 
 
 class Ring:
-    """A root with a kernel log and a boot, and agents that come and go."""
+    """A system root with a kernel log and a boot id, on which agents can be restarted."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.clock = root, Clock()
@@ -76,7 +76,7 @@ def ring(tmp_path: Path) -> Ring:
     return Ring(tmp_path)
 
 
-def test_records_come_as_the_kernel_gives_them(ring: Ring) -> None:
+def test_records_are_passed_on_unchanged(ring: Ring) -> None:
     ring.print(record(7, "pcieport 0000:00:01.0: AER: ..."), record(8, "second"))
     agent = ring.agent()
     found = taken(agent)
@@ -89,12 +89,12 @@ def test_records_come_as_the_kernel_gives_them(ring: Ring) -> None:
     assert lines(taken(agent)) == ["4,9,5000000000,-;in two parts"]
 
 
-def test_a_restarted_agent_goes_on_behind_what_was_told(ring: Ring) -> None:
+def test_a_restarted_agent_resumes_after_the_last_acknowledged_record(ring: Ring) -> None:
     ring.print(record(1, "one"), record(2, "two"))
     agent = ring.agent()
     taken(agent)
     ring.print(record(3, "three"))
-    agent.read()  # given, but the agent died before the spool had it
+    agent.read()  # read, but the agent died before it was spooled
     agent.close()
     ring.print(record(4, "four"))
     again = ring.agent()
@@ -103,7 +103,7 @@ def test_a_restarted_agent_goes_on_behind_what_was_told(ring: Ring) -> None:
     assert taken(ring.agent()) == []
 
 
-def test_records_that_were_overwritten_meanwhile_are_told_as_lost(ring: Ring) -> None:
+def test_overwritten_records_are_reported_as_lost(ring: Ring) -> None:
     ring.print(record(1, "one"))
     agent = ring.agent()
     taken(agent)
@@ -114,7 +114,7 @@ def test_records_that_were_overwritten_meanwhile_are_told_as_lost(ring: Ring) ->
     assert len(lines(found)) == 1
 
 
-def test_the_kernel_says_that_records_were_lost(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_overrun_signalled_by_the_kernel_is_reported(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = ring.agent()
     ring.print(record(1, "one"))
     taken(agent)
@@ -131,8 +131,8 @@ def test_the_kernel_says_that_records_were_lost(ring: Ring, monkeypatch: pytest.
     assert (states(found), found[0].v["lost"], len(lines(found))) == (["lost"], 4, 1)
 
 
-def test_how_old_a_record_is_is_not_said_by_a_clock_that_nothing_corrects(ring: Ring) -> None:
-    """Months after the boot the time in a record is minutes off; what the last look did not find is new."""
+def test_a_records_age_does_not_depend_on_the_drifting_kernel_clock(ring: Ring) -> None:
+    """Months after boot, timestamps are minutes off. A record that the last poll did not find is new."""
     agent = ring.agent()
     ring.print(record(1, "first"))
     taken(agent)
@@ -158,14 +158,14 @@ def test_after_a_reboot_everything_is_new(ring: Ring) -> None:
     assert found[0].v["late_s"] == UPTIME_S - 1.0
 
 
-def test_the_first_agent_tells_of_the_last_minutes(ring: Ring) -> None:
+def test_the_first_agent_reports_the_last_few_minutes(ring: Ring) -> None:
     ring.print(record(5, "long ago", at_s=UPTIME_S - FIRST_S - 1), record(6, "lately", at_s=UPTIME_S - 60))
     found = taken(ring.agent())
     assert [line[-6:] for line in lines(found)] == ["lately"]
     assert found[0].v["late_s"] == 60.0
 
 
-def test_without_a_kernel_log_it_says_so_once_and_finds_it_later(ring: Ring) -> None:
+def test_a_missing_kernel_log_is_reported_once_and_found_later(ring: Ring) -> None:
     ring.device.unlink()
     agent = ring.agent()
     assert states(taken(agent)) == ["absent"]
@@ -176,7 +176,7 @@ def test_without_a_kernel_log_it_says_so_once_and_finds_it_later(ring: Ring) -> 
     assert len(lines(taken(agent))) == 1
 
 
-def test_a_terminal_in_the_place_of_the_ring(ring: Ring) -> None:
+def test_a_terminal_can_replace_the_ring_buffer(ring: Ring) -> None:
     master, slave = os.openpty()
     try:
         ring.device.unlink()
@@ -212,7 +212,7 @@ def test_the_real_ring(tmp_path: Path) -> None:
     assert set(lines(news)).isdisjoint(lines(found))
 
 
-def test_a_full_disk_costs_no_line(ring: Ring) -> None:
+def test_a_full_disk_loses_no_line(ring: Ring) -> None:
     (ring.root / "cursors").write_text("in the way")
     agent = ring.agent()
     ring.print(record(1, "one"))
@@ -234,9 +234,7 @@ def test_no_byte_breaks_the_kernel_log(tmp_path_factory: pytest.TempPathFactory,
     agent.close()
 
 
-def test_a_device_that_fails_is_opened_again_and_told_once(
-    ring: Ring, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failing_device_is_reopened_and_reported_once(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = ring.agent()
     ring.print(record(1, "one"))
     found = taken(agent)
@@ -245,7 +243,7 @@ def test_a_device_that_fails_is_opened_again_and_told_once(
         for _ in range(3):
             found += taken(agent)
             ring.clock.now_s += 60
-    ring.print(record(2, "two", at_s=UPTIME_S - 2 * FIRST_S))  # old, but no more than the agent's own absence
+    ring.print(record(2, "two", at_s=UPTIME_S - 2 * FIRST_S))  # old, but possibly written during the outage
     found += taken(agent)
     assert (states(found), len(lines(found))) == (["failed"], 2)
 
@@ -254,7 +252,7 @@ def test_a_device_that_fails_is_opened_again_and_told_once(
 
 
 class Log:
-    """A log file with its writer, and agents that come and go."""
+    """A log file with its writer, on which agents can be restarted."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.clock = root, Clock()
@@ -286,7 +284,7 @@ def test_a_file_is_followed_from_its_end_by_whole_lines(log: Log) -> None:
     assert lines(taken(agent)) == ["half"]
 
 
-def test_a_file_that_comes_later_is_read_from_its_begin(log: Log) -> None:
+def test_a_file_created_later_is_read_from_the_start(log: Log) -> None:
     agent = log.agent()
     assert states(taken(agent)) == ["absent"]
     assert taken(agent) == []
@@ -294,7 +292,7 @@ def test_a_file_that_comes_later_is_read_from_its_begin(log: Log) -> None:
     assert lines(taken(agent)) == ["first"]
 
 
-def test_rotation_loses_no_line_of_a_writer_that_learns_late(log: Log) -> None:
+def test_rotation_loses_no_line_of_a_writer_that_reopens_late(log: Log) -> None:
     log.write("")
     agent = log.agent()
     taken(agent)
@@ -349,7 +347,7 @@ def restarted(log: Log, meanwhile: Callable[[], None]) -> list[Reading]:
     return taken(log.agent())
 
 
-def test_a_restarted_agent_goes_on_where_it_was(log: Log) -> None:
+def test_a_restarted_agent_resumes_at_its_position(log: Log) -> None:
     assert lines(restarted(log, lambda: None)) == ["untold"]
 
 
@@ -362,7 +360,7 @@ def test_a_rotation_while_no_agent_ran(log: Log) -> None:
     assert (lines(found), states(found)) == (["untold", "fresh"], ["rotated"])
 
 
-def test_rotations_while_no_agent_ran_and_a_file_that_was_packed(log: Log) -> None:
+def test_rotations_while_no_agent_ran_and_a_file_that_was_compressed(log: Log) -> None:
     def rotate() -> None:
         now_s = time.time()
         for number, text in enumerate(["second\n", "third\n", "fourth\n", "fresh\n"]):
@@ -379,12 +377,12 @@ def test_rotations_while_no_agent_ran_and_a_file_that_was_packed(log: Log) -> No
     assert states(found) == ["rotated", "lost"]
 
 
-def test_rotations_between_two_looks(log: Log) -> None:
+def test_rotations_between_two_polls(log: Log) -> None:
     log.write("")
     agent = log.agent()
     taken(agent)
     count = OLD_MAX + 3
-    for number in range(count):  # more than are read on
+    for number in range(count):  # more old files than are followed
         log.write(f"{number}\n")
         old = log.file.with_name(f"fabric.log.{number}")
         log.file.rename(old)
@@ -395,7 +393,7 @@ def test_rotations_between_two_looks(log: Log) -> None:
     assert states(found) == ["rotated", "lost"]
 
 
-def test_late_lines_of_the_file_of_before_come_also_after_a_restart(log: Log) -> None:
+def test_late_lines_of_the_rotated_file_are_read_after_a_restart(log: Log) -> None:
     log.write("")
     agent = log.agent()
     taken(agent)
@@ -411,7 +409,7 @@ def test_late_lines_of_the_file_of_before_come_also_after_a_restart(log: Log) ->
         again.close()
 
 
-def test_a_rotated_file_that_is_gone_is_told_as_lost(log: Log) -> None:
+def test_a_rotated_file_that_is_gone_is_reported_as_lost(log: Log) -> None:
     def replace() -> None:
         log.file.rename(log.root / "elsewhere")
         log.write("fresh\n")
@@ -425,7 +423,7 @@ def test_a_truncation_while_no_agent_ran(log: Log) -> None:
     assert (lines(found), states(found)) == (["z"], ["truncated"])
 
 
-def test_what_is_no_file_is_told_once(log: Log) -> None:
+def test_a_non_regular_file_is_reported_once(log: Log) -> None:
     os.mkfifo(log.file)
     agent = log.agent()
     for _ in range(3):
@@ -433,8 +431,8 @@ def test_what_is_no_file_is_told_once(log: Log) -> None:
     assert states(agent.tree.pop_notes()) == ["unreadable"]
 
 
-def test_the_rest_of_a_line_never_passes_for_a_line(log: Log) -> None:
-    """Whoever may write a long line could else make one that looks like a driver's."""
+def test_the_rest_of_a_line_is_never_treated_as_a_new_line(log: Log) -> None:
+    """Otherwise anyone who can write a long line could forge a driver message."""
     log.write("begun before the agent came, ")
     agent = log.agent()
     taken(agent)
@@ -483,7 +481,7 @@ def test_every_line_comes_once_and_in_order(
 
 
 @given(st.lists(st.binary(max_size=60), max_size=8))
-def test_any_bytes_come_as_the_lines_that_they_are(
+def test_arbitrary_bytes_are_split_into_the_right_lines(
     tmp_path_factory: pytest.TempPathFactory, chunks: list[bytes]
 ) -> None:
     log = Log(tmp_path_factory.mktemp("log"))

@@ -1,4 +1,4 @@
-"""The page of metrics: names, units, both formats, which one is asked for, and labels that others chose."""
+"""The metrics page: names, units, both formats, content negotiation and untrusted labels."""
 
 import math
 import re
@@ -40,7 +40,7 @@ def test_ranks_of_hostile_names_and_without_a_finite_loss() -> None:
     assert 'gridagent_rank_step{job="j\\"\\\\\\n",rank="0"} 9.0\n' in text
 
 
-def test_values_are_in_base_units_and_unknown_ones_are_not_there() -> None:
+def test_values_are_in_base_units_and_unknown_ones_are_omitted() -> None:
     samples = sampled(temp_c=60, util_pct=97, mem_used_mib=2, sm_clock_mhz=1980, power_w=None)
     samples.take({"device": "nic:mlx5_0/1", "v": {"rate_gbps": 400, "rx_bytes_total": 7}})
     samples.take({"device": 7, "v": {}})
@@ -55,7 +55,7 @@ def test_values_are_in_base_units_and_unknown_ones_are_not_there() -> None:
     assert "power" not in page(samples)
 
 
-def test_a_null_takes_the_value_away_and_the_gpu_stays_known() -> None:
+def test_a_null_removes_the_value_and_the_gpu_stays_known() -> None:
     samples = sampled(temp_c=60, lost=0)
     samples.take({"device": "gpu:0", "v": {"temp_c": None, "lost": 1}})
     text = page(samples)
@@ -82,7 +82,7 @@ def test_dcgm_names_with_the_labels_and_units_of_its_exporter() -> None:
     assert "# TYPE DCGM_FI_DEV_PCIE_REPLAY_COUNTER unknown\n" in openmetrics
 
 
-def test_labels_are_the_same_before_a_gpu_has_said_who_it_is() -> None:
+def test_label_names_are_the_same_before_a_gpu_is_identified() -> None:
     samples = Samples()
     samples.take({"device": "gpu:10", "v": {"temp_c": 1}})
     samples.take({"device": "gpu:9", "v": {"temp_c": 2}})
@@ -122,7 +122,7 @@ def test_no_sample_takes_the_name_of_another_family() -> None:
     assert 'gridagent_rank_step{device="rank:0"}' not in text
 
 
-def test_more_values_than_a_node_has_are_not_kept() -> None:
+def test_the_number_of_samples_is_bounded() -> None:
     samples = Samples()
     for device in range(SAMPLES_MAX + 10):
         samples.take({"device": f"disk:{device}", "v": {"free_mib": 1}})
@@ -132,7 +132,7 @@ def test_more_values_than_a_node_has_are_not_kept() -> None:
     assert 'device="disk:new"' in page(samples)
 
 
-def test_long_labels_and_numbers_that_are_none() -> None:
+def test_long_labels_and_invalid_numbers() -> None:
     samples = sampled("disk:/" + "x" * 1000, free_mib=1, total_mib=10**400, inodes_free=math.nan)
     samples.take({"device": "disk:/\udcff", "v": {"free_mib": 1}})
     text = page(samples)
@@ -159,7 +159,7 @@ def test_long_labels_and_numbers_that_are_none() -> None:
         (';;==,,q="\x00', False),
     ],
 )
-def test_which_format_is_asked_for(accept: str, openmetrics: bool) -> None:
+def test_the_accept_header_selects_the_format(accept: str, openmetrics: bool) -> None:
     assert wants_openmetrics(accept) is openmetrics
 
 

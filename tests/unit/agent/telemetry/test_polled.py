@@ -1,4 +1,4 @@
-"""What asks a source: with a deadline, in a thread, and what it tells where a read hangs or fails."""
+"""Polling a source in a thread with a deadline, and reporting reads that hang or fail."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ from gridagent.telemetry.host.polled import Polled, Probe
 from gridagent.telemetry.host.sysfs import Tree, sample
 from gridagent.telemetry.registry import open_files, open_source
 
-#: A deadline for what takes milliseconds on a machine at rest.
+#: A timeout for operations that take milliseconds on an idle machine.
 PATIENCE_S = 30.0
 
 
@@ -33,7 +33,7 @@ async def following(source: AsyncIterator[Reading], enough: Callable[[Reading], 
     return found
 
 
-def test_a_read_that_hangs_is_told_and_not_repeated_and_the_loop_goes_on(tmp_path: Path) -> None:
+def test_a_hung_read_is_reported_and_not_repeated_and_polling_resumes(tmp_path: Path) -> None:
     net = tmp_path / "sys/class/net/e0"
     (net / "device").mkdir(parents=True)
     (net / "operstate").write_text("up\n")
@@ -53,7 +53,7 @@ def test_a_read_that_hangs_is_told_and_not_repeated_and_the_loop_goes_on(tmp_pat
         assert hang.v["path"] == "/sys/class/net/e0/carrier_down_count"
         assert set(found[-1].v["v"].values()) == {None}
         waiting = asyncio.ensure_future(following(stream, lambda reading: reading.kind == "sample"))
-        await asyncio.wait([waiting], timeout=0.5)  # five intervals: it is not asked again, nothing is told
+        await asyncio.wait([waiting], timeout=0.5)  # five intervals: no new poll and no new report
         assert not waiting.done()
         descriptor = os.open(drops, os.O_WRONLY)
         drops.unlink()
@@ -67,7 +67,7 @@ def test_a_read_that_hangs_is_told_and_not_repeated_and_the_loop_goes_on(tmp_pat
     asyncio.run(main())
 
 
-def test_the_end_of_the_agent_does_not_wait_for_a_read_that_hangs(tmp_path: Path) -> None:
+def test_agent_shutdown_does_not_wait_for_a_hung_read(tmp_path: Path) -> None:
     (tmp_path / "proc").mkdir()
     os.mkfifo(tmp_path / "proc/loadavg")
     source = open_source(f"system?root={tmp_path}&deadline=0.05", Home(tmp_path), "n")
@@ -76,11 +76,11 @@ def test_the_end_of_the_agent_does_not_wait_for_a_read_that_hangs(tmp_path: Path
         return await following(source.__aiter__(), lambda reading: True)
 
     assert states(asyncio.run(main())) == ["hang"]
-    os.close(os.open(tmp_path / "proc/loadavg", os.O_RDWR | os.O_NONBLOCK))  # lets the thread go
+    os.close(os.open(tmp_path / "proc/loadavg", os.O_RDWR | os.O_NONBLOCK))  # unblocks the thread
 
 
 class Script(Probe):
-    """Gives what it is told to give, one entry a read."""
+    """Returns the scripted answers, one per read."""
 
     INTERVAL_MIN_S = 0.0
 
@@ -111,13 +111,13 @@ def test_a_device_that_vanishes_has_no_values_any_more(tmp_path: Path) -> None:
     assert gone == [{"state": 1, "rate_gbps": 5}, {"state": None, "rate_gbps": None}]
 
 
-def test_a_read_that_fails_is_told_once_and_tried_again(tmp_path: Path) -> None:
+def test_a_read_that_fails_is_reported_once_and_tried_again(tmp_path: Path) -> None:
     found = told_by(tmp_path, OSError(5, "I/O"), OSError(5, "I/O"), [sample("node", {"load1": 1})])
     assert states(found) == ["failed"]
     assert found[-1].v["v"] == {"load1": 1}
 
 
-def test_the_stream_of_a_log_keeps_its_place_at_the_end(tmp_path: Path) -> None:
+def test_a_log_stream_saves_its_cursor_when_it_ends(tmp_path: Path) -> None:
     (tmp_path / "dev").mkdir()
     (tmp_path / "proc/sys/kernel/random").mkdir(parents=True)
     (tmp_path / "proc/sys/kernel/random/boot_id").write_text("b-1\n")
@@ -148,8 +148,8 @@ def test_the_stream_of_a_log_keeps_its_place_at_the_end(tmp_path: Path) -> None:
     assert cursor.read_bytes() == b'{"boot":"b-1","seq":2}'
 
 
-def test_the_place_in_a_log_is_kept_at_once_and_never_ahead_of_the_spool(tmp_path: Path) -> None:
-    """Else an end without notice loses lines, or has them told twice."""
+def test_the_log_cursor_is_saved_promptly_and_never_ahead_of_the_spool(tmp_path: Path) -> None:
+    """Otherwise a crash would lose lines or report them twice."""
     (tmp_path / "dev").mkdir()
     (tmp_path / "proc/sys/kernel/random").mkdir(parents=True)
     (tmp_path / "proc/sys/kernel/random/boot_id").write_text("b-1\n")
@@ -199,7 +199,7 @@ def test_the_place_in_a_log_is_kept_at_once_and_never_ahead_of_the_spool(tmp_pat
         ("kmesg", "known: kmsg, log:FILE"),
     ],
 )
-def test_a_wrong_source_says_what_is_wrong(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_source_gets_a_specific_error(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         open_source(text, Home(tmp_path), "n1")
 

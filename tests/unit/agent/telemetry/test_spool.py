@@ -1,4 +1,4 @@
-"""The spool: what is told is kept, in order, once, whatever happens to the disk or the process."""
+"""The spool keeps records in order and exactly once, despite disk and process failures."""
 
 import asyncio
 import errno
@@ -79,7 +79,7 @@ def test_a_reader_gets_what_a_list_would_hold(
 
 @settings(max_examples=40, deadline=None)
 @given(cut=st.integers(0, 400), junk=st.just(b"") | st.binary(max_size=30).map(lambda junk: b"#" + junk))
-def test_any_torn_end_is_cut_off_and_no_seq_is_given_twice(
+def test_a_torn_tail_is_truncated_and_no_seq_is_used_twice(
     tmp_path_factory: pytest.TempPathFactory, cut: int, junk: bytes
 ) -> None:
     folder = tmp_path_factory.mktemp("spool")
@@ -98,7 +98,7 @@ def test_any_torn_end_is_cut_off_and_no_seq_is_given_twice(
     again.close()
 
 
-def test_a_live_reader_waits_and_goes_on(tmp_path: Path) -> None:
+def test_a_live_reader_waits_for_new_records(tmp_path: Path) -> None:
     spool = opened(tmp_path)
 
     async def work() -> list[dict[str, Any]]:
@@ -112,7 +112,7 @@ def test_a_live_reader_waits_and_goes_on(tmp_path: Path) -> None:
     assert [record["v"]["n"] for record in asyncio.run(running(spool, work))] == [0, 1, 2]
 
 
-def test_the_oldest_goes_when_it_is_full_and_a_gap_tells_which(tmp_path: Path) -> None:
+def test_a_full_spool_drops_the_oldest_records_and_reports_the_gap(tmp_path: Path) -> None:
     spool = opened(tmp_path, bytes_max=4000, segment_bytes=1000)
 
     async def work() -> list[dict[str, Any]]:
@@ -142,7 +142,7 @@ def test_while_the_disk_is_full_records_wait(tmp_path: Path, monkeypatch: pytest
     def refuse(fd: int, data: bytes) -> int:
         if next(refusals, None) is None:
             return write(fd, data)
-        write(fd, bytes(data)[:10])  # a full disk takes a part first
+        write(fd, bytes(data)[:10])  # a full disk accepts a partial write first
         raise OSError(errno.ENOSPC, "no space")
 
     async def work() -> list[dict[str, Any]]:
@@ -156,7 +156,7 @@ def test_while_the_disk_is_full_records_wait(tmp_path: Path, monkeypatch: pytest
     assert [record["v"]["n"] for record in asyncio.run(running(spool, work))] == [0, 1, 2]
 
 
-def test_what_is_stored_outlives_the_process_and_a_disk_that_hangs_fills_no_memory(
+def test_stored_records_are_on_disk_and_a_hung_disk_does_not_fill_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "PENDING_MAX", 10)
@@ -192,7 +192,7 @@ def test_what_is_stored_outlives_the_process_and_a_disk_that_hangs_fills_no_memo
     assert [record["v"]["n"] for record in found if record["kind"] == "note"] == [0, *range(20, 30)]
 
 
-def test_a_reader_of_a_spool_that_is_gone_is_told_all_of_the_new_one(tmp_path: Path) -> None:
+def test_a_reader_of_a_replaced_spool_gets_all_of_the_new_one(tmp_path: Path) -> None:
     spool = opened(tmp_path)
 
     async def work() -> list[dict[str, Any]]:
@@ -204,7 +204,7 @@ def test_a_reader_of_a_spool_that_is_gone_is_told_all_of_the_new_one(tmp_path: P
     assert [record["seq"] for record in asyncio.run(running(spool, work))] == [1, 2]
 
 
-def test_garbage_at_the_end_is_cut_off_line_by_line(tmp_path: Path) -> None:
+def test_garbage_at_the_end_is_truncated_line_by_line(tmp_path: Path) -> None:
     spool = opened(tmp_path)
 
     async def tell() -> None:
@@ -219,7 +219,7 @@ def test_garbage_at_the_end_is_cut_off_line_by_line(tmp_path: Path) -> None:
     again.close()
 
 
-def test_what_the_disk_never_took_is_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_never_written_are_reported_as_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PENDING_MAX", 10)
     spool = opened(tmp_path)
     full = True
@@ -255,7 +255,7 @@ def test_what_the_disk_never_took_is_a_gap(tmp_path: Path, monkeypatch: pytest.M
     assert (lost, seqs) == (set(range(1, 21)), set(range(21, 32)))
 
 
-def test_a_time_that_is_none_becomes_now(tmp_path: Path) -> None:
+def test_a_non_finite_time_is_replaced_by_now(tmp_path: Path) -> None:
     spool = opened(tmp_path)
     spool.append("note", {"x": float("nan")}, float("inf"))
     spool.close()
@@ -263,7 +263,7 @@ def test_a_time_that_is_none_becomes_now(tmp_path: Path) -> None:
     assert (record["t_unix_s"], record["v"]) == (1000.0, {"x": None})
 
 
-def test_a_pipe_among_the_segments_is_no_segment(tmp_path: Path) -> None:
+def test_a_pipe_among_the_segments_is_ignored(tmp_path: Path) -> None:
     spool = opened(tmp_path)
     spool.append("note", {})
     spool.close()

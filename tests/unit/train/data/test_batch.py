@@ -1,4 +1,4 @@
-"""A batch that was changed in place is not given out once more."""
+"""A batch that was changed in place is not reused."""
 
 from collections import UserDict
 from collections.abc import Callable
@@ -36,7 +36,7 @@ class Named:
     "wrap", [lambda x: x, lambda x: [x, (x,)], lambda x: {"a": x}, Item, Named, UserDict]
 )
 @pytest.mark.parametrize("change", ["write", "replace"])
-def test_a_change_in_place_is_seen_wherever_it_is(wrap: Callable[[Any], Any], change: str) -> None:
+def test_an_in_place_change_is_detected_in_any_container(wrap: Callable[[Any], Any], change: str) -> None:
     for value in (torch.ones(2), np.ones(2), bytearray(b"ab")):
         holder = [wrap({"in": value})]
         before = marks(holder)
@@ -51,10 +51,10 @@ def test_a_change_in_place_is_seen_wherever_it_is(wrap: Callable[[Any], Any], ch
 
 
 @pytest.mark.parametrize("value", [object(), iter([1]), np.array([object()]), (lambda: 1)])
-def test_what_cannot_be_watched_is_named(value: object) -> None:
+def test_a_value_that_cannot_be_tracked_raises(value: object) -> None:
     with pytest.raises(Opaque):
         marks({"x": [value]})
     loop: list[Any] = []
     loop.append(loop)
-    with pytest.raises(Opaque, match="holds itself"):
+    with pytest.raises(Opaque, match="contains itself"):
         marks(loop)

@@ -1,6 +1,7 @@
-"""How a loader that is opened anew goes on: tried by a spare, whatever the loader's own code does."""
+"""A spare checks that a reopened loader continues identically, however the loader is implemented."""
 
 import random
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +15,7 @@ from gridagent.train.state.inventory import RankState
 
 
 class Plain:
-    """Batches by number. What a subclass does beside is what is tried."""
+    """Yields numbered batches. Each subclass adds one behaviour to test."""
 
     last = 10
 
@@ -25,7 +26,7 @@ class Plain:
         return torch.tensor([float(self.at)])
 
     def opened(self) -> None:
-        """As the first batch is fetched."""
+        """Hook that runs when the first batch is fetched."""
 
     def __iter__(self) -> Iterator[Any]:
         self.opened()
@@ -42,25 +43,25 @@ class Plain:
 
 
 class Late(Plain):
-    """Draws when it is opened, as torch's DataLoader within a generator does."""
+    """Draws random numbers when opened, like torch's DataLoader inside a generator."""
 
     def opened(self) -> None:
         torch.empty((), dtype=torch.int64).random_()
 
 
 class Noise(Plain):
-    """Draws for each batch, here and there."""
+    """Draws from torch's and Python's generators for each batch."""
 
     def batch(self) -> Any:
         return {"x": torch.randn(2) + self.at, "y": [random.random()]}
 
 
 class LateNoise(Noise, Late):
-    """Nobody can tell the draws of opening from those of a batch."""
+    """Its draws on opening cannot be separated from those of a batch."""
 
 
 class Early(Plain):
-    """Draws before it is read."""
+    """Draws random numbers before the first batch is fetched."""
 
     def __iter__(self) -> Iterator[Any]:
         torch.randn(3)
@@ -86,7 +87,7 @@ class OneOff(Plain):
 
 
 class Forgets(Plain):
-    """Shuffles by a generator of which its state_dict does not tell."""
+    """Shuffles with a generator that is missing from its state_dict."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -124,7 +125,7 @@ def stateful(**options: Any) -> Any:
 
 
 def read(loader: Any, steps: int = 3, **generators: torch.Generator) -> tuple[Feeds, RankState]:
-    """A script that has read so many batches."""
+    """Register the loader and read `steps` batches, as a script would."""
     state = RankState()
     state.register("loader", loader)
     for name, generator in generators.items():
@@ -141,7 +142,7 @@ def read(loader: Any, steps: int = 3, **generators: torch.Generator) -> tuple[Fe
     [(Plain, False), (Late, True), (Noise, False), (Early, False), (Itself, False), (Objects, False)],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_one_that_goes_on_alike(kind: type[Plain], late: bool) -> None:
+def test_a_loader_that_continues_identically_has_no_blocker(kind: type[Plain], late: bool) -> None:
     feeds, _ = read(kind())
     assert feeds.rehearse()
     assert not feeds.blockers()
@@ -149,14 +150,14 @@ def test_one_that_goes_on_alike(kind: type[Plain], late: bool) -> None:
 
 
 @pytest.mark.parametrize("shuffle", [False, True])
-def test_torchdata_goes_on_alike(shuffle: bool) -> None:
+def test_torchdata_continues_identically(shuffle: bool) -> None:
     feeds, _ = read(stateful(shuffle=shuffle))
     assert feeds.rehearse()
     assert not feeds.blockers()
 
 
-def test_a_generator_that_has_given_the_order_cannot_give_it_again() -> None:
-    """It stands elsewhere by now, registered or not."""
+def test_a_samplers_generator_cannot_reproduce_its_order() -> None:
+    """The generator has advanced since, whether or not it is registered."""
     generator = torch.Generator().manual_seed(5)
     feeds, _ = read(stateful(sampler=RandomSampler(range(40), generator=generator)), order=generator)
     feeds.rehearse()
@@ -164,32 +165,32 @@ def test_a_generator_that_has_given_the_order_cannot_give_it_again() -> None:
 
 
 @pytest.mark.parametrize("kind", [LateNoise, OneOff, Forgets, Opaque])
-def test_one_that_would_read_another_batch_is_told(kind: type[Plain]) -> None:
+def test_a_loader_that_would_read_a_different_batch_is_reported(kind: type[Plain]) -> None:
     feeds, _ = read(kind())
     feeds.rehearse()
     ((code, text, fatal),) = feeds.blockers()
     assert (code, fatal) == ("loader-reopened", False)
-    assert text.startswith("loader, opened anew on its own state_dict, gives ")
+    assert re.match(r"loader gives .* when reopened from its own state_dict", text)
 
 
-def test_one_that_cannot_be_opened_is_told_before_anything_begins() -> None:
+def test_a_loader_that_cannot_be_reopened_is_a_fatal_blocker() -> None:
     feeds, _ = read(Refuses())
     feeds.rehearse()
     ((code, text, fatal),) = feeds.blockers()
     assert (code, fatal) == ("loader-reopened", True)
-    assert text == "loader cannot be opened anew: ValueError: of another version"
+    assert text == "loader cannot be reopened: ValueError: of another version"
 
 
 @pytest.mark.parametrize("kind", [Plain, Late, Itself])
-def test_at_its_end_it_is_tried_once_more(kind: type[Plain]) -> None:
+def test_an_exhausted_loader_is_rehearsed_again_later(kind: type[Plain]) -> None:
     feeds, _ = read(kind(), kind.last)
     assert not feeds.rehearse()
     assert not feeds.blockers()
 
 
 @pytest.mark.parametrize("kind", [Plain, Late, Noise, Early, Itself])
-def test_the_next_batch_is_that_of_the_one_who_reads_on(kind: type[Plain]) -> None:
-    """As in a hand-over: the state, the loaders opened anew, the random states last."""
+def test_the_next_batch_matches_an_uninterrupted_read(kind: type[Plain]) -> None:
+    """Restore in the order of a handover: state, loaders, then random states."""
     torch.manual_seed(1)
     random.seed(1)
     there, at_source = read(kind(), 6)
@@ -207,7 +208,7 @@ def test_the_next_batch_is_that_of_the_one_who_reads_on(kind: type[Plain]) -> No
     assert torch.equal(torch.rand(1), drawn)
 
 
-def test_each_loader_goes_on_by_itself() -> None:
+def test_each_loader_continues_from_its_own_position() -> None:
     state = RankState()
     first, second = Plain(), Late()
     state.register("loader", first)
@@ -220,7 +221,7 @@ def test_each_loader_goes_on_by_itself() -> None:
     assert [feed.next().item() for feed in reading] == [7.0, 3.0]
 
 
-def test_what_is_read_beside_is_told() -> None:
+def test_reading_a_loader_through_an_unregistered_wrapper_is_reported() -> None:
     state = RankState()
     loader = Plain()
     state.register("loader", loader)
@@ -229,7 +230,7 @@ def test_what_is_read_beside_is_told() -> None:
     found = {code: (text, fatal) for code, text, fatal in feeds.blockers()}
     assert found.keys() == {"unregistered-loader", "loader-beside"}
     assert found["unregistered-loader"][1] is True
-    assert "reads something of the kind enumerate that is not registered" in found["unregistered-loader"][0]
+    assert "reads an unregistered enumerate" in found["unregistered-loader"][0]
     assert found["loader-beside"][1] is False
 
 

@@ -1,4 +1,4 @@
-"""A loader that is restored elsewhere gives the batches that the first one would have given, or says so."""
+"""A restored loader gives the same batches as the original, or reports that it does not."""
 
 import random
 
@@ -96,7 +96,7 @@ def moved(make, epoch, position):
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(epoch=st.integers(0, 2), position=st.integers(1, SIZE // 2))
-def test_it_goes_on_at_any_batch_of_any_epoch(kind, epoch, position):
+def test_a_loader_resumes_at_any_batch_of_any_epoch(kind, epoch, position):
     wanted, found, second = moved(KINDS[kind], epoch, position)
     assert found == wanted
     assert not getattr(second, "differs", "")
@@ -111,7 +111,7 @@ def test_workers_draw_the_same_numbers(kind, epoch, position):
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-def test_batches_of_workers_are_jumped_over_when_reading_takes_too_long(monkeypatch):
+def test_batches_of_workers_are_skipped_when_reading_takes_too_long(monkeypatch):
     monkeypatch.setattr(loaders, "_REPLAY_S", 0.0)
     wanted, found, second = moved(lambda: distributed(num_workers=2), 1, 25)
     assert (found, second.differs) == (wanted, "")
@@ -131,10 +131,10 @@ def test_skipped_batches_are_not_loaded():
     assert second.wrapped.dataset.loaded == 3 * 2, "a standby reads each batch once"
 
 
-def test_a_dataset_with_a_generator_of_its_own_is_found_out():
+def test_a_dataset_with_its_own_generator_is_detected():
     wanted, found, second = moved(lambda: DataLoader(Numbers(random.Random(1).random), 2), 1, 5)
     assert found != wanted
-    assert "skipping to batch 5 of the epoch gives another batch" in second.differs
+    assert "skipping to batch 5 of the epoch gives a different batch" in second.differs
 
 
 def test_a_state_from_before_sampler_epochs_were_kept_still_loads():
@@ -150,7 +150,7 @@ def test_an_iterator_cannot_be_registered():
         RankState({"loader": iter([1])})
 
 
-def test_an_iteration_that_has_run_out_does_not_begin_anew():
+def test_an_exhausted_iteration_does_not_restart():
     first, second = adapt(distributed()), adapt(distributed())
     list(first)
     second.load_state_dict(first.state_dict())

@@ -1,4 +1,4 @@
-"""Loop counters, left-over gradients and held-back files: what lets a plain loop stay as it is."""
+"""Loop counters, leftover gradients and deferred file writes: support for unchanged training loops."""
 
 import logging
 import os
@@ -15,7 +15,7 @@ from gridagent.train.outputs import Outputs, Protected
 from gridagent.train.state.gradients import GradientWatch
 
 
-def test_a_take_over_sets_the_epoch_also_where_it_was_passed_on():
+def test_a_takeover_also_updates_the_epoch_passed_to_a_function():
     loops, seen = Loops(), []
 
     def train(epoch, other):
@@ -48,7 +48,7 @@ def test_the_state_of_another_loop_is_refused():
             loops.load_state_dict(state)
 
 
-def test_an_aborted_step_comes_again_and_one_that_never_ends_is_an_error():
+def test_an_aborted_step_is_repeated_and_one_that_never_ends_is_an_error():
     loops, done, seen = Loops(), [0], []
     for step in loops.steps(lambda: done[0], 3):
         if step == 1 and seen == [0]:
@@ -56,7 +56,7 @@ def test_an_aborted_step_comes_again_and_one_that_never_ends_is_an_error():
         else:
             done[0] += 1
         seen.append(step)
-    assert seen == [0, 0, 1, 2], "behind an aborted step the variable is that of the step before"
+    assert seen == [0, 0, 1, 2], "after an aborted step the variable holds the previous step"
     with pytest.raises(SessionError, match=r"step 0 of session\.steps\(\) has not ended"):
         list(loops.steps(lambda: 0, 3))
 

@@ -1,4 +1,4 @@
-"""Sealed channels: only who was met gets in, and nothing but what was sent here, in this order."""
+"""Encrypted channels: only the expected peer connects, and only its frames are accepted, in order."""
 
 import socket
 import threading
@@ -18,7 +18,7 @@ HANDOVER = "ho-1"
 def channel(
     handover: str = HANDOVER, purpose: str = "state"
 ) -> Iterator[tuple[EncryptedSocket, EncryptedSocket]]:
-    """A channel made as two processes make it: (the caller's end, the listener's end)."""
+    """Open a channel as two processes would; yield the caller's end and the listener's end."""
     with closing(Listener("127.0.0.1", HANDOVER)) as listener:
         pair = KeyPair()
         public = listener.meet(pair.public, "state")
@@ -32,7 +32,7 @@ def channel(
             far.close()
 
 
-def test_both_ends_name_their_keys_alike_and_no_other_channel_has_the_name() -> None:
+def test_both_ends_share_a_key_id_that_no_other_channel_has() -> None:
     with channel() as (near, far), channel() as (other, _):
         assert near.key_id == far.key_id
         assert len({near.key_id, other.key_id, ""}) == 3
@@ -50,15 +50,15 @@ def test_frames_arrive_both_ways(frames: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize(("handover", "purpose"), [("ho-2", "state"), (HANDOVER, "star")])
-def test_keys_are_of_one_transfer_and_one_purpose(handover: str, purpose: str) -> None:
+def test_keys_are_bound_to_one_transfer_and_one_purpose(handover: str, purpose: str) -> None:
     with channel(handover, purpose) as (near, far):
         near.send(b"hello")
-        with pytest.raises(ChannelError, match="sealed for another transfer"):
+        with pytest.raises(ChannelError, match="encrypted for another transfer"):
             far.receive()
 
 
 def forwarded(frames: list[bytes], order: list[int]) -> list[bytes]:
-    """What arrives if the network delivers the sealed frames in this order."""
+    """Return what arrives if the network delivers the encrypted frames in this order."""
     key, back = bytes(range(39)), bytes(range(1, 40))
     with socket.create_server(("127.0.0.1", 0)) as server:
         near, out = socket.create_connection(server.getsockname()), server.accept()[0]
@@ -76,14 +76,14 @@ def forwarded(frames: list[bytes], order: list[int]) -> list[bytes]:
 @pytest.mark.parametrize(
     "order", [[1, 0], [0, 0], [0, 2], [1]], ids=["swapped", "repeated", "dropped", "late"]
 )
-def test_order_is_part_of_the_seal(order: list[int]) -> None:
+def test_frame_order_is_authenticated(order: list[int]) -> None:
     frames = [b"a", b"b", b"c"]
     assert forwarded(frames, [0, 1, 2]) == frames
     with pytest.raises(ChannelError, match="changed, repeated, reordered"):
         forwarded(frames, order)
 
 
-def test_a_closed_peer_is_told_from_a_silent_one() -> None:
+def test_a_closed_peer_is_distinguished_from_a_silent_one() -> None:
     with channel() as (near, far):
         far.settimeout(0.05)
         with pytest.raises(ChannelError):
@@ -94,7 +94,7 @@ def test_a_closed_peer_is_told_from_a_silent_one() -> None:
             far.receive()
 
 
-def test_strangers_do_not_keep_the_met_peer_out() -> None:
+def test_an_unknown_client_does_not_block_the_expected_peer() -> None:
     with closing(Listener("127.0.0.1", HANDOVER)) as listener:
         with socket.create_connection((listener.host, listener.port)) as stranger:
             stranger.sendall(b"x" * 32)
@@ -116,11 +116,11 @@ def test_strangers_do_not_keep_the_met_peer_out() -> None:
         made[0].close()
 
 
-def test_nobody_comes() -> None:
+def test_accept_times_out_without_a_peer() -> None:
     with closing(Listener("127.0.0.1", HANDOVER)) as listener, pytest.raises(ChannelError, match="in time"):
         listener.accept(0.05)
 
 
-def test_a_useless_public_key_is_refused() -> None:
+def test_an_invalid_public_key_is_refused() -> None:
     with pytest.raises(ChannelError, match="not usable"):
         KeyPair().derive(bytes(32), HANDOVER, "state")

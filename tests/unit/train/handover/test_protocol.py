@@ -1,4 +1,4 @@
-"""The hand-over's machines one by one: bounds, messages, records. All orders: test_protocol_model.py."""
+"""Each handover state machine alone: deadlines, messages, records. Interleavings: test_protocol_model.py."""
 
 import ast
 import json
@@ -55,12 +55,12 @@ COMMIT = ev.Received(ms.Commit("h", 5, ((1, "target:1"),)))
         ((), {"cut_deadline_s": -1.0}),
     ],
 )
-def test_a_plan_that_makes_no_sense_is_refused(members: tuple[Party, ...], changes: dict[str, Any]) -> None:
+def test_an_invalid_plan_is_refused(members: tuple[Party, ...], changes: dict[str, Any]) -> None:
     with pytest.raises(TransactionError):
         plan(*members, **changes)
 
 
-def test_a_stranger_is_refused() -> None:
+def test_an_unknown_party_is_refused() -> None:
     with pytest.raises(TransactionError):
         Member(plan(), Party("target", 7))
     with pytest.raises(TransactionError):
@@ -68,10 +68,10 @@ def test_a_stranger_is_refused() -> None:
 
 
 # --------------------------------------------------------------------------------------------------
-# Bounds and single rules
+# Deadlines and single rules
 
 
-def test_boundary_is_lead_steps_ahead_and_the_stop_stands_before_the_vote() -> None:
+def test_boundary_is_lead_steps_ahead_and_the_stop_is_set_before_armed_is_sent() -> None:
     sends = Coordinator(plan()).on(ev.Start(10), 0.0)
     assert {send.msg for send in sends if isinstance(send, ev.Send)} == {ms.Arm("h", 13)}
     assert member(SURVIVOR).on(ARM, 0.0) == [ev.StopAt(13), ev.Send(ms.Armed("h"))]
@@ -79,7 +79,7 @@ def test_boundary_is_lead_steps_ahead_and_the_stop_stands_before_the_vote() -> N
 
 
 @pytest.mark.parametrize(("begun", "late"), [(9, False), (12, False), (13, True), (14, True)])
-def test_too_late_is_who_was_let_into_the_boundary_step(begun: int, late: bool) -> None:
+def test_a_member_that_began_the_boundary_step_is_too_late(begun: int, late: bool) -> None:
     armed = member(SURVIVOR)
     sends = [
         e.msg for e in armed.on(ev.Received(ms.Arm("h", 13), begun=begun), 0.0) if isinstance(e, ev.Send)
@@ -116,20 +116,20 @@ def test_deadlines_of_a_member(party: Party, events: tuple[ev.MemberEvent, ...],
     assert member(party, *events).deadline() == due_s
 
 
-def test_deadlines_of_the_chair() -> None:
+def test_deadlines_of_the_coordinator() -> None:
     chair = Coordinator(plan())
     chair.on(ev.Start(10), 0.0)
     assert chair.deadline() == 20.0
     for party in chair.plan.roles:
         chair.on(ev.Received(ms.Armed("h"), party), 1.0)
     chair.on(ev.Received(ms.AtBoundary("h", 13), "source:1"), 15.0)
-    assert chair.deadline() == 20.0, "the cut may not outlast the arm deadline while a rank is missing"
+    assert chair.deadline() == 20.0, "the cutover may not outlast the arm deadline while a rank is missing"
     chair.on(ev.Received(ms.AtBoundary("h", 13), "survivor:0"), 16.0)
-    assert chair.deadline() == 25.0, "the cut deadline counts from the first rank at S"
+    assert chair.deadline() == 25.0, "the cutover deadline counts from the first rank at S"
     chair.on(ev.Received(ms.Captured("h", "d"), "source:1"), 17.0)
     written = chair.on(ev.Received(ms.Restored("h", "d"), "target:1"), 17.0)
     assert isinstance(written[0], ev.Record)
-    assert chair.deadline() is None, "what is being written cannot be taken back"
+    assert chair.deadline() is None, "a record that is being written cannot time out"
     chair.on(ev.Recorded(written[0].entry), 18.0)
     assert chair.deadline() == 23.0
 
@@ -159,14 +159,14 @@ def test_messages_of_another_handover_are_ignored() -> None:
         ("survivor:0", ms.Go("h")),
     ],
 )
-def test_a_message_that_its_sender_cannot_mean_aborts(party: str, msg: ms.Message) -> None:
+def test_a_message_that_is_invalid_for_its_sender_aborts(party: str, msg: ms.Message) -> None:
     chair = Coordinator(plan())
     chair.on(ev.Start(10), 0.0)
     effects = chair.on(ev.Received(msg, party), 0.0)
     assert [e.entry.kind for e in effects if isinstance(e, ev.Record)] == ["abort"]
 
 
-def test_a_capture_that_ends_twice_is_said_once() -> None:
+def test_a_capture_that_finishes_twice_is_reported_once() -> None:
     source = member(SOURCE, ARM, GO, ev.ReachedBoundary(13))
     assert source.on(ev.CaptureDone("d"), 0.0) == [ev.Send(ms.Captured("h", "d"))]
     assert source.on(ev.CaptureDone("e"), 0.0) == []
@@ -210,7 +210,7 @@ def test_a_message_with_one_wrong_field_is_refused(msg: ms.Message, data: st.Dat
     except TransactionError:
         pass
     else:
-        assert ms.to_wire(read) == {**wire, name: value}, "what is accepted means exactly what was sent"
+        assert ms.to_wire(read) == {**wire, name: value}, "an accepted message must round-trip exactly"
     with pytest.raises(TransactionError):
         ms.from_wire({key: kept for key, kept in wire.items() if key != name})
     with pytest.raises(TransactionError):
@@ -244,7 +244,7 @@ def entry(kind: str, epoch: int = 4, reason: str = "") -> Entry:
         ([entry("commit", 5), entry("run", 5), entry("return", 6)], "commit", 5),
     ],
 )
-def test_what_the_records_say(entries: list[Entry], outcome: str, epoch: int) -> None:
+def test_records_determine_outcome_and_generation(entries: list[Entry], outcome: str, epoch: int) -> None:
     report = fold_records(entries, 4)
     assert (report.outcome, report.epoch) == (outcome, epoch)
 
@@ -252,12 +252,12 @@ def test_what_the_records_say(entries: list[Entry], outcome: str, epoch: int) ->
 @pytest.mark.parametrize(
     "entries", [[entry("run")], [entry("abort"), entry("run")], [entry("commit"), entry("maybe")]]
 )
-def test_records_out_of_place_are_refused(entries: list[Entry]) -> None:
+def test_records_out_of_order_are_refused(entries: list[Entry]) -> None:
     with pytest.raises(TransactionError):
         fold_records(entries, 4)
 
 
-def test_the_machines_import_nothing_that_acts() -> None:
+def test_the_state_machines_import_no_io_modules() -> None:
     allowed = {"collections", "dataclasses", "enum", "functools", "typing", "gridagent"}
     folder = Path(transaction.__file__).parent
     imported = set()

@@ -1,4 +1,4 @@
-"""The hand-over in every interleaving, and proof that the exploration finds what is broken on purpose."""
+"""Check the handover in every interleaving, and that the exploration finds deliberate bugs."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def explored(survivors: int, pairs: int, faults: int, lean: bool = True) -> Foun
         found = Explorer(Model(survivors, pairs, lean)).explore(faults)
     except Violation as violation:
         pytest.fail("\n".join([*violation.trace, f"VIOLATION: {violation}"]))
-    print(f"{survivors} survivors, {pairs} moves, up to {faults} faults: {found.states} worlds explored")
+    print(f"{survivors} survivors, {pairs} moves, up to {faults} faults: {found.states} states explored")
     return found
 
 
@@ -46,7 +46,7 @@ def test_without_faults_a_handover_commits_aborts_or_returns() -> None:
     assert ("commit", ("RUNNING",) * 5) in found.endings
 
 
-def test_lean_exploration_ends_where_the_full_one_ends() -> None:
+def test_lean_and_full_exploration_reach_the_same_endings() -> None:
     lean, full = explored(1, 1, 1), explored(1, 1, 1, lean=False)
     assert lean.endings.keys() == full.endings.keys()
     assert lean.states < full.states
@@ -98,7 +98,7 @@ class AnswersNoObjection(Coordinator):
 
 
 class TrustsItsOwnRecord(Coordinator):
-    """Says commit although the ending is a return."""
+    """Announces a return before its record is durable."""
 
     def _end(self) -> list[Effect]:
         effects = super()._end()
@@ -159,19 +159,19 @@ class HearsThingsAfterItsEnd(Member):
 
 
 BROKEN: list[tuple[type[Coordinator] | type[Member], str]] = [
-    (CommitsBeforeAllStand, "may train in e.0, the records say epoch (1|-1)"),
+    (CommitsBeforeAllStand, "may train in e.0, the records say generation (1|-1)"),
     (TellsBeforeItIsDurable, "before its record was durable"),
     (CommitsWhateverWasRestored, "target:2: ContinueNew.* at the wrong time"),
     (RunsBeforeAllGathered, "dies without a kill|stuck"),
     (AnswersNoObjection, "stuck|dies without"),
     (TrustsItsOwnRecord, "return was sent before its record was durable"),
-    (GoesOnAloneAfterAtBoundary, "may train in e.0, the records say epoch"),
-    (GoesOnAloneWhenTheChannelBreaks, "may train in e.0, the records say epoch"),
-    (ForgetsThatItLeft, "may train in e.0, the records say epoch|at the wrong time"),
-    (TakesItsRankBack, "may train in e.0, the records say epoch"),
+    (GoesOnAloneAfterAtBoundary, "may train in e.0, the records say generation"),
+    (GoesOnAloneWhenTheChannelBreaks, "may train in e.0, the records say generation"),
+    (ForgetsThatItLeft, "may train in e.0, the records say generation|at the wrong time"),
+    (TakesItsRankBack, "may train in e.0, the records say generation"),
     (WaitsForEver, "stuck in PREPARED|stuck in COMMITTED|stuck in READY"),
     (ArmsTooLate, "StopAt.* at the wrong time"),
-    (TrainsOnceItHasGathered, "may train in e.1, the records say epoch"),
+    (TrainsOnceItHasGathered, "may train in e.1, the records say generation"),
     (KeepsWhatItRestored, "keeps what it restored"),
     (HearsThingsAfterItsEnd, "ABORTED is final|at the wrong time"),
 ]

@@ -1,22 +1,22 @@
-"""Hand-overs as text: tests/scenarios/transaction/*.txt hold commands and every effect that they must have.
+"""Handovers as text: tests/scenarios/transaction/*.txt list commands and all their expected effects.
 
-A block is one or more commands, a line `----` and the effects, up to an empty line. After a change that is
-meant, `GRIDCTL_UPDATE_SCENARIOS=1 pytest -k protocol_scenarios` writes the effects anew;
-read the difference before you commit it. Commands (PARTY is role:rank):
+A block is one or more commands, a line `----` and the effects, up to an empty line. After an intended
+change, `GRIDCTL_UPDATE_SCENARIOS=1 pytest -k protocol_scenarios` rewrites the effects;
+read the diff before you commit it. Commands (PARTY is role:rank):
 
-    plan SURVIVORS PAIRS        deadlines 20 s (arm), 10 s (cut), 5 s (resume), lead 3 steps
-    start STEP                  the chair begins
+    plan SURVIVORS PAIRS        deadlines 20 s (arm), 10 s (cutover), 5 s (resume), lead 3 steps
+    start STEP                  the coordinator begins
     to PARTY | from PARTY       one message arrives
-    deliver                     every message under way arrives, and what it causes, until all is quiet
-    durable                     the chair's pending record is on disk
-    time S                      the clock says S seconds
-    tick chair | tick PARTY     the clock moves on to that deadline
-    cancel REASON               the operator wants an abort
+    deliver                     all messages arrive, including those they cause, until none is left
+    durable                     the coordinator's pending record is on disk
+    time S                      set the clock to S seconds
+    tick chair | tick PARTY     advance the clock to the coordinator's or the party's deadline
+    cancel REASON               the operator requests an abort
     kill PARTY                  the process dies and its channel with it
     cut PARTY                   the channel breaks, both ends see it
     PARTY reaches STEP          also: began STEP, captured DIGEST, capture-failed WHY, restored DIGEST,
                                 restore-failed LINE, gathered, gather-failed WHY, refuses WHY
-    fold                        what the records alone say
+    fold                        print the outcome according to the records alone
 """
 
 import os
@@ -57,7 +57,7 @@ REPORTS: dict[str, Callable[[str], MemberEvent]] = {
 
 
 def shown(value: object) -> str:
-    """An effect or message without what is the same everywhere."""
+    """Format an effect or message, without the handover id."""
     if isinstance(value, ev.Send):
         return f"send {value.party} {shown(value.msg)}"
     if not is_dataclass(value):
@@ -159,7 +159,7 @@ class Stage:
     def _tick(self, name: str) -> None:
         machine = self.chair if name == COORDINATOR else self.members[name]
         due_s = machine.deadline() if machine else None
-        assert due_s is not None, f"{name} waits for nothing"
+        assert due_s is not None, f"{name} has no deadline"
         self.now_s = max(self.now_s, due_s)
         self.lines.append(f"clock: {self.now_s:g} s")
         if name == COORDINATOR:
@@ -189,7 +189,7 @@ class Stage:
 
 
 def blocks(text: str) -> Iterator[str]:
-    """The same text with the effects that the commands have now."""
+    """Yield the scenario's blocks with the effects that the commands produce now."""
     stage: Stage | None = None
     for block in text.strip().split("\n\n"):
         commands = block.partition("\n----")[0].splitlines()

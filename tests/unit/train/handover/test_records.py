@@ -1,4 +1,4 @@
-"""The chair's records: on disk one by one, readable after a crash at any byte."""
+"""The coordinator's records: written one by one, readable after a crash at any byte."""
 
 import errno
 import json
@@ -16,12 +16,12 @@ RECORDS: list[dict[str, Any]] = [{"kind": "commit", "epoch": 1}, {"kind": "run",
 
 
 def read_records(path: Path) -> list[dict[str, Any]]:
-    """All whole records of a file."""
+    """Return the complete records of a file."""
     data = path.read_bytes().split(b"\0", 1)[0]
     return [json.loads(line) for line in data.split(b"\n")[:-1]]
 
 
-def test_what_was_appended_is_read(tmp_path: Path) -> None:
+def test_appended_records_are_read_back(tmp_path: Path) -> None:
     file = RecordFile(tmp_path / "new", "ho-1")
     for record in RECORDS:
         file.append(record)
@@ -50,7 +50,7 @@ def test_a_full_disk_refuses_before_anything_starts(tmp_path: Path, monkeypatch:
 def test_records_never_outgrow_their_space(tmp_path: Path) -> None:
     file = RecordFile(tmp_path, "ho-1")
     file.append({"found": "x" * 60000})
-    with pytest.raises(OSError, match="outgrew"):
+    with pytest.raises(OSError, match="record file is full"):
         file.append({"found": "x" * 6000})
     file.append({"fits": True})
     assert read_records(tmp_path / "ho-1.jsonl")[1:] == [{"fits": True}]

@@ -1,4 +1,4 @@
-"""Leader and follower over a real sealed channel, in one process: every optimizer that torch has."""
+"""Leader and follower over a real encrypted channel in one process, with every torch optimizer."""
 
 import io
 from collections.abc import Callable, Iterator
@@ -25,12 +25,12 @@ OPTIMIZERS = sorted(
     for name, kind in vars(torch.optim).items()
     if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer) and name != "Optimizer"
 )
-#: Of these the state is sent in each step, not the gradients: a closure, sparse gradients.
+#: These send their state in each step instead of gradients: one needs a closure, one has sparse gradients.
 COPIED = ("LBFGS", "SparseAdam")
 
 
 class Rank:
-    """As much of a session as either end looks at."""
+    """The parts of a session that the leader and the follower use."""
 
     def __init__(self, name: str, **options: Any) -> None:
         self.name, self.step, self.rank = name, 0, 0
@@ -45,7 +45,7 @@ class Rank:
         self.feeds = Feeds(self.state)
         self.train()
 
-    def greet(self) -> None:
+    def send_hello(self) -> None:
         pass
 
     def train(self) -> None:
@@ -117,7 +117,7 @@ def pair(name: str = "AdamW", **options: Any) -> Iterator[Pair]:
         ("SGD", {"momentum": 0.9}),
     ],
 )
-def test_gradients_keep_a_shadow_equal(name: str, options: dict[str, Any]) -> None:
+def test_gradients_keep_a_hot_standby_in_sync(name: str, options: dict[str, Any]) -> None:
     with pair(name, **options) as it:
         assert it.step()
         for _ in range(3):
@@ -125,7 +125,7 @@ def test_gradients_keep_a_shadow_equal(name: str, options: dict[str, Any]) -> No
             assert it.spare.digests() == it.rank.digests()
 
 
-def test_a_number_of_the_spares_optimizer_gives_way_to_a_tensor() -> None:
+def test_a_number_in_the_spares_optimizer_is_replaced_by_a_tensor() -> None:
     with pair() as it:
         next(iter(it.spare.optimizer.state.values()))["step"] = 1
         it.spare.state.apply_optimizers({entry.name: entry for entry in it.rank.state.inventory()})
@@ -143,7 +143,7 @@ def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: p
 
 
 @pytest.mark.parametrize("whose", ["rank", "spare"])
-def test_one_value_that_changes_unseen_is_mended_and_no_last_step_is_trusted(whose: str) -> None:
+def test_an_untracked_change_is_repaired_and_disables_catching_up(whose: str) -> None:
     with pair() as it:
         it.step()
         weight = getattr(it, whose).model[2].weight
@@ -154,7 +154,7 @@ def test_one_value_that_changes_unseen_is_mended_and_no_last_step_is_trusted(who
         assert not it.follower.catch_up(it.rank.step)
 
 
-def test_what_sums_cannot_see_a_digest_finds_within_its_steps() -> None:
+def test_a_digest_finds_a_change_that_checksums_miss() -> None:
     with pair() as it:
         it.step()
         words = it.spare.model[2].weight.data.view(-1).view(torch.int64)
@@ -185,7 +185,7 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
 
 
 @given(st.integers(1, 40_000), st.integers(0, 7), st.data())
-def test_any_bit_changes_a_checksum_and_its_place_in_memory_none(size: int, offset: int, data: Any) -> None:
+def test_a_checksum_depends_on_every_bit_but_not_on_alignment(size: int, offset: int, data: Any) -> None:
     def of(tensor: torch.Tensor) -> dict[str, str]:
         return partial.checksums([Entry("m/w", "parameters", tensor)], size)
 
@@ -207,7 +207,7 @@ def written(*values: float) -> bytes:
     return file.getvalue()
 
 
-def test_a_snapshot_is_what_was_written_or_is_refused() -> None:
+def test_a_snapshot_reads_back_intact_or_is_refused() -> None:
     whole = written(1.0, 2.0)
     head, _ = snapshots.read(io.BytesIO(whole), WANTED)
     for at in range(len(whole)):
@@ -218,7 +218,7 @@ def test_a_snapshot_is_what_was_written_or_is_refused() -> None:
                 io.BytesIO(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :]), WANTED
             )
             assert digests(list(came.values())) == head.digests
-    with pytest.raises(StateError, match="another one"):
+    with pytest.raises(StateError, match="a different snapshot"):
         snapshots.read(io.BytesIO(whole), wire.Snapshot("0123abcd", rank=2, epoch=0, step=5))
     with pytest.raises(StateError, match="NaN"):
         snapshots.read(io.BytesIO(written(float("nan"))), WANTED)

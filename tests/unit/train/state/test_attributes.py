@@ -1,4 +1,4 @@
-"""What training changes on modules and optimizers: plain values move, all else that has changed is told."""
+"""Attributes of modules and optimizers: changed plain values move, and other changes are reported."""
 
 import array
 import collections
@@ -39,7 +39,7 @@ def model(device: int = 0) -> Any:
     return nn.Sequential(Part(device), nn.Dropout(0.1))
 
 
-def test_what_has_changed_moves_and_what_belongs_to_the_place_stays() -> None:
+def test_changed_attributes_move_and_unchanged_local_ones_stay() -> None:
     source, target = model(device=0), model(device=3)
     ours, theirs = Attributes(source), Attributes(target)
     source[0].rate, source[0].mode, source[1].p, source[0].calls = 0.25, "hot", 0.05, 7
@@ -54,7 +54,7 @@ def test_what_has_changed_moves_and_what_belongs_to_the_place_stays() -> None:
     assert theirs.now() == ours.now()
 
 
-def test_what_came_in_a_void_step_is_taken_away_again() -> None:
+def test_changes_of_an_aborted_step_are_undone() -> None:
     module = model()
     attributes = Attributes(module)
     module[0].seen = 1
@@ -67,7 +67,7 @@ def test_what_came_in_a_void_step_is_taken_away_again() -> None:
     assert module[0].seen == 1
 
 
-def test_a_part_that_is_not_there_is_an_error() -> None:
+def test_a_missing_submodule_is_an_error() -> None:
     with pytest.raises(KeyError):
         Attributes(model()).put({"9.rate": 1.0})
 
@@ -81,7 +81,7 @@ CHANGES = st.lists(st.tuples(st.sampled_from(NAMES), PLAIN), max_size=6)
 
 
 @given(CHANGES, CHANGES)
-def test_the_target_is_what_the_source_is(ours: list[tuple[str, Any]], theirs: list[tuple[str, Any]]) -> None:
+def test_the_target_matches_the_source(ours: list[tuple[str, Any]], theirs: list[tuple[str, Any]]) -> None:
     source, target = model(), model()
     one, two = Attributes(source), Attributes(target)
     for module, changes in ((source, ours), (target, theirs)):
@@ -98,8 +98,8 @@ def test_the_target_is_what_the_source_is(ours: list[tuple[str, Any]], theirs: l
 
 
 @given(CHANGES)
-def test_what_moves_has_a_fingerprint(changes: list[tuple[str, Any]]) -> None:
-    """Each step ends with one where steps are attempts."""
+def test_moved_attributes_have_a_fingerprint(changes: list[tuple[str, Any]]) -> None:
+    """When steps run as attempts, each one ends with a fingerprint."""
     prints = []
     for more in (1, 2):
         module = model()
@@ -110,7 +110,7 @@ def test_what_moves_has_a_fingerprint(changes: list[tuple[str, Any]]) -> None:
     assert prints[0][0] == prints[0][1] != prints[1][0]
 
 
-def test_which_parameters_are_trained_moves() -> None:
+def test_requires_grad_moves() -> None:
     source, target = (nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)) for _ in range(2))
     ours, theirs = Attributes(source), Attributes(target)
     source[0].weight.requires_grad_(False)
@@ -125,7 +125,7 @@ def test_which_parameters_are_trained_moves() -> None:
     assert [p.requires_grad for p in source.parameters()] == [False, True, True, True]
 
 
-def test_a_list_that_has_changed_is_told() -> None:
+def test_a_list_that_has_changed_is_reported() -> None:
     module = model()
     module[0].same, module[0].grows, module[0].odd, module[0].names = [1], {"a": (1, 2)}, [object()], {"x"}
     module[0].cache = [torch.zeros(2)]
@@ -138,7 +138,7 @@ def test_a_list_that_has_changed_is_told() -> None:
     assert [*attributes.untransferred_changes()] == ["0.grows", "0.names", "0.cache", "0.new"]
 
 
-def test_hooks_that_came_in_training_are_told() -> None:
+def test_hooks_added_during_training_are_reported() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.1))
     module[1].register_forward_hook(lambda *_: None)
     attributes = Attributes(module)
@@ -148,7 +148,7 @@ def test_hooks_that_came_in_training_are_told() -> None:
     assert [*attributes.untransferred_changes()] == ["0's hooks", "1's hooks"]
 
 
-def test_modules_that_came_or_went_are_told() -> None:
+def test_added_or_removed_modules_are_reported() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Sequential(nn.Dropout(0.1)), nn.GELU())
     attributes = Attributes(module)
     module[1][0] = nn.Dropout(0.2)
@@ -261,7 +261,7 @@ class Private(Holder):
 
 @pytest.mark.parametrize("holder", [Holder, Private])
 @pytest.mark.parametrize("kind", TOLD)
-def test_what_does_not_move_is_told_once_it_has_changed(
+def test_a_value_that_does_not_move_is_reported_once_it_changes(
     kind: str, holder: Callable[[Any], nn.Module]
 ) -> None:
     make, change = TOLD[kind]
@@ -273,20 +273,20 @@ def test_what_does_not_move_is_told_once_it_has_changed(
     assert all(key.endswith(".training") for key in attributes.now())
 
 
-def test_a_class_attribute_that_changed_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_attribute_that_changed_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     attributes = Attributes(Holder(None))
     monkeypatch.setattr(Holder, "shared", 2.0)
     assert [*attributes.untransferred_changes()] == ["class Holder.shared"]
 
 
-def test_what_is_too_large_to_be_compared_is_told() -> None:
+def test_a_value_too_large_to_compare_is_reported() -> None:
     module = Holder(list(range(300_000)))
     told = Attributes(module).untransferred_changes()
-    assert "is too large to tell whether training changes it" in told["it"]
+    assert "is too large to check for changes" in told["it"]
     module.it.append(1)
 
 
-def test_a_list_that_went_in_a_void_step_takes_nothing_away() -> None:
+def test_a_list_replaced_in_an_aborted_step_keeps_its_attribute() -> None:
     module = Holder([1])
     attributes = Attributes(module)
     kept = attributes.read()
@@ -297,7 +297,7 @@ def test_a_list_that_went_in_a_void_step_takes_nothing_away() -> None:
 
 
 class Net(nn.Module):
-    """Of all that keeps something for itself."""
+    """Built from torch modules that keep internal state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -335,7 +335,7 @@ def group() -> Iterator[None]:
 
 
 def trained(module: Any, optimizer: Any = None) -> RankState:
-    """After a few steps with an evaluation, under a scheduler that patches the optimizer."""
+    """Train a few steps with evaluation, under a scheduler that patches the optimizer."""
     optimizer = optimizer or torch.optim.AdamW(module.parameters(), lr=1e-3)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 9)
     state = RankState({"model": module, "optimizer": optimizer, "schedule": schedule, "none": None})
@@ -358,14 +358,14 @@ def trained(module: Any, optimizer: Any = None) -> RankState:
     ids=["net", "ddp", "fsdp2", "compiled"],
 )
 @pytest.mark.filterwarnings("ignore")
-def test_nothing_is_told_of_ordinary_training(make: Callable[[], Any]) -> None:
+def test_ordinary_training_has_no_blockers(make: Callable[[], Any]) -> None:
     state = trained(make())
     assert state.blockers() == []
     assert state.attributes["optimizer"].now() == {}
 
 
 @pytest.mark.usefixtures("group")
-def test_what_hangs_on_the_wrapper_moves_and_a_late_hook_is_told() -> None:
+def test_attributes_of_the_ddp_wrapper_move_and_a_late_hook_is_reported() -> None:
     model = DistributedDataParallel(Holder(None))
     attributes = Attributes(model)
     model.temperature = 1.5
@@ -376,7 +376,7 @@ def test_what_hangs_on_the_wrapper_moves_and_a_late_hook_is_told() -> None:
 
 @pytest.mark.usefixtures("group")
 @pytest.mark.filterwarnings("ignore")
-def test_a_communication_hook_with_a_state_is_told() -> None:
+def test_a_communication_hook_with_a_state_is_reported() -> None:
     model = DistributedDataParallel(Net())
     model.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
     (found,) = trained(model).blockers()
@@ -396,7 +396,7 @@ def test_calling_a_partial_does_not_change_it() -> None:
     assert state.blockers() == []
 
 
-def test_an_optimizers_new_hook_is_told() -> None:
+def test_an_optimizers_new_hook_is_reported() -> None:
     state, module = RankState(), nn.Linear(2, 2)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
     state.register("model", module)
@@ -405,4 +405,4 @@ def test_an_optimizers_new_hook_is_told() -> None:
     optimizer.register_step_post_hook(lambda *_: None)
     ((code, text, fatal),) = state.blockers()
     assert (code, fatal) == ("changed-attribute", False)
-    assert text.startswith("opt/hooks changed since the Session was made")
+    assert text.startswith("opt/hooks changed after the Session was created")

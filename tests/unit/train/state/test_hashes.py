@@ -28,13 +28,13 @@ def without_blake3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     known_hashes.cache_clear()
 
 
-def test_each_is_what_its_name_says() -> None:
+def test_each_hash_matches_its_published_test_vector() -> None:
     assert known_hashes()[0] == "blake3"
     assert {by: hash_of(memoryview(b"abc"), by) for by in known_hashes()} == OF_ABC
 
 
 @pytest.mark.usefixtures("without_blake3")
-def test_a_training_process_does_without_blake3_and_says_where_it_cannot() -> None:
+def test_without_blake3_other_hashes_remain_and_asking_for_it_names_the_package() -> None:
     assert sorted(known_hashes()) == ["blake2b", "sha256"]
     with pytest.raises(HashMissing, match="pip install blake3"):
         hash_of(b"abc", "blake3")

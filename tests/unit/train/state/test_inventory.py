@@ -1,4 +1,4 @@
-"""A rank's state: its parts, its digests, what is refused, and that it comes back through a transfer."""
+"""A rank's state: its parts, its digests, what is refused, and its round trip through a transfer."""
 
 import functools
 import random
@@ -34,7 +34,7 @@ class Counter:
 
 
 def rank(seed: int, steps: int, make: Callable[[Any], torch.optim.Optimizer]) -> RankState:
-    """A rank that has trained so many steps."""
+    """Return the state of a rank after `steps` training steps."""
     torch.manual_seed(seed)
     random.seed(seed)
     model = nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.Linear(9, 2))
@@ -63,7 +63,7 @@ MAKE: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 
 @pytest.mark.parametrize("name", MAKE)
 @pytest.mark.parametrize("warm", [0, 2], ids=["cold", "warm"])
-def test_a_state_arrives_whole(name: str, warm: int) -> None:
+def test_a_state_arrives_intact(name: str, warm: int) -> None:
     """Also in a target whose optimizer has no state yet."""
     target = rank(2, warm, MAKE[name])
     if warm:
@@ -77,7 +77,7 @@ def test_a_state_arrives_whole(name: str, warm: int) -> None:
 
 @pytest.mark.parametrize("lacking", ["source", "target"])
 @pytest.mark.parametrize("left", ["sha256", "blake2b"])
-def test_two_ends_take_a_hash_that_both_have(
+def test_both_ends_agree_on_a_hash_that_both_support(
     lacking: str, left: Hash, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def known() -> tuple[Hash, ...]:
@@ -101,21 +101,21 @@ def test_a_flipped_bit_in_any_chunk_is_found(at: int, monkeypatch: pytest.Monkey
     number = at * (total - 1) // 11
     _, error = move(source, target, f"bit={number}")
     assert isinstance(error, TransferError)
-    assert "by hash" in str(error)
+    assert "does not match the source's hash" in str(error)
 
 
 @pytest.mark.parametrize(
     ("damage", "named"),
     [
-        ("truncate", "cut off"),
+        ("truncate", "truncated"),
         ("manifest", "model/0.weight is float32"),
         ("moment", "opt/0/exp_avg (optimizer) is part of the rank but not in the manifest"),
         ("buffer", "model/1.running_mean (buffers) is part of the rank but not in the manifest"),
-        ("rng", "rng: digest"),
+        ("rng", "rng: received digest"),
         ("nan", "model/0.weight (parameters) holds NaN"),
     ],
 )
-def test_damage_is_named(damage: str, named: str) -> None:
+def test_damage_is_reported(damage: str, named: str) -> None:
     _, error = move(rank(1, 3, MAKE["adamw"]), rank(2, 2, MAKE["adamw"]), damage)
     assert named in str(error)
 
@@ -127,7 +127,7 @@ def test_unknown_damage_is_refused() -> None:
 
 @given(st.lists(st.integers(0, 50), max_size=8), st.integers(1, 20))
 def test_chunks_cover_everything_once(sizes: list[int], chunk_bytes: int) -> None:
-    """Held against bytes one by one."""
+    """Compare with a byte-by-byte walk."""
     made = list(chunks(sizes, chunk_bytes))
     walked = [(p.index, byte) for chunk in made for p in chunk for byte in range(p.start, p.stop)]
     assert walked == [(index, byte) for index, size in enumerate(sizes) for byte in range(size)]
@@ -137,7 +137,7 @@ def test_chunks_cover_everything_once(sizes: list[int], chunk_bytes: int) -> Non
     assert all(isinstance(p, Piece) and p.start < p.stop for chunk in made for p in chunk)
 
 
-def test_a_digest_sees_every_bit_and_the_names() -> None:
+def test_a_digest_covers_every_bit_and_the_names() -> None:
     state = rank(1, 2, MAKE["adamw"])
     before = digests(state.inventory())
     with torch.no_grad():
@@ -149,7 +149,7 @@ def test_a_digest_sees_every_bit_and_the_names() -> None:
     assert digests(state.inventory())["other"] != after["other"]
 
 
-def test_what_cannot_be_registered() -> None:
+def test_unsupported_objects_and_duplicate_names_cannot_be_registered() -> None:
     state = RankState()
     with pytest.raises(StateError, match=r"logger: a .* cannot be registered"):
         state.register("logger", sys.stdout)
@@ -179,7 +179,7 @@ def test_blockers() -> None:
     assert not found["loader-workers"][1]
 
 
-def test_what_nobody_would_move_is_named() -> None:
+def test_parameters_of_an_unregistered_model_are_a_fatal_blocker() -> None:
     """Without the model the new process would train parameters of its own."""
     one, other = nn.Linear(2, 2), nn.Linear(2, 2)
     state = RankState()
@@ -187,12 +187,12 @@ def test_what_nobody_would_move_is_named() -> None:
     state.register("optimizer", torch.optim.SGD([*one.parameters(), *other.parameters()], lr=0.1))
     (found,) = state.blockers()
     assert (found[0], found[2]) == ("unregistered-model", True)
-    assert "2 parameters of optimizer" in found[1]
+    assert "optimizer has 2 parameters" in found[1]
     state.register("other", other)
     assert state.blockers() == []
 
 
-def test_a_set_in_registered_state_is_named() -> None:
+def test_a_set_in_registered_state_is_refused() -> None:
     state = RankState()
     state.register("own", {"seen": {1, 2}})
     with pytest.raises(StateError, match=r"own\.seen: set cannot be moved"):
@@ -200,14 +200,14 @@ def test_a_set_in_registered_state_is_named() -> None:
 
 
 class Scaled(nn.Linear):
-    """A module of the script's own with numbers that it was given or has computed."""
+    """A user-defined module with numbers that it was given or has computed."""
 
     def __init__(self, mean: float) -> None:
         super().__init__(2, 2)
         self.mean, self.masked, self.device_index = mean, False, 3
 
 
-def test_numbers_of_the_scripts_modules_are_told_to_be_compared() -> None:
+def test_numbers_of_the_scripts_modules_are_reported_for_comparison() -> None:
     one, same, other = (RankState({"model": Scaled(mean)}).values() for mean in (0.5, 0.5, 0.25))
     assert one.keys() == {"value model.mean", "value model.masked"}
     assert one == same
@@ -225,7 +225,7 @@ def test_numbers_of_the_scripts_modules_are_told_to_be_compared() -> None:
     ids=["spectral", "weight", "prune"],
 )
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_what_torch_makes_anew_out_of_parameters_is_no_state(shaped: Callable[[], nn.Module]) -> None:
+def test_tensors_that_torch_recomputes_from_parameters_are_not_state(shaped: Callable[[], nn.Module]) -> None:
     module = shaped()
     state = RankState({"model": module, "optimizer": torch.optim.SGD(module.parameters(), 0.1)})
     module(torch.ones(1, 3)).sum().backward()
@@ -242,5 +242,5 @@ def test_a_sparse_moment_is_refused_by_name() -> None:
     table(torch.tensor([1])).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
-    with pytest.raises(StateError, match="sparse_coo is part of it, which cannot be moved"):
+    with pytest.raises(StateError, match=r"layout torch\.sparse_coo, which cannot be moved"):
         state.inventory()

@@ -1,4 +1,4 @@
-"""Optimizers of one's own: what they keep beside groups and state moves, is told, or forbids a swap."""
+"""Custom optimizers: their extra state moves, is reported, or forbids a swap."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -16,7 +16,7 @@ from gridagent.train.step.fsdp import replica_shift
 
 
 class Counting(torch.optim.SGD):
-    """Its own counter is an attribute, and stands in its state dict."""
+    """Keeps a counter as an attribute and in its state dict."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1)
@@ -36,7 +36,7 @@ class Counting(torch.optim.SGD):
 
 
 class Slow(torch.optim.SGD):
-    """Keeps tensors in an object of its own, which only its state dict tells."""
+    """Keeps tensors in its own container and exposes them only through its state dict."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1, momentum=0.9)
@@ -56,7 +56,7 @@ class Slow(torch.optim.SGD):
 
 
 class Wrapper(torch.optim.Optimizer):
-    """Another optimizer inside does the work."""
+    """Delegates to an inner optimizer."""
 
     def __init__(self, inner: torch.optim.Optimizer) -> None:
         super().__init__(inner.param_groups, {})
@@ -91,7 +91,7 @@ def moved(source: RankState, target: RankState) -> None:
             assert torch.equal(one.data, other.data)
 
 
-def test_what_an_optimizer_counts_itself_moves() -> None:
+def test_an_optimizers_own_counters_move() -> None:
     (source, ours), (target, theirs) = trained(Counting, 5), trained(Counting, 2)
     groups, state = theirs.param_groups, theirs.state
     first = groups[0]
@@ -106,24 +106,26 @@ def test_what_an_optimizer_counts_itself_moves() -> None:
     ]
 
 
-def test_what_only_its_state_dict_tells_moves_and_is_told_where_it_hangs_on_an_object() -> None:
+def test_state_exposed_only_by_state_dict_moves_and_its_container_is_reported() -> None:
     (source, _), (target, theirs) = trained(Slow, 5), trained(Slow, 2)
     moved(source, target)
     assert torch.equal(theirs.slow["weights"], torch.full((2,), 5.0))
     assert [text[:22] for _, text, _ in source.blockers()] == ["optimizer/slow changed"]
 
 
-def test_state_of_a_parameter_that_left_its_group_is_told() -> None:
+def test_state_of_a_parameter_that_left_its_group_is_reported() -> None:
     state, optimizer = trained(torch.optim.Adam, 2)
     assert state.blockers() == []
     optimizer.param_groups[0]["params"].pop()
     ((_, text, fatal),) = state.blockers()
-    assert (text[:46], fatal) == ("optimizer/state of what is in no group changed", False)
+    assert (text[:49], fatal) == ("optimizer/state of parameters in no group changed", False)
 
 
 def test_a_state_that_is_kept_elsewhere_forbids_a_swap() -> None:
     state, _ = trained(lambda p: Wrapper(torch.optim.Adam(p)), 2)
-    with pytest.raises(StateError, match=r"optimizer: Wrapper keeps its parameters' state where it is not"):
+    with pytest.raises(
+        StateError, match=r"optimizer: Wrapper keeps its per-parameter state in an unknown place"
+    ):
         state.inventory()
 
 
@@ -152,7 +154,7 @@ def test_a_sharded_optimizers_state_is_its_partition_and_has_no_replica() -> Non
 
 
 class Bare(torch.optim.Optimizer):
-    """A wrapper that was never made as an optimizer, as torch's PostLocalSGDOptimizer is."""
+    """A wrapper that never calls Optimizer.__init__, like torch's PostLocalSGDOptimizer."""
 
     def __init__(self, inner: torch.optim.Optimizer) -> None:
         self.inner = inner
@@ -172,7 +174,7 @@ class Bare(torch.optim.Optimizer):
         self.inner.load_state_dict(state)
 
 
-def test_a_wrapper_that_was_never_made_as_an_optimizer_moves_but_makes_no_attempts() -> None:
+def test_a_wrapper_without_optimizer_init_moves_but_disables_attempts() -> None:
     model = nn.Linear(2, 2)
     inner = torch.optim.Adam(model.parameters())
     model(torch.ones(1, 2)).sum().backward()

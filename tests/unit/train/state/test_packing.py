@@ -1,4 +1,4 @@
-"""Trees as bytes: whatever may be registered comes back the same, everything else is refused by its place."""
+"""Packing trees to bytes: supported values round-trip, and others are refused with their path."""
 
 import math
 from typing import Any
@@ -32,7 +32,7 @@ trees = st.recursive(
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal in value and type all the way down: 1, 1.0 and True are three things."""
+    """Compare values and types recursively: 1, 1.0 and True all differ."""
     if type(one) is not type(other):
         return False
     if isinstance(one, list | tuple):
@@ -43,7 +43,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 @given(trees)
-def test_a_tree_comes_back_and_its_bytes_are_canonical(tree: Any) -> None:
+def test_a_tree_round_trips_and_its_bytes_are_canonical(tree: Any) -> None:
     data = pack(tree, [])
     again = unpack(data, [])
     assert same(again, tree)
@@ -75,14 +75,14 @@ def test_tensors_and_arrays() -> None:
     ],
     ids=["set", "object", "function", "key", "object-array"],
 )
-def test_anything_else_is_refused_by_its_place(tree: Any, place: str) -> None:
+def test_an_unsupported_value_is_refused_with_its_path(tree: Any, place: str) -> None:
     with pytest.raises(PackError, match="state") as refused:
         pack(tree, [], "state")
     assert place in str(refused.value)
 
 
 @given(st.binary(max_size=60))
-def test_garbage_never_does_more_than_fail(data: bytes) -> None:
+def test_garbage_raises_only_pack_error(data: bytes) -> None:
     try:
         unpack(data, [])
     except PackError:

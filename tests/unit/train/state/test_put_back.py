@@ -1,4 +1,4 @@
-"""A registered dict is filled in place: equal values and types, and whoever holds a part of it sees them."""
+"""A registered dict is filled in place: values and types match, and aliases of its parts see the update."""
 
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, namedtuple
@@ -71,11 +71,11 @@ Point = namedtuple("Point", "x y")  # as scripts have it
 
 
 def view(value: float) -> Tensor:
-    """Lies within a larger one that somebody else holds."""
+    """Return a view into a larger tensor."""
     return torch.full((3, 4), value)[1]
 
 
-#: What a tree's leaf is, made of 0 at the source and of 1 at the target.
+#: Leaf factories, called with 0 at the source and 1 at the target.
 LEAVES: dict[str, Callable[[int], Any]] = {
     "none": lambda n: None if n else "set",
     "bool": bool,
@@ -101,7 +101,7 @@ LEAVES: dict[str, Callable[[int], Any]] = {
     "parameter": lambda n: nn.Parameter(torch.full((2,), float(n)), requires_grad=bool(n)),
     "changed-shape": lambda n: torch.full((2 + n,), float(n)),
 }
-#: How a container is made of the items of its places; a dict's keys are another order at the target.
+#: Container factories. At the target, a dict's keys are in a different order.
 LISTS: dict[str, Callable[[list[Any]], Any]] = {
     "list": list,
     "History": History,
@@ -126,7 +126,7 @@ shapes = st.recursive(
 
 
 def build(shape: Any, end: int) -> Any:
-    """A tree of this shape with the values of one end."""
+    """Build a tree of this shape with the values of the source (0) or the target (1)."""
     if isinstance(shape, str):
         return LEAVES[shape](end)
     kind, inner = shape
@@ -143,7 +143,7 @@ def build(shape: Any, end: int) -> Any:
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal in value and type all the way down, keys and their order too."""
+    """Compare values and types recursively, including keys and their order."""
     if type(one) is not type(other):
         return False
     if isinstance(one, Tensor):
@@ -160,7 +160,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 def held(tree: Any, place: str = "") -> dict[str, Any]:
-    """Whatever in a tree can be changed and be held by another name too, by place."""
+    """Return the mutable parts of a tree, which a script could alias, by path."""
     found = {place: tree} if isinstance(tree, dict | list | Tensor | np.ndarray) else {}
     items: Any = []
     if isinstance(tree, dict):
@@ -191,8 +191,8 @@ def test_values_types_and_aliases(inner: list[Any]) -> None:
 
 
 @given(st.lists(shapes, max_size=4))
-def test_types_that_this_process_knows_come_back(inner: list[Any]) -> None:
-    """As an object's own load_state_dict gets them; those of the script's own containers come plain."""
+def test_types_that_this_process_knows_are_restored(inner: list[Any]) -> None:
+    """This is what an object's load_state_dict receives. The script's own containers arrive as plain ones."""
     tensors: list[Tensor] = []
     source = build(
         ("dict", [item for item in inner if not {"History", "Meters", "defaultdict"} & names(item)]), 0
@@ -204,7 +204,7 @@ def names(shape: Any) -> set[str]:
     return {shape} if isinstance(shape, str) else {shape[0]}.union(*map(names, shape[1]))
 
 
-def test_what_holds_a_view_sees_it_and_a_graph_is_no_part_of_it() -> None:
+def test_a_view_is_filled_in_place_and_the_autograd_graph_is_not_moved() -> None:
     base, weight = torch.zeros(3, 4), torch.ones(4, requires_grad=True)
     target: dict[str, Any] = {"row": base[1], "out": weight * 2, "pair": (base[2], 1)}
     fill(target, {"row": torch.ones(4), "out": (weight * 3), "pair": (torch.full((4,), 2.0), 1)})
@@ -221,7 +221,7 @@ def test_a_tensor_of_inference_mode(inference: bool) -> None:
     assert mean.tolist() == [1, 1]
 
 
-def test_what_stands_at_two_places_is_parted_only_where_it_must_be() -> None:
+def test_a_shared_object_is_split_only_if_its_new_values_differ() -> None:
     tensor, items, array = torch.zeros(2), [0], np.zeros(2)
     target = {"a": [tensor, items, array], "b": [tensor, items, array]}
     other: dict[str, Any] = {"a": [torch.ones(2), [1], np.ones(2)], "b": [torch.zeros(2), [2], np.zeros(2)]}
@@ -234,7 +234,7 @@ def test_what_stands_at_two_places_is_parted_only_where_it_must_be() -> None:
     assert all(one is two for one, two in zip(target["a"], target["b"], strict=True))
 
 
-def test_more_than_the_target_has_is_made_as_the_script_makes_it() -> None:
+def test_items_that_the_target_lacks_are_created_with_the_scripts_types() -> None:
     """A history that has grown, and a nested defaultdict with keys that the warm-up never saw."""
 
     def counts() -> defaultdict[str, Any]:
@@ -256,26 +256,28 @@ def test_more_than_the_target_has_is_made_as_the_script_makes_it() -> None:
 
 
 @pytest.mark.parametrize("value", [defaultdict(int, a=1), Meters(a=1), History([1])], ids=repr)
-def test_a_container_without_its_counterpart_is_named(value: Any) -> None:
+def test_a_container_without_its_counterpart_is_refused(value: Any) -> None:
     name = f"{type(value).__module__}.{type(value).__qualname__}"
     with pytest.raises(
-        PackError, match=rf"own\.m\[1\]: a {name} comes and there is none here.*put one there"
+        PackError, match=rf"own\.m\[1\]: received a {name}, but this process has none.*put one there"
     ):
         fill({"m": [0]}, {"m": [0, value]})
 
 
 @pytest.mark.parametrize("value", [Phase.MAIN, Old.MAIN, Record(1, 2), Name("a"), Pair([1])], ids=repr)
-def test_a_type_that_the_process_never_met_is_named(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_type_unknown_to_the_process_is_refused(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     data = pack({"m": value}, [], "own")
     monkeypatch.setattr(packing, "_types", {})
-    with pytest.raises(PackError, match=rf"own\.m: a \S*{type(value).__name__} comes and there is none here"):
+    with pytest.raises(
+        PackError, match=rf"own\.m: received a \S*{type(value).__name__}, but this process has none"
+    ):
         put_back(data, [], {"m": 0}, "own", fill=True)
     plain = unpack(data, [])["m"]
     assert type(plain) in (int, str, tuple)
     assert plain == (value.value if isinstance(value, Enum) else value)
 
 
-def test_two_types_of_one_name_are_told_apart_by_their_place() -> None:
+def test_two_types_with_one_name_are_distinguished_by_their_path() -> None:
     def local(name: str) -> Any:
         return namedtuple("Twin", name)
 
@@ -283,18 +285,18 @@ def test_two_types_of_one_name_are_told_apart_by_their_place() -> None:
     target = {"one": one(1), "other": other(2)}
     fill(target, {"one": one(3), "other": other(4)})
     assert (target["one"].a, target["other"].b) == (3, 4)
-    with pytest.raises(PackError, match="Twin comes and there is none here"):
+    with pytest.raises(PackError, match="Twin, but this process has none"):
         fill({}, {"one": one(1)})
 
 
-def test_a_value_that_the_type_refuses_is_named() -> None:
+def test_a_value_that_the_type_refuses_is_reported() -> None:
     data = pack({"phase": Phase.MAIN}, []).replace(b"\x02", b"\x07")
-    with pytest.raises(PackError, match=r"own\.phase: .*Phase cannot be made again: ValueError"):
+    with pytest.raises(PackError, match=r"own\.phase: .*Phase cannot be rebuilt: ValueError"):
         put_back(data, [], {"phase": Phase.WARM}, "own", fill=True)
 
 
 @given(st.lists(st.tuples(st.integers(0, 5000), st.integers(0, 255)), min_size=1, max_size=3))
-def test_damaged_bytes_never_do_more_than_fail(spoilt: list[tuple[int, int]]) -> None:
+def test_damaged_bytes_raise_only_pack_error(spoilt: list[tuple[int, int]]) -> None:
     tensors: list[Tensor] = []
     shape = ("dict", [("list", sorted(LEAVES)), *((kind, ["int", "array"]) for kind in [*LISTS, *DICTS])])
     data = bytearray(pack(build(shape, 0), tensors))
@@ -341,7 +343,7 @@ def test_a_transfer_fills_what_the_script_holds() -> None:
 
 
 @pytest.mark.parametrize("followed", [True, False], ids=["names-the-parameter", "a-copy-of-before"])
-def test_a_parameter_in_a_dict_is_not_written_over(followed: bool) -> None:
+def test_a_parameter_in_a_dict_is_not_overwritten(followed: bool) -> None:
     def rank(value: float) -> tuple[nn.Linear, dict[str, Any]]:
         model = nn.Linear(2, 2)
         nn.init.constant_(model.weight, value)
@@ -359,12 +361,12 @@ def test_a_parameter_in_a_dict_is_not_written_over(followed: bool) -> None:
 
 def test_a_restore_without_the_counterpart_fails() -> None:
     entries = {entry.name: entry for entry in registered(own={"m": Meters()}).inventory()}
-    with pytest.raises(StateError, match=r"own\.m: a \S*Meters comes"):
+    with pytest.raises(StateError, match=r"own\.m: received a \S*Meters"):
         registered(own={}).apply(entries)
 
 
 class Schedule:
-    """Makes its own types again, or does not."""
+    """Rebuilds its own types on load only if `own` is set."""
 
     def __init__(self, phase: Any, *, own: bool) -> None:
         self.phase, self.meters, self._own = phase, Meters(), own
@@ -377,7 +379,7 @@ class Schedule:
         self.meters = Meters(state["meters"]) if self._own else state["meters"]
 
 
-def test_an_object_that_makes_its_own_types_again_moves_and_one_that_does_not_is_told() -> None:
+def test_an_object_moves_only_if_it_rebuilds_its_own_types() -> None:
     target = Schedule(Phase.WARM, own=True)
     move(registered(s=Schedule(Phase.MAIN, own=True)), registered(s=target))
     assert target.phase is Phase.MAIN
@@ -388,7 +390,7 @@ def test_an_object_that_makes_its_own_types_again_moves_and_one_that_does_not_is
     assert "s (other) reads back differently" in str(error)
 
 
-def test_what_torch_makes_moves_as_before() -> None:
+def test_torch_schedulers_a_scaler_and_an_ema_move() -> None:
     def objects(steps: int) -> dict[str, Any]:
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)
         its: dict[str, Any] = {
@@ -425,8 +427,8 @@ class Ema:
             self.weights[name].copy_(value)
 
 
-def test_a_rewind_leaves_objects_where_they_are() -> None:
-    """Also of what the void step has replaced, or taken out."""
+def test_a_rewind_preserves_object_identity() -> None:
+    """Including objects that the aborted step replaced or deleted."""
     running, seen, meters = torch.zeros(1), [0], Meters(a=1)
     own: dict[str, Any] = {
         "running": running,

@@ -1,4 +1,4 @@
-"""The parts of a repeatable step by themselves: random states, window, memory, the deputy's state."""
+"""The parts of a repeatable step: random states, undo window, buddy state and the donor replica."""
 
 import os
 import random
@@ -39,7 +39,7 @@ class Loader:
 
 
 class Extra(nn.Module):
-    """State of its own kind."""
+    """A module with extra state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class Extra(nn.Module):
 
 
 class Rank:
-    """One of two replicas in this process: equal parameters and optimizer, the rest its own."""
+    """One of two replicas in this process: equal parameters and optimizer, the rest rank-local."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -95,7 +95,7 @@ class Rank:
 
 
 def step_of(ward: Rank, deputy: Rank, step: int, tail: Callable[[], None] = lambda: None) -> Rng:
-    """Both do a step; the ward's letter goes to its deputy. Returns the ward's random states at the vote."""
+    """Step both ranks, sending the first one's buddy state. Return its random states at the vote."""
     for rank in (ward, deputy):
         rank.window.begin()
         rank.forward_backward(step)
@@ -122,7 +122,7 @@ def assembled(deputy: Rank, step: int) -> list[Entry]:
     return entries
 
 
-def test_a_deputy_tells_the_state_of_its_ward_to_the_last_name_and_bit() -> None:
+def test_a_donor_replica_rebuilds_its_peers_state_exactly() -> None:
     ward, deputy = Rank(0), Rank(1)
     for step in range(4):
         rng = step_of(ward, deputy, step)
@@ -136,8 +136,8 @@ def test_a_deputy_tells_the_state_of_its_ward_to_the_last_name_and_bit() -> None
         assert digests(entries)["buffers"] != digests(deputy.state.inventory())["buffers"]
 
 
-def test_also_in_the_middle_of_a_void_step_and_after_the_script_has_stepped_its_schedule() -> None:
-    """The next window has begun, after an epoch's end: the ward's target will do that once more."""
+def test_state_is_rebuilt_during_an_aborted_step_and_after_a_scheduler_step() -> None:
+    """The scheduler stepped at the end of an epoch; the peer's replacement will repeat that."""
     ward, deputy = Rank(0), Rank(1)
     for step in range(3):
         rng = step_of(ward, deputy, step)
@@ -153,8 +153,8 @@ def test_also_in_the_middle_of_a_void_step_and_after_the_script_has_stepped_its_
     assert deputy.optimizer.param_groups[0]["lr"] == rate
 
 
-def test_a_rank_tells_its_own_state_in_the_middle_of_a_void_step() -> None:
-    """Whatever its tail changes, and although its loader has gone on."""
+def test_a_rank_rebuilds_its_own_state_during_an_aborted_step() -> None:
+    """Whatever changes after the vote, and although its loader has advanced."""
     rank, other = Rank(0), Rank(1)
 
     def tail() -> None:
@@ -176,10 +176,10 @@ def test_a_rank_tells_its_own_state_in_the_middle_of_a_void_step() -> None:
     assert digests(entries) == wanted
 
 
-def test_until_a_step_has_ended_the_memory_cannot_be_used() -> None:
+def test_buddy_state_is_unusable_until_a_step_has_finished() -> None:
     ward, deputy = Rank(0), Rank(1)
     step_of(ward, deputy, 0)
-    with pytest.raises(StateError, match="no step has ended"):
+    with pytest.raises(StateError, match="no step has finished"):
         assembled(deputy, 1)
     step_of(ward, deputy, 1)
     assert deputy.keeper.peer_states.keys() == {1, 2}
@@ -196,7 +196,7 @@ def test_until_a_step_has_ended_the_memory_cannot_be_used() -> None:
         (lambda rank: setattr(rank.model.get_submodule("extra"), "seen", 9), "extra state"),
     ],
 )
-def test_a_tail_that_changes_what_was_sent_is_named(change: Callable[[Rank], Any], named: str) -> None:
+def test_a_change_to_sent_state_after_the_vote_is_reported(change: Callable[[Rank], Any], named: str) -> None:
     ward, deputy = Rank(0), Rank(1)
     for step in range(2):
         step_of(ward, deputy, step, lambda: change(ward))
@@ -205,7 +205,7 @@ def test_a_tail_that_changes_what_was_sent_is_named(change: Callable[[Rank], Any
 
 
 @pytest.mark.parametrize("name", ["model/0.mask", "model/1.running_mean"])
-def test_a_buffer_that_is_rank_local_and_changes_in_the_tail_cannot_be_recovered(name: str) -> None:
+def test_a_rank_local_buffer_changed_after_the_vote_cannot_be_recovered(name: str) -> None:
     ward, deputy = Rank(0), Rank(1)
 
     def tail() -> None:
@@ -218,7 +218,7 @@ def test_a_buffer_that_is_rank_local_and_changes_in_the_tail_cannot_be_recovered
         assembled(deputy, 2)
 
 
-def test_a_buffer_that_all_change_alike_in_the_tail_is_the_deputys() -> None:
+def test_a_buffer_that_all_ranks_change_alike_after_the_vote_comes_from_the_donor() -> None:
     """The counter of an exponential moving average, say."""
     ward, deputy = Rank(0), Rank(1)
 
@@ -232,8 +232,8 @@ def test_a_buffer_that_all_change_alike_in_the_tail_is_the_deputys() -> None:
     assert digests(assembled(deputy, 3)) == digests(ward.state.inventory())
 
 
-def test_parameters_that_change_between_a_steps_end_and_the_next_batch_are_named() -> None:
-    """The ward's target would change them once more."""
+def test_parameters_changed_between_end_step_and_the_next_batch_are_reported() -> None:
+    """The peer's replacement would change them again."""
     ward, deputy = Rank(0), Rank(1)
     for step in range(2):
         step_of(ward, deputy, step)
@@ -242,8 +242,8 @@ def test_parameters_that_change_between_a_steps_end_and_the_next_batch_are_named
         assembled(deputy, 2)
 
 
-def test_a_tail_that_changes_something_now_and_then_is_seen_by_the_deputy_in_itself() -> None:
-    """The ward says so with its next letter only, and may die before."""
+def test_the_donor_detects_an_occasional_change_after_the_vote_in_its_own_state() -> None:
+    """The peer reports it only with its next buddy state, and may die before that."""
     ward, deputy = Rank(0), Rank(1)
     for step in range(3):
         step_of(ward, deputy, step)
@@ -255,7 +255,7 @@ def test_a_tail_that_changes_something_now_and_then_is_seen_by_the_deputy_in_its
     assembled(deputy, 5)
 
 
-def test_what_is_rank_local_and_changes_in_the_tail_cannot_be_recovered() -> None:
+def test_a_rank_local_object_changed_after_the_vote_cannot_be_recovered() -> None:
     ward, deputy = Rank(0), Rank(1)
 
     def tail() -> None:
@@ -271,17 +271,17 @@ def test_what_is_rank_local_and_changes_in_the_tail_cannot_be_recovered() -> Non
         assembled(deputy, 2)
 
 
-def test_other_buffers_on_the_ward_are_named() -> None:
+def test_different_buffers_on_the_peer_are_reported() -> None:
     ward, deputy = Rank(0), Rank(1)
     ward.model[0].register_buffer("more", torch.ones(2))
     ward.keeper = Buddy(ward.state)
     ward.keeper.unusable = ""
     step_of(ward, deputy, 0)
-    with pytest.raises(StateError, match="its buffers are not those of this rank"):
+    with pytest.raises(StateError, match="its buffers do not match this rank's"):
         assembled(deputy, 1)
 
 
-def test_large_buffers_travel_only_when_they_change() -> None:
+def test_large_buffers_are_sent_only_when_they_change() -> None:
     ward, deputy = Rank(0), Rank(1)
     sizes = []
     for step in range(4):
@@ -299,15 +299,18 @@ def test_large_buffers_travel_only_when_they_change() -> None:
     assert torch.equal(kept[names.index("model/0.mask")], ward.model[0].mask)
 
 
-def test_an_object_that_cannot_say_its_state_ends_no_training() -> None:
+def test_an_object_with_unreadable_state_does_not_stop_training() -> None:
     ward, deputy = Rank(0), Rank(1)
     for step in range(3):
         if step == 1:
             ward.own["odd"] = {1, 2}
         step_of(ward, deputy, step)
-    with pytest.raises(StateError, match=r"cannot say its state: StateError: own\.odd: set cannot be moved"):
+    with pytest.raises(
+        StateError,
+        match=r"cannot read the state of a registered object: StateError: own\.odd: set cannot be moved",
+    ):
         assembled(deputy, 3)
-    with pytest.raises(StateError, match="cannot say its state"):
+    with pytest.raises(StateError, match="cannot read the state of a registered object"):
         ward.window.rewind()
     del ward.own["odd"]
     rng = step_of(ward, deputy, 3)
@@ -315,19 +318,19 @@ def test_an_object_that_cannot_say_its_state_ends_no_training() -> None:
     assert digests(assembled(deputy, 4)) == digests(ward.state.inventory())
 
 
-def test_a_damaged_letter_is_refused() -> None:
+def test_damaged_buddy_state_is_refused() -> None:
     rank = Rank(0)
     letter = rank.keeper.write(3)
     with pytest.raises(StateError, match="damaged"):
         rank.keeper.take(3, letter[:-5])
-    with pytest.raises(SessionError, match="this rank is at step 4, another one at 3"):
+    with pytest.raises(SessionError, match="this rank is at step 4, another at step 3"):
         rank.keeper.take(4, letter)
 
 
 # ------------------------------------------------------------------------------------------ the window
 
 
-def test_a_window_comes_back_whole() -> None:
+def test_a_rewind_restores_the_whole_state() -> None:
     rank = Rank(0)
     rank.forward_backward(0)
     rank.tail()
@@ -336,7 +339,7 @@ def test_a_window_comes_back_whole() -> None:
     rank.forward_backward(1)
     rank.own["rank"], rank.own["new"] = 5, [1]
     rank.own["small"].add_(1)
-    rank.loader.at -= 1  # a loader is not put back: its batches are kept
+    rank.loader.at -= 1  # a loader is not rewound: its batches are kept
     rank.optimizer.param_groups[0]["lr"] = 0.3
     torch.randn(3), random.random(), np.random.rand()
     assert digests(rank.state.inventory()) != before
@@ -345,7 +348,7 @@ def test_a_window_comes_back_whole() -> None:
     assert all(parameter.grad is None for parameter in rank.model.parameters())
 
 
-def test_gradients_that_were_there_are_zeros_again() -> None:
+def test_a_rewind_zeroes_gradients_that_existed_before() -> None:
     rank = Rank(0)
     rank.forward_backward(0)
     rank.optimizer.zero_grad(set_to_none=False)
@@ -364,7 +367,7 @@ def test_gradients_that_were_there_are_zeros_again() -> None:
         (lambda rank: rank.own.update(large=torch.ones(200, 200)), "own changed a large tensor"),
     ],
 )
-def test_what_cannot_be_put_back_is_named(change: Callable[[Rank], Any], named: str) -> None:
+def test_a_change_that_cannot_be_undone_is_reported(change: Callable[[Rank], Any], named: str) -> None:
     rank = Rank(0)
     rank.own["large"] = torch.zeros(200, 200)
     rank.window.begin()
@@ -391,7 +394,7 @@ def test_a_scaler_may_unscale_again() -> None:
 
 
 @given(st.integers(0, 1000), st.integers(0, 5), st.booleans())
-def test_random_states_come_back_and_travel(seed: int, draws: int, gauss: bool) -> None:
+def test_random_states_are_restored_and_survive_packing(seed: int, draws: int, gauss: bool) -> None:
     state = RankState()
     state.register("noise", torch.Generator().manual_seed(seed))
     torch.manual_seed(seed), random.seed(seed), np.random.seed(seed)
@@ -418,7 +421,7 @@ def test_packed_random_states_that_are_damaged_are_refused() -> None:
 
 
 def _caller(path: str) -> Callable[[Callable[[], Any]], Any]:
-    """A function that calls, compiled as if it stood in `path`."""
+    """Return a function that calls its argument, compiled as if it were defined in `path`."""
     names: dict[str, Any] = {}
     exec(compile("def call(function):\n    return function()", path, "exec"), names)
     call: Callable[[Callable[[], Any]], Any] = names["call"]
@@ -426,7 +429,7 @@ def _caller(path: str) -> Callable[[Callable[[], Any]], Any]:
 
 
 @pytest.mark.parametrize("inside", ["nn/parallel/distributed.py", "autograd/graph.py"])
-def test_who_called_is_told_by_the_frames(inside: str) -> None:
+def test_the_caller_is_identified_from_the_stack_frames(inside: str) -> None:
     import sys
 
     torch_at = Path(torch.__file__).parent
@@ -441,7 +444,7 @@ def test_who_called_is_told_by_the_frames(inside: str) -> None:
     assert not machinery(lambda: collective(look))
 
 
-def test_what_no_peer_sent_is_zeros_and_what_we_had_stays() -> None:
+def test_outputs_that_no_peer_sent_are_zeroed_and_inputs_are_kept() -> None:
     ours, outputs = torch.ones(2), [torch.ones(2), torch.ones(2)]
     fill("allreduce", ([ours],))
     fill("broadcast", ([ours],))

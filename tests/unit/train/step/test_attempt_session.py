@@ -1,4 +1,4 @@
-"""A script that uses attempts where there is no agent: nothing is kept, and what is used wrongly is told."""
+"""Attempts without an agent: no state is kept, and misuse is reported."""
 
 from collections.abc import Iterator
 
@@ -31,32 +31,32 @@ def test_micro_counts_the_attempts_of_a_step(session: Session) -> None:
             if session.micro == 2:
                 session.end_step()
     assert seen == [(0, 0, 0), (1, 0, 1), (2, 0, 2), (3, 1, 0), (4, 1, 1), (5, 1, 2), (6, 2, 0)]
-    assert session.attempts.disabled_reason == "there is no agent here"
+    assert session.attempts.disabled_reason == "there is no agent on this node"
     assert CONTEXT.registry.failures is None
 
 
-def test_an_error_of_the_script_passes(session: Session) -> None:
+def test_an_error_of_the_script_propagates(session: Session) -> None:
     with pytest.raises(ZeroDivisionError), session.attempt():
         _ = 1 // 0
     with session.attempt():
         session.end_step()
 
 
-def test_end_step_belongs_into_the_attempt(session: Session) -> None:
+def test_end_step_must_be_inside_the_attempt(session: Session) -> None:
     session.end_step()  # a script that makes no attempts
     with session.attempt():
         session.end_step()
     with pytest.raises(
-        SessionError, match=r"outside of session\.attempt\(\): call it as the last line within"
+        SessionError, match=r"outside of session\.attempt\(\): call it as the last line of the block"
     ):
         session.end_step()
 
 
 def test_attempts_do_not_nest(session: Session) -> None:
-    with session.attempt(), pytest.raises(SessionError, match="one for each batch"), session.attempt():
+    with session.attempt(), pytest.raises(SessionError, match="use one per batch"), session.attempt():
         pass
 
 
-def test_only_who_stands_in_a_vote_can_apply(session: Session) -> None:
-    with pytest.raises(SessionError, match="does not stand in a vote"):
+def test_only_a_rank_blocked_in_a_vote_can_apply(session: Session) -> None:
+    with pytest.raises(SessionError, match="is not blocked in a vote"):
         session.attempts.apply()
