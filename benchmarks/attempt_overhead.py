@@ -122,7 +122,7 @@ def train(name: str) -> None:
         session.attempts.used = False
         without_s.append(block(nullcontext))
     if dist.get_rank() == 0:
-        tell(name, statistics.median(with_s[1:]), statistics.median(without_s[1:]), parts, BLOCKS * steps)
+        report(name, statistics.median(with_s[1:]), statistics.median(without_s[1:]), parts, BLOCKS * steps)
     session.close()
     CONTEXT.link = CONTEXT.registry.failures = None
 
@@ -139,7 +139,7 @@ def watched(attempts: Any) -> Parts:
     return parts
 
 
-def tell(name: str, with_s: float, without_s: float, parts: Parts, steps: int) -> None:
+def report(name: str, with_s: float, without_s: float, parts: Parts, steps: int) -> None:
     print(f"{name}: a step takes {without_s * 1e6:.0f} us, as an attempt {with_s * 1e6:.0f} us"
           f" ({with_s / without_s - 1:+.1%})")  # fmt: skip
     wall_us, cpu_us = apart(parts.spent_s, steps), apart(parts.cpu_s, steps)

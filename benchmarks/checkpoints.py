@@ -49,18 +49,19 @@ def measure(megabytes: int, rows: int, rounds: int, peers_rounds: int) -> None:
             client.stop()
         results = json.loads((run.folder / "results.json").read_text())
     size_gb = sum(last.bytes.values()) / 1e9
-    disk_s = statistics.median(its["total"] for its in results["write and fsync"])
-    usual_s = statistics.median(its["usual"] for found in results.values() for its in found)
+    disk_s = statistics.median(result["total"] for result in results["write and fsync"])
+    usual_s = statistics.median(result["usual"] for found in results.values() for result in found)
     head = "blocked, s | lost at one a minute, % | longest step over the median | GB/s | of the disk's own"
     print(f"\n| {size_gb:.2f} GB, a step of {usual_s:.2f} s | {head} |\n|---|---|---|---|---|---|")
     for name, found in results.items():
         columns = [
-            [its[key] * by for its in found] for key, by in (("blocked", 1), ("lost", 100 / 60), ("worst", 1))
+            [result[key] * by for result in found]
+            for key, by in (("blocked", 1), ("lost", 100 / 60), ("worst", 1))
         ]
-        totals_s = [its["total"] for its in found]
-        cells = " | ".join(map(span, [*columns, [size_gb / its for its in totals_s]]))
+        totals_s = [result["total"] for result in found]
+        cells = " | ".join(map(span, [*columns, [size_gb / result for result in totals_s]]))
         print(f"| {name} | {cells} | {disk_s / statistics.median(totals_s):.2f} |")
-    noise = [its["noise"] for found in results.values() for its in found]
+    noise = [result["noise"] for found in results.values() for result in found]
     print(f"| no save | | | {span(noise)} | | |")
     print(f"\nbytes written for a state that has not changed: {last.written_bytes}", flush=True)
 

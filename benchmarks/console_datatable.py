@@ -59,9 +59,9 @@ class Plain(App[None]):
             for line in client.live():
                 self.post_message(Told(line))
 
-    def on_told(self, told: Told) -> None:
-        self.picture = self.picture.updated(told.line)
-        for row in [self.picture.nodes[it.name] for it in (*told.line.nodes, *told.line.figures)]:
+    def on_told(self, message: Told) -> None:
+        self.picture = self.picture.updated(message.line)
+        for row in [self.picture.nodes[it.name] for it in (*message.line.nodes, *message.line.figures)]:
             texts = [column.text(column.value(row)) for column in COLUMNS]
             before, self.cells[row.name] = self.cells.get(row.name), texts
             if before is None:
@@ -71,8 +71,8 @@ class Plain(App[None]):
                     if old != new:
                         self.table.update_cell(row.name, column.key, Text(new))
 
-        if told.line.whole:
-            self.foot(told.line.nodes[0].name)
+        if message.line.whole:
+            self.foot(message.line.nodes[0].name)
 
     def on_data_table_row_highlighted(self, moved: DataTable.RowHighlighted) -> None:
         self.foot(str(moved.row_key.value))

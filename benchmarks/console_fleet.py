@@ -48,19 +48,19 @@ class Fleet:
         self.names = [f"r{at // RACK_NODES:03}-n{at % RACK_NODES:02}" for at in range(nodes)]
         self._chance = random.Random(5)
         self._begun_unix_s = time.time()
-        self._hear = self.controller.fleet.devices.feed  # ingest.py measures the cost of detection
+        self._feed = self.controller.fleet.devices.feed  # ingest.py measures the cost of detection
         self._seq = 0
         self._figures = [
             [[self._chance.gauss(62, 6), self._chance.gauss(640, 30), 97.0] for _ in range(GPUS)]
             for _ in self.names
         ]
         for at in range(nodes):
-            self._tell_status(at)
+            self._report_status(at)
         self.controller.monitor.nodes_changed(self.controller.fleet.nodes.values())
-        hear, self._hear = self._hear, self.controller._on_record  # feed detection once
+        feed, self._feed = self._feed, self.controller._on_record  # feed detection once
         for at in range(nodes):
-            self._tell_samples(at)
-        self._hear = hear
+            self._report_samples(at)
+        self._feed = feed
         for at in range(0, nodes, FAULTY):
             self.controller.monitor.feed(self._record(at, "log", {"source": "kmsg", "line": BUS_ERROR}))
 
@@ -68,9 +68,9 @@ class Fleet:
         """Feed one batch of a second's records."""
         parts = TURNS * -(-len(self.names) // ROWS_MAX)
         for at in range(part % parts, len(self.names), parts):
-            self._tell_samples(at)
+            self._report_samples(at)
             if at % 2 == part // parts % 2:
-                self._tell_status(at)
+                self._report_status(at)
 
     def _record(self, at: int, kind: str, values: dict[str, object]) -> StreamRecord:
         self._seq += 1
@@ -78,7 +78,7 @@ class Fleet:
             seq=self._seq, boot="b", t_unix_s=time.time(), node=self.names[at], kind=kind, v=values
         )
 
-    def _tell_samples(self, at: int) -> None:
+    def _report_samples(self, at: int) -> None:
         """Feed a node's GPU samples. On busy nodes, temperature drifts slowly and power varies each time."""
         chance, busy = self._chance, at % SPARE != 0
         if at % SILENT == 1:
@@ -87,12 +87,12 @@ class Fleet:
             figures[0] += 0.1 * (62 - figures[0]) * 0.1 + chance.gauss(0, 0.3)
             figures[1] += 0.3 * (640 - figures[1]) + chance.gauss(0, 15)
             figures[2] = min(100.0, max(60.0, 97 + chance.gauss(0, 2)))
-            told = {"temp_c": figures[0], "power_w": figures[1], "util_pct": figures[2]}
+            reported = {"temp_c": figures[0], "power_w": figures[1], "util_pct": figures[2]}
             if not busy:
-                told = {"temp_c": 31.0 + gpu % 3, "power_w": 71.0, "util_pct": 0.0}
-            self._hear(self._record(at, "sample", {"device": f"gpu:{gpu}", "v": told}))
+                reported = {"temp_c": 31.0 + gpu % 3, "power_w": 71.0, "util_pct": 0.0}
+            self._feed(self._record(at, "sample", {"device": f"gpu:{gpu}", "v": reported}))
 
-    def _tell_status(self, at: int) -> None:
+    def _report_status(self, at: int) -> None:
         name, rack = self.names[at], self.names[at][:4]
         url, silent, spare = f"https://{name}:7443", at % SILENT == 1, at % SPARE == 0
         status = NodeStatus(
@@ -177,7 +177,7 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
     from gridctl.model.live import Live, Picture, update_between
 
     fleet = Fleet(home, nodes)
-    pictures, told, shown = PictureBuilder(fleet.controller), None, Picture()
+    pictures, reported, shown = PictureBuilder(fleet.controller), None, Picture()
     spent: dict[str, float] = {}
 
     def spend(name: str, begun_s: float) -> float:
@@ -194,7 +194,7 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
         at_s = time.process_time()
         now = pictures.current()
         at_s = spend("picture", at_s)
-        line = update_between(told, now)
+        line = update_between(reported, now)
         at_s = spend("diff", at_s)
         encoded = msgspec.json.encode(line)
         at_s = spend("encode", at_s)
@@ -204,5 +204,5 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
         spend("apply", at_s)
         spent["bytes"] = spent.get("bytes", 0) + len(encoded)
         spent["rows"] = spent.get("rows", 0) + len(line.nodes) + len(line.figures)
-        told = now
+        reported = now
     return {name: value / times for name, value in spent.items()}

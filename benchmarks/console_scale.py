@@ -224,10 +224,10 @@ def console(home: Path, nodes: int, seconds: float) -> Figures:
     return found
 
 
-def _cycle(screen: Terminal, key: bytes, told: list[str]) -> list[float]:
+def _cycle(screen: Terminal, key: bytes, expected: list[str]) -> list[float]:
     """Time full cycles of a key that steps the footer through the given texts."""
-    patterns = [re.compile(text.encode()) for text in (*told[1:], told[0])]
-    return [screen.press(key, pattern) for pattern in patterns * -(-KEYS // len(told))]
+    patterns = [re.compile(text.encode()) for text in (*expected[1:], expected[0])]
+    return [screen.press(key, pattern) for pattern in patterns * -(-KEYS // len(expected))]
 
 
 def _filter(screen: Terminal, text: str) -> float:
@@ -266,8 +266,8 @@ def datatable(home: Path, seconds: float) -> Figures:
         screen.drain(SETTLE_S)
         found |= steady("nodes", screen, seconds) | walk(screen, SLOW_KEYS)
         found |= keys("sort", [screen.press(b"s", SORTED[at % 2]) for at in range(SLOW_KEYS)])
-        told = [re.compile(rb"\| */" + text.encode()) for text in FILTERS[:2]]
-        found |= keys("filter", [screen.press(b"f", told[at % 2]) for at in range(SLOW_KEYS)])
+        expected = [re.compile(rb"\| */" + text.encode()) for text in FILTERS[:2]]
+        found |= keys("filter", [screen.press(b"f", expected[at % 2]) for at in range(SLOW_KEYS)])
         found["resident, MiB"] = screen.peak_mib()
     return found
 

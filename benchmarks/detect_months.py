@@ -51,7 +51,7 @@ class Month:
         self.watch = self._playback.watch
         self._shape = self._playback.ingest.shape
         self._usual: dict[Hashable, list[Any]] = {}
-        self._told: list[dict[str, Any]] = []
+        self._output: list[dict[str, Any]] = []
         self.hindsight = ForecastScorer(tables(), who.nodes)
         self._ticked_s = 0.0
 
@@ -61,11 +61,11 @@ class Month:
         for record in records:
             while self._ticked_s + TICK_S <= record.t_unix_s:
                 self._ticked_s += TICK_S
-                self._told += self._playback.tick(self._ticked_s)
-            self._told += self._playback.take(record, record.t_unix_s)
+                self._output += self._playback.tick(self._ticked_s)
+            self._output += self._playback.take(record, record.t_unix_s)
             self.hindsight.record(record)
-            yield from self._told
-            self._told.clear()
+            yield from self._output
+            self._output.clear()
 
     def _passes(self, quiet: Quiet) -> bool:
         """Skip a quiet node's records if the watchdog confirms that they change nothing."""
@@ -138,15 +138,19 @@ def forecasts(outcomes: list[Outcome]) -> list[str]:
         "| class | forecasts | faults | Brier | Brier of the base rate | skill | verdict |",
         "|---|---|---|---|---|---|---|",
     ]
-    for its in skills(outcomes):
-        if its.events:
-            skill = "-" if its.skill is None else f"{its.skill:.3f}"
-            scores = f"{its.brier:.3g} | {its.brier_base:.3g} | {skill}"
-            lines.append(f"| {its.name} | {its.forecasts} | {its.events} | {scores} | {its.verdict} |")
+    for class_skill in skills(outcomes):
+        if class_skill.events:
+            skill = "-" if class_skill.skill is None else f"{class_skill.skill:.3f}"
+            scores = f"{class_skill.brier:.3g} | {class_skill.brier_base:.3g} | {skill}"
+            lines.append(
+                f"| {class_skill.name} | {class_skill.forecasts} | {class_skill.events} | {scores} | {class_skill.verdict} |"
+            )
     bins = skills([msgspec.structs.replace(o, name="") for o in outcomes])[0].calibration if outcomes else []
-    said = [f"{one.p_mean:.2g} predicted, {one.happened:.2g} observed ({one.forecasts})" for one in bins]
+    calibration = [
+        f"{one.p_mean:.2g} predicted, {one.happened:.2g} observed ({one.forecasts})" for one in bins
+    ]
     heading = "Calibration of all next-day forecasts (number of forecasts in brackets)"
-    return [*lines, "", f"{heading}: {'; '.join(said)}."]
+    return [*lines, "", f"{heading}: {'; '.join(calibration)}."]
 
 
 def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -> list[str]:
@@ -177,13 +181,13 @@ def one_seed(arguments: argparse.Namespace, seed: int) -> tuple[Score, list[Outc
         done = subprocess.run(
             [sys.executable, __file__, *map(str, words)], stdout=subprocess.PIPE, check=True
         )
-        told = done.stdout
+        output = done.stdout
         if kept:
             kept.parent.mkdir(parents=True, exist_ok=True)
-            kept.write_bytes(told)
+            kept.write_bytes(output)
     else:
-        told = kept.read_bytes()
-    return msgspec.json.decode(told, type=tuple[Score, list[Outcome], float])
+        output = kept.read_bytes()
+    return msgspec.json.decode(output, type=tuple[Score, list[Outcome], float])
 
 
 def report(seed: int, score: Score, used_s: float) -> None:
@@ -207,8 +211,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        told = month(arguments.nodes, arguments.days, arguments.seed, arguments.times)
-        sys.stdout.buffer.write(msgspec.json.encode((*told, time.process_time())))
+        output = month(arguments.nodes, arguments.days, arguments.seed, arguments.times)
+        sys.stdout.buffer.write(msgspec.json.encode((*output, time.process_time())))
         return
     scores, outcomes, cpu_s = [], [], 0.0
     with ThreadPoolExecutor(arguments.at_a_time) as pool:

@@ -159,13 +159,13 @@ def main() -> None:
     fleet = [Node(number, nodes) for number in range(nodes)]
     before_mib = rss_mib()
     watch, ingest = watched(fleet)
-    cpu_s, lines, told, worst_s, size = 0.0, 0, [], 0.0, 0
+    cpu_s, lines, outputs, worst_s, size = 0.0, 0, [], 0.0, 0
     for second, chunks in enumerate(seconds(fleet, WARM_UP_S + length_s)):
         now_unix_s = START_UNIX_S + second + 0.5
         start_s = time.process_time()
         for name, chunk in chunks:
-            told += ingest.feed(name, chunk, now_unix_s)
-        told += watch.tick(now_unix_s)
+            outputs += ingest.feed(name, chunk, now_unix_s)
+        outputs += watch.tick(now_unix_s)
         took_s = time.process_time() - start_s
         if second >= WARM_UP_S:
             cpu_s, worst_s = cpu_s + took_s, max(worst_s, took_s)
@@ -175,8 +175,8 @@ def main() -> None:
             print(f"second {second + 1} of the warm-up: {took_s:.2f} s", file=sys.stderr)
         del chunks
     used_mib = rss_mib() - before_mib
-    found = sum(isinstance(out, Finding) for out in told)
-    decided = sum(isinstance(out, Decision) for out in told)
+    found = sum(isinstance(out, Finding) for out in outputs)
+    decided = sum(isinstance(out, Decision) for out in outputs)
     per_s = f"{lines / length_s:.0f} lines ({size / length_s / 1e6:.1f} MB)"
     print(f"{nodes} nodes of {GPUS} GPUs, {per_s} a second")
     print(

@@ -33,27 +33,30 @@ GPUS, RACK, JOB_NODES = 8, 16, 60
 
 def fleet(count: int) -> tuple[dict[str, Node], list[SlurmJob]]:
     training = [number for number in range(count) if number % RACK]
-    told = {
+    status_fields = {
         number: {"spares": [spare(f"s{number}-{gpu}", gpus=[gpu]) for gpu in range(GPUS)]}
         for number in range(0, count, RACK)
     }
     jobs = []
     for first in range(0, len(training), JOB_NODES):
-        its = training[first : first + JOB_NODES]
-        alike = {"job": f"j{first}", "world_size": len(its) * GPUS, "seat": Seat(str(first), f"j{first}")}
-        for at, number in enumerate(its):
+        item = training[first : first + JOB_NODES]
+        alike = {"job": f"j{first}", "world_size": len(item) * GPUS, "seat": Seat(str(first), f"j{first}")}
+        for at, number in enumerate(item):
             ranks = [rank(at * GPUS + g, session=f"r{number}-{g}", gpus=[g], **alike) for g in range(GPUS)]
-            told[number] = {"ranks": ranks}
+            status_fields[number] = {"ranks": ranks}
         about = {"name": "job", "user": "ann", "state": "RUNNING", "end_unix_s": None}
-        jobs.append(SlurmJob(id=first, nodes=[f"n{n}" for n in its], priority=first % 7, **about))
-    nodes = (status(f"n{n}", rack=f"r{n // RACK}", gpus=GPUS, resets=["renew"], **told[n]) for n in told)
-    return {its.node: node(its) for its in nodes}, jobs
+        jobs.append(SlurmJob(id=first, nodes=[f"n{n}" for n in item], priority=first % 7, **about))
+    nodes = (
+        status(f"n{n}", rack=f"r{n // RACK}", gpus=GPUS, resets=["renew"], **status_fields[n])
+        for n in status_fields
+    )
+    return {item.node: node(item) for item in nodes}, jobs
 
 
 def main(count: int) -> None:
     nodes, jobs = fleet(count)
     seen = SlurmView(SlurmNode(name=name, state=State("ALLOCATED")) for name in nodes)
-    answers = [msgspec.json.encode(its.status) for its in nodes.values()]
+    answers = [msgspec.json.encode(item.status) for item in nodes.values()]
 
     def planned(parallel: int) -> Maintenance:
         terms = Terms(nodes=f"n[0-{count - 1}]", window="now+99d", max_parallel=parallel)
@@ -63,13 +66,15 @@ def main(count: int) -> None:
 
     cases = {
         "decoding the agents' responses": lambda: [
-            msgspec.json.decode(its, type=NodeStatus) for its in answers
+            msgspec.json.decode(item, type=NodeStatus) for item in answers
         ],
         "a maintenance of all, one at a time": partial(planned, 1),
         "the same, 64 at a time": partial(planned, 64),
         "the spares for one node": lambda: select(Request(node="n1"), nodes, Policy()),
     }
-    took_s = {name: statistics.median(timeit.repeat(its, number=1, repeat=5)) for name, its in cases.items()}
+    took_s = {
+        name: statistics.median(timeit.repeat(item, number=1, repeat=5)) for name, item in cases.items()
+    }
     print(f"| {count} nodes | median of 5, ms | times the floor |\n|---|---|---|")
     for name, seconds in took_s.items():
         print(f"| {name} | {seconds * 1e3:.0f} | {seconds / next(iter(took_s.values())):.1f} |")

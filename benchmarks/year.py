@@ -86,11 +86,11 @@ def _fault(fault: Fault, who: Fleet, chance: random.Random, serial: "count[int]"
     where = {"incident": name, "node": fault.node, "job": job}
     about = {"t_unix_s": BEGIN_UNIX_S + t_s, "node": fault.node, "device": fault.device, "kind": fault.kind}
 
-    def told(kind: str, data: dict[str, Any]) -> Event:
+    def event_at(kind: str, data: dict[str, Any]) -> Event:
         return (t_s, next(serial), kind, data)
 
     title = {"kind": fault.kind, "title": f"{fault.kind} on {fault.device} of {fault.node}"}
-    yield told("incident", {**where, **title, "state": "open", "t_unix_s": about["t_unix_s"]})
+    yield event_at("incident", {**where, **title, "state": "open", "t_unix_s": about["t_unix_s"]})
     severity, why = (
         ("critical" if fault.preempt_job else "warning"),
         [f"NVRM: Xid 48 of {fault.pci}: {fault.kind}"],
@@ -98,20 +98,20 @@ def _fault(fault: Fault, who: Fleet, chance: random.Random, serial: "count[int]"
     found = Finding(
         **about, severity=severity, why=why, rule=f"xid.{fault.kind}", layer="kernel", fault=fault.fault
     )
-    yield told("finding", {**msgspec.to_builtins(found), "incident": name})
+    yield event_at("finding", {**msgspec.to_builtins(found), "incident": name})
     ended = "the finding has ended"
     if fault.preempt_job and job:
         decided = Decision(**about, severity=severity, why=why, rule="decisive", decision="swap_now")
-        yield told("decision", {**msgspec.to_builtins(decided), "incident": name})
-        yield told("decision", _choice(name, fault, chance))
+        yield event_at("decision", {**msgspec.to_builtins(decided), "incident": name})
+        yield event_at("decision", _choice(name, fault, chance))
         for t_s, kind, data in _swap(name, fault, job, spare, t_s, chance):  # noqa: B020 - time goes on
             yield (t_s, next(serial), kind, data)
         ended = "the run is done"
     t_s += chance.uniform(60.0, 3 * 3600.0)
     if chance.random() < 0.5:
-        yield told("audit", {"what": "ack", **where, "who": "ann@ops", "value": "", "reason": "mine"})
+        yield event_at("audit", {"what": "ack", **where, "who": "ann@ops", "value": "", "reason": "mine"})
     t_s += chance.uniform(60.0, 3600.0)
-    yield told("incident", {**where, **title, "title": ended, "state": "closed"})
+    yield event_at("incident", {**where, **title, "title": ended, "state": "closed"})
 
 
 def _choice(incident: str, fault: Fault, chance: random.Random) -> dict[str, Any]:
@@ -209,7 +209,7 @@ def _plan(ident: str, incident: str, fault: Fault, job: str, spare: str, t_s: fl
 
 def _noise(noise: Noise, serial: "count[int]") -> Iterator[Event]:
     """Yield the record of application noise that the watchdog suppressed."""
-    said = Suppressed(
+    suppressed = Suppressed(
         t_unix_s=BEGIN_UNIX_S + noise.t,
         node=noise.node,
         device="gpu:0",
@@ -217,4 +217,4 @@ def _noise(noise: Noise, serial: "count[int]") -> Iterator[Event]:
         why=[f"Xid 13, pid=1: {noise.cause}"],
         rule="xid.13",
     )
-    yield noise.t, next(serial), "decision", {**msgspec.to_builtins(said), "incident": ""}
+    yield noise.t, next(serial), "decision", {**msgspec.to_builtins(suppressed), "incident": ""}

@@ -46,9 +46,9 @@ class Photographer:
     async def types(self, text: str) -> None:
         await self._pilot.press(*("space" if letter == " " else letter for letter in text))
 
-    async def until(self, holds: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         end_s = asyncio.get_running_loop().time() + DEADLINE_S
-        while not holds():
+        while not condition():
             if asyncio.get_running_loop().time() > end_s:
                 raise SystemExit(f"timed out: {self.foot()}")
             await asyncio.sleep(0.05)
@@ -70,28 +70,28 @@ class Photographer:
         (self._folder / f"{name}.svg").write_text(_FONT.sub("", drawn))
 
 
-async def story(see: Photographer) -> None:
+async def story(camera: Photographer) -> None:
     """Go from the fleet view to the verified end of the swap."""
-    await see.presses("2", "j")
-    await see.takes("nodes")
-    await see.presses("enter")
-    await see.until(lambda: "memory" in see.page("node") or "ecc" in see.page("node"))
-    await see.takes("node")
-    await see.presses("a")
-    await see.takes("acts")
-    await see.presses("s")
-    await see.until(lambda: "To apply" in see.page("runbook"))
-    await see.takes("plan")
-    await see.presses("A", "a", "a")
-    await see.asked()
-    await see.presses("tab")
-    await see.types("n2")
-    await see.presses("enter")
-    await see.types("failing memory")
-    await see.takes("question")
-    await see.presses("enter", "tab", "enter")
-    await see.until(lambda: "DONE" in see.page("runbook"))
-    await see.takes("run")
+    await camera.presses("2", "j")
+    await camera.takes("nodes")
+    await camera.presses("enter")
+    await camera.until(lambda: "memory" in camera.page("node") or "ecc" in camera.page("node"))
+    await camera.takes("node")
+    await camera.presses("a")
+    await camera.takes("acts")
+    await camera.presses("s")
+    await camera.until(lambda: "To apply" in camera.page("runbook"))
+    await camera.takes("plan")
+    await camera.presses("A", "a", "a")
+    await camera.asked()
+    await camera.presses("tab")
+    await camera.types("n2")
+    await camera.presses("enter")
+    await camera.types("failing memory")
+    await camera.takes("question")
+    await camera.presses("enter", "tab", "enter")
+    await camera.until(lambda: "DONE" in camera.page("runbook"))
+    await camera.takes("run")
 
 
 def at_the_console(client: Client, _: Plan, folder: Path) -> str:
@@ -105,9 +105,11 @@ def at_the_console(client: Client, _: Plan, folder: Path) -> str:
     async def play() -> None:
         app = ConsoleApp(listen, lambda: ensure(home), themes(home.config / "themes"), Preferences("ann@ops"))
         async with app.run_test(size=SIZE) as pilot:
-            see = Photographer(pilot, app, folder)
-            await see.until(lambda: "n2" in app.picture.nodes and app.picture.nodes["n2"].verdict == "faulty")
-            await story(see)
+            camera = Photographer(pilot, app, folder)
+            await camera.until(
+                lambda: "n2" in app.picture.nodes and app.picture.nodes["n2"].verdict == "faulty"
+            )
+            await story(camera)
 
     asyncio.run(play())
     return client.view("runs", Run)[-1].id

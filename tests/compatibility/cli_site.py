@@ -68,9 +68,9 @@ class Site:
     def data(self, *words):
         return json.loads(self.run("gridctl", *words, "-o", "json"))
 
-    def until(self, look):
+    def until(self, poll):
         deadline_s = time.monotonic() + 180
-        while not (found := look()):
+        while not (found := poll()):
             failed = time.monotonic() > deadline_s or any(process.poll() for process in self.processes)
             assert not failed, (self.root / "processes.log").read_text()
             time.sleep(0.1)

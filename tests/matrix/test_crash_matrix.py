@@ -93,5 +93,5 @@ def table() -> str:
     lines = [f"| paused at | {titles} |", "|---|" + "---|" * len(COLUMNS)]
     for point in POINTS:
         cells = [RESULTS.get((point.id, victim), "") for victim in COLUMNS]
-        lines.append(f"| **{point.phase}**: {point.says} | {' | '.join(cells)} |")
+        lines.append(f"| **{point.phase}**: {point.description} | {' | '.join(cells)} |")
     return head + "\n".join(lines) + "\n"

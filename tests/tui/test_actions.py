@@ -13,18 +13,20 @@ from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Answers
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.views.plan import plan_lines, run_lines
 from support.console.asked_world import asked, painted
-from support.console.console_world import HOSTILE, T0, WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, HOSTILE, T0, ConsoleHarness, play
 
 
 def many(count: int) -> Live:
     incidents = [
         IncidentRow(id=f"i-{n}", state="open", kind="ecc", node="n1", title="t") for n in range(count)
     ]
-    return Live(t_unix_s=T0, whole=True, health=WHOLE.health, nodes=WHOLE.nodes, incidents=incidents)
+    return Live(
+        t_unix_s=T0, whole=True, health=FULL_UPDATE.health, nodes=FULL_UPDATE.nodes, incidents=incidents
+    )
 
 
 def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -44,7 +46,7 @@ def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
 def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -65,7 +67,7 @@ def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> Non
 
 
 def test_an_unavailable_action_shows_the_reason() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "a")
@@ -82,7 +84,7 @@ def test_an_unavailable_action_shows_the_reason() -> None:
 
 
 def test_bulk_actions_need_a_second_person_and_have_a_limit() -> None:
-    world = World(many(BULK_MAX + 1))
+    world = ConsoleHarness(many(BULK_MAX + 1))
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -101,7 +103,7 @@ def test_bulk_actions_need_a_second_person_and_have_a_limit() -> None:
 
 def test_actions_are_refused_in_a_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ConsoleApp, "replaying", "power-brake")
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("A")
@@ -115,7 +117,7 @@ def test_actions_are_refused_in_a_replay(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_arming_expires() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         assert "read-only" in world.text("top")
@@ -138,7 +140,7 @@ def test_untrusted_text_in_a_confirmation_is_escaped(size: tuple[int, int]) -> N
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state="cordoned", verdict=HOSTILE, ranks=[HOSTILE])
     incident = IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)
     health = Health(fleet="prod", pid=1, version="0", mode="acting")
-    world = World(Live(t_unix_s=T0, whole=True, health=health, nodes=[node], incidents=[incident]))
+    world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=health, nodes=[node], incidents=[incident]))
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()

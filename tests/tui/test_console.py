@@ -10,11 +10,11 @@ from textual.widgets import Input
 from gridctl.errors import ConfigError
 from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.tui.settings.themes import themes
-from support.console.console_world import HEALTH, HOSTILE, NODES, T0, WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, ConsoleHarness, play
 
 
 def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         assert "1 FAULTY, 1 BLIND" in world.text("top")
@@ -26,8 +26,8 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
         assert "Xid 48" in world.lines_of("nodes")
         await pilot.press("j", "enter")
         assert "gridctl nodes n2" in world.text("foot")
-        told = world.page("node")
-        assert all(words in told for words in ("verdict:  faulty", "f fatal", "90 °C")), told
+        page = world.page("node")
+        assert all(words in page for words in ("verdict:  faulty", "f fatal", "90 °C")), page
         await pilot.press("escape", "escape")
         assert world.app.current_view.name == "fleet"
         await pilot.press("3", "enter")
@@ -45,7 +45,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
 def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         for key in ("1", "2", "enter", "question_mark"):
@@ -57,7 +57,7 @@ def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
 
 
 def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         async def types(text: str) -> None:
@@ -91,7 +91,7 @@ def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None
 
 
 def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -120,21 +120,21 @@ def test_untrusted_text_is_escaped(size: tuple[int, int]) -> None:
     job = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE])
     incident = IncidentRow(id=HOSTILE, state=HOSTILE, kind=HOSTILE, node=HOSTILE, title=HOSTILE)
     health = Health(fleet=f"prod {HOSTILE}", pid=1, version="0", mode="acting")
-    world = World(
+    world = ConsoleHarness(
         Live(t_unix_s=T0, whole=True, health=health, nodes=[node], jobs=[job], incidents=[incident])
     )
 
     async def test(pilot: Pilot[None]) -> None:
         for key in ("1", "2", "3", "4", "5", "6", "w", "2", "enter", "m", "1", "m", "enter"):
             await pilot.press(key)
-        told = world.page("node") + world.text("top") + world.text("foot") + world.lines_of("nodes")
-        assert not {"\x1b", "\u202e", "\x07"} & set(told)
+        page = world.page("node") + world.text("top") + world.text("foot") + world.lines_of("nodes")
+        assert not {"\x1b", "\u202e", "\x07"} & set(page)
 
     play(world, test, size)
 
 
 def test_commands_and_themes() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         async def types(text: str) -> None:
@@ -176,12 +176,14 @@ def test_an_invalid_theme_error_names_the_file(tmp_path: Path) -> None:
 
 
 def test_new_metrics_are_shown_and_sorted_while_keys_are_pressed() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", *":sort temp_c desc", "enter")
-        last = WHOLE.nodes[-1].name
-        world.lines.put(Live(t_unix_s=WHOLE.t_unix_s + 1, figures=[Figures(last, [123], [1], [1], 0.0)]))
+        last = FULL_UPDATE.nodes[-1].name
+        world.lines.put(
+            Live(t_unix_s=FULL_UPDATE.t_unix_s + 1, figures=[Figures(last, [123], [1], [1], 0.0)])
+        )
         while " 123" not in world.lines_of("nodes"):
             await pilot.press("j")
         assert last in world.lines_of("nodes").splitlines()[1]

@@ -16,7 +16,7 @@ from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
 from gridctl.tui.views.related import related
 from gridctl.tui.views.runbook import RunbookView
 from support.console.asked_world import asked, painted
-from support.console.console_world import HEALTH, T0, WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, HEALTH, T0, ConsoleHarness, play
 
 MANY = [
     NodeRow(
@@ -32,7 +32,7 @@ MANY = [
 ]
 
 
-def burst(world: World, *keys: str) -> None:
+def burst(world: ConsoleHarness, *keys: str) -> None:
     """Send keys all at once, as they arrive over a slow connection."""
     for key in keys:
         character = " " if key == "space" else key if len(key) == 1 else None
@@ -40,7 +40,7 @@ def burst(world: World, *keys: str) -> None:
 
 
 def test_a_burst_of_keys_acts_like_single_keys() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         burst(world, "2", "j", "enter")
@@ -62,7 +62,7 @@ def test_a_burst_of_keys_acts_like_single_keys() -> None:
     "keys", [("enter", "enter"), ("escape", "escape"), ("tab", "enter", "enter", "escape")]
 )
 def test_a_repeated_key_closes_a_dialog_only_once(keys: tuple[str, ...]) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         burst(world, "4", "a", "a", "a")
@@ -78,7 +78,7 @@ def test_a_repeated_key_closes_a_dialog_only_once(keys: tuple[str, ...]) -> None
 
 
 def test_a_confirmation_follows_the_current_state() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -97,7 +97,7 @@ def test_a_confirmation_follows_the_current_state() -> None:
 
 
 def test_a_burst_of_answers_fills_the_right_fields() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -111,7 +111,7 @@ def test_a_burst_of_answers_fills_the_right_fields() -> None:
 
 
 def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -130,7 +130,7 @@ def test_a_confirmation_accepts_typing_and_ignores_a_second_enter() -> None:
 
 
 def test_the_action_menu_accepts_arrows_and_shows_how_to_leave() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "a")
@@ -145,7 +145,7 @@ def test_the_action_menu_accepts_arrows_and_shows_how_to_leave() -> None:
 
 
 def test_a_page_has_the_whole_width_as_soon_as_it_is_opened() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         view = world.app.views["runbook"]
@@ -163,7 +163,7 @@ def test_a_page_has_the_whole_width_as_soon_as_it_is_opened() -> None:
 
 @pytest.mark.parametrize("key", ["1", "2", "3", "4", "5", "6"])
 def test_no_screen_is_empty_without_a_reason(key: str) -> None:
-    world = World(Live(t_unix_s=T0, whole=True, health=HEALTH))
+    world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH))
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press(key)
@@ -172,7 +172,7 @@ def test_no_screen_is_empty_without_a_reason(key: str) -> None:
             for word in ("No nodes", "No known jobs", "No incident", "No spare", "No runs")
         )
         assert world.text("nothing")[:20] in painted(world)
-        world.lines.put(WHOLE)
+        world.lines.put(FULL_UPDATE)
         if key in "1234":
             await world.until(pilot, lambda: not world.app.query_one("#nothing").display)
 
@@ -180,7 +180,7 @@ def test_no_screen_is_empty_without_a_reason(key: str) -> None:
 
 
 def test_a_filter_that_hides_all_rows_shows_how_to_clear_it() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "slash", *"zzz", "enter")
@@ -192,7 +192,7 @@ def test_a_filter_that_hides_all_rows_shows_how_to_clear_it() -> None:
 
 
 def test_tab_completes_a_command_and_its_name() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("colon", *"incident", "space", "i", "tab", "enter")
@@ -210,7 +210,7 @@ def test_tab_completes_a_command_and_its_name() -> None:
 
 @pytest.mark.parametrize("size", [(60, 20), (80, 24), (120, 40)])
 def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tuple[int, int]) -> None:
-    world = World(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=MANY))
+    world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=MANY))
 
     async def test(pilot: Pilot[None]) -> None:
         lines = painted(world).splitlines()
@@ -222,7 +222,7 @@ def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tupl
 
 
 def test_data_age_and_a_long_message_are_visible_in_a_narrow_terminal() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.command("grue")
@@ -266,7 +266,7 @@ def test_colours_by_job_and_by_step_time() -> None:
 
 
 def test_unmonitored_gpus_are_not_called_healthy() -> None:
-    world = World(
+    world = ConsoleHarness(
         Live(
             t_unix_s=T0,
             whole=True,
@@ -284,8 +284,10 @@ def test_unmonitored_gpus_are_not_called_healthy() -> None:
 def test_an_incident_leads_to_the_plan_that_was_made_for_it() -> None:
     incident = IncidentRow(id="i-1", state="open", kind="ecc", node="n2", title="t", plan="p-1")
     job = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7)
-    world = World(
-        Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=WHOLE.nodes, jobs=[job], incidents=[incident])
+    world = ConsoleHarness(
+        Live(
+            t_unix_s=T0, whole=True, health=HEALTH, nodes=FULL_UPDATE.nodes, jobs=[job], incidents=[incident]
+        )
     )
 
     async def test(pilot: Pilot[None]) -> None:
@@ -295,24 +297,24 @@ def test_an_incident_leads_to_the_plan_that_was_made_for_it() -> None:
 
 
 def test_help_lists_actions_first_and_inactive_keys_last() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "question_mark")
-        told = world.page("help")
+        page = world.page("help")
         order = [
-            told.index(words)
+            page.index(words)
             for words in ("a s ", "Keys in nodes", "Keys that do nothing here", "no replay is open")
         ]
         assert order == sorted(order)
-        assert "Focus Next" not in told
-        assert told.isascii()
+        assert "Focus Next" not in page
+        assert page.isascii()
 
     play(world, test)
 
 
 def test_a_long_line_wraps_with_a_hanging_indent_at_any_width() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("question_mark")
@@ -330,7 +332,7 @@ def test_a_long_line_wraps_with_a_hanging_indent_at_any_width() -> None:
 
 
 def test_an_update_while_a_page_is_being_removed_is_harmless() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "enter")
@@ -354,7 +356,7 @@ def test_rows_that_need_an_operator_come_first() -> None:
 
     incidents = [incident("i-1", "closed", 9.0), incident("i-2", "open", 1.0), incident("i-3", "open", 2.0)]
     runs = [run("r-1", "held", 1.0), run("r-2", "done", 2.0), run("r-3", "done", 3.0)]
-    world = World(Live(t_unix_s=T0, whole=True, health=HEALTH, incidents=incidents, runs=runs))
+    world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH, incidents=incidents, runs=runs))
 
     async def test(pilot: Pilot[None]) -> None:
         for key, name, order in (("4", "incidents", "i-3 i-2 i-1"), ("6", "runs", "r-1 r-3 r-2")):

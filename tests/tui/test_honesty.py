@@ -13,12 +13,12 @@ from gridctl.tui.actions.confirm import Field
 from gridctl.tui.app import known_keys
 from gridctl.tui.settings.keys import keymap
 from support.console.asked_world import asked, painted
-from support.console.console_world import NODES, T0, WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, NODES, T0, ConsoleHarness, play
 
 
 @pytest.mark.parametrize("key", "12")
 def test_changes_to_a_hidden_view_are_painted_on_return(key: str) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press(key)
@@ -33,7 +33,7 @@ def test_changes_to_a_hidden_view_are_painted_on_return(key: str) -> None:
 
 
 def test_rows_are_marked_while_the_controller_is_silent() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -46,7 +46,7 @@ def test_rows_are_marked_while_the_controller_is_silent() -> None:
 
 
 def test_a_confirmation_is_disabled_when_arming_expires() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()
@@ -62,7 +62,7 @@ def test_a_confirmation_is_disabled_when_arming_expires() -> None:
 
 
 def test_a_pathological_filter_terminates_and_unmarks_hidden_rows() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "space", "j", "space")

@@ -9,7 +9,7 @@ from gridctl.errors import ConfigError
 from gridctl.tui.app import known_keys
 from gridctl.tui.settings.keys import RESERVED, keymap
 from gridctl.tui.views.base import View
-from support.console.console_world import WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 
 def test_custom_keys_replace_the_defaults(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ def test_custom_keys_replace_the_defaults(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="n is bound to both"):
         keymap(file, known_keys())
     file.write_text('"view.nodes" = "x, f2"\n"view.help" = "!"\n', encoding="utf-8")
-    world = World(WHOLE, keys=keymap(file, known_keys()))
+    world = ConsoleHarness(FULL_UPDATE, keys=keymap(file, known_keys()))
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -59,7 +59,7 @@ def test_defaults_apply_without_a_file_and_use_no_reserved_key(tmp_path: Path) -
 
 
 def test_ascii_mode_paints_only_ascii() -> None:
-    world = World(WHOLE, ascii=True)
+    world = ConsoleHarness(FULL_UPDATE, ascii=True)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.action_flow.arm()

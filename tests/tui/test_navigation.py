@@ -13,7 +13,7 @@ from textual.widgets import Input
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.settings.preferences import ListLayout, SavedLayouts
 from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
-from support.console.console_world import WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 #: Used by tmux, screen and terminals: a default binding on these would never reach the console.
 TAKEN = {f"ctrl+{letter}" for letter in "basqjoz"}
@@ -43,7 +43,7 @@ def test_the_trail_matches_a_reference_implementation(moves: list[str]) -> None:
 
 
 def test_opening_a_view_does_not_steal_focus_from_the_command_line() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         for name in ("nodes", "fleet", "node", "policy"):
@@ -57,7 +57,7 @@ def test_opening_a_view_does_not_steal_focus_from_the_command_line() -> None:
 
 
 def test_keys_lead_back_and_forth() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "enter")
@@ -85,7 +85,7 @@ def test_keys_lead_back_and_forth() -> None:
     ],
 )
 def test_the_keys_of_one_burst_keep_their_order(burst: str, foot: str, enter: str) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         for key in burst.replace("ENTER", enter).split():
@@ -98,7 +98,7 @@ def test_the_keys_of_one_burst_keep_their_order(burst: str, foot: str, enter: st
     play(world, test)
 
 
-async def types(world: World, pilot: Pilot[None], text: str) -> None:
+async def types(world: ConsoleHarness, pilot: Pilot[None], text: str) -> None:
     await pilot.press("colon")
     world.app.query_one("#line", Input).value = text
     await pilot.press("enter")
@@ -106,7 +106,7 @@ async def types(world: World, pilot: Pilot[None], text: str) -> None:
 
 def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
     file = tmp_path / "state" / "console.json"
-    world = World(WHOLE, kept=SavedLayouts(file))
+    world = ConsoleHarness(FULL_UPDATE, saved_layouts=SavedLayouts(file))
 
     async def arrange(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -124,9 +124,9 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         assert "only lists have columns" in world.text("foot")
 
     play(world, arrange)
-    again = World(WHOLE, kept=SavedLayouts(file))
+    again = ConsoleHarness(FULL_UPDATE, saved_layouts=SavedLayouts(file))
 
-    async def look(pilot: Pilot[None]) -> None:
+    async def check(pilot: Pilot[None]) -> None:
         await pilot.press("2")
         lines = again.lines_of("nodes").splitlines()
         assert lines[0].split() == ["NAME", "RIS▼"]
@@ -139,7 +139,7 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         await pilot.press("s", "s")
         assert "by name" in again.text("foot")
 
-    play(again, look)
+    play(again, check)
     assert SavedLayouts(file).layouts == {"nodes": ListLayout("name")}
 
 
@@ -147,7 +147,7 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
 def test_a_corrupt_layout_file_is_ignored(tmp_path: Path, text: str) -> None:
     file = tmp_path / "console.json"
     file.write_text(text)
-    world = World(WHOLE, kept=SavedLayouts(file))
+    world = ConsoleHarness(FULL_UPDATE, saved_layouts=SavedLayouts(file))
 
     async def test(pilot: Pilot[None]) -> None:
         assert "grue" in text or "ignoring" in " ".join(world.text("foot").split())
@@ -158,18 +158,18 @@ def test_a_corrupt_layout_file_is_ignored(tmp_path: Path, text: str) -> None:
 
 
 def test_help_describes_the_previous_view_and_why_keys_are_unavailable() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("question_mark")
-        told = world.page("help")
-        assert "Keys in fleet" in told
-        assert "unavailable: only lists have columns" in " ".join(told.split())
+        page = world.page("help")
+        assert "Keys in fleet" in page
+        assert "unavailable: only lists have columns" in " ".join(page.split())
         await pilot.press("question_mark", "escape", "4", "question_mark")
-        told = " ".join(world.page("help").split())
-        assert "a a ack: acknowledge it" in told
-        assert "a o reopen: open it again (unavailable: i-1 is open)" in told
-        assert "sort by the next column (unavailable" not in told
+        page = " ".join(world.page("help").split())
+        assert "a a ack: acknowledge it" in page
+        assert "a o reopen: open it again (unavailable: i-1 is open)" in page
+        assert "sort by the next column (unavailable" not in page
         await pilot.press("escape", "1", "w")
         assert "only lists have columns" in world.text("foot")
 
@@ -177,7 +177,7 @@ def test_help_describes_the_previous_view_and_why_keys_are_unavailable() -> None
 
 
 def test_no_binding_uses_a_key_reserved_by_terminals() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         for name in ("1", "2", "3", "4", "5", "6", "question_mark"):
@@ -188,7 +188,7 @@ def test_no_binding_uses_a_key_reserved_by_terminals() -> None:
 
 
 def test_copies_go_through_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
     written: list[str] = []
 
     async def test(pilot: Pilot[None]) -> None:
@@ -210,7 +210,7 @@ def test_copies_go_through_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_the_palette_matches_fuzzily_and_runs_the_command() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("ctrl+p")

@@ -29,9 +29,9 @@ def shown(sent: str) -> list[list[Any]]:
 
 @given(st.lists(st.dictionaries(st.integers(0, HEIGHT - 1), LINES), max_size=6))
 def test_diffs_match_sending_everything(frames: list[dict[int, Strip]]) -> None:
-    glass, little, everything = ScreenDiff(), "", ""
+    diff, little, everything = ScreenDiff(), "", ""
     for frame in frames:
-        little += glass.send([(y, 0, strip) for y, strip in frame.items()], CONSOLE)
+        little += diff.send([(y, 0, strip) for y, strip in frame.items()], CONSOLE)
         everything += "".join(f"\x1b[{y + 1};1H{strip.render(CONSOLE)}" for y, strip in frame.items())
         assert shown(little) == shown(everything)
 
@@ -41,31 +41,29 @@ def test_partial_lines_can_be_overwritten_repeatedly(lines: list[Strip], data: s
     """This happens when a dialog covers a table and closes again."""
     plain = [line for line in lines if line.text.isascii()] or [Strip.blank(WIDTH)]
     pieces = st.tuples(st.sampled_from(plain), st.integers(0, WIDTH - 1), st.integers(1, WIDTH))
-    glass, little, everything = ScreenDiff(), "", ""
+    diff, little, everything = ScreenDiff(), "", ""
     for line, x, cells in data.draw(st.lists(pieces, max_size=8)):
         strip = line.crop(0, min(cells, WIDTH - x))  # the same object for the same cells
-        little += glass.send([(0, x, strip)], CONSOLE)
+        little += diff.send([(0, x, strip)], CONSOLE)
         everything += f"\x1b[1;{x + 1}H{strip.render(CONSOLE)}"
         assert shown(little) == shown(everything)
 
 
 def test_unchanged_cells_are_not_resent_until_forget() -> None:
     def line(first: str, last: str) -> str:
-        return glass.send(
-            [(0, 0, Strip([Segment(first, RED), Segment("node"), Segment(last, RED)]))], CONSOLE
-        )
+        return diff.send([(0, 0, Strip([Segment(first, RED), Segment("node"), Segment(last, RED)]))], CONSOLE)
 
-    glass = ScreenDiff()
+    diff = ScreenDiff()
     assert "node" in line("1", "2")
     assert line("1", "2") == ""
     assert line("3", "4") == "\x1b[38;2;255;0;0m\x1b[1;1H3\x1b[1;6H4\x1b[0m"
-    glass.forget()
+    diff.forget()
     assert "node" in line("3", "4")
 
 
 def test_a_name_that_the_terminal_draws_wider_does_not_shift_other_text() -> None:
-    glass, sent = ScreenDiff(), ""
+    diff, sent = ScreenDiff(), ""
     for name in ("n1", "👍🏽", "n2"):  # two cells by Rich, four by most terminals
         strip = Strip([Segment(name), Segment(" faulty", RED)])
-        sent += glass.send([(0, 0, strip)], CONSOLE).replace("👍🏽", "wwww")
+        sent += diff.send([(0, 0, strip)], CONSOLE).replace("👍🏽", "wwww")
         assert "".join(cell.data for cell in shown(sent)[0])[2:9] == " faulty"

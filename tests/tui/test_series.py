@@ -16,11 +16,11 @@ def test_one_sample_every_ten_seconds_up_to_the_limit() -> None:
         now_unix_s = T0 + at * EVERY_S
         figures.record(replace(ROW, temp_c=[at, None]), now_unix_s)
         figures.record(replace(ROW, temp_c=[200, 200]), now_unix_s + 1)
-    told = figures.history_for(ROW, now_unix_s)
-    assert told["temp_c"][0] == list(range(KEPT, 2 * KEPT))
-    assert told["temp_c"][1] == [None] * KEPT
-    assert told["power_w"] == [[600] * KEPT, [700] * KEPT]
-    assert told["util_pct"][1] == [99] * KEPT
+    history = figures.history_for(ROW, now_unix_s)
+    assert history["temp_c"][0] == list(range(KEPT, 2 * KEPT))
+    assert history["temp_c"][1] == [None] * KEPT
+    assert history["power_w"] == [[600] * KEPT, [700] * KEPT]
+    assert history["util_pct"][1] == [99] * KEPT
 
 
 def test_values_carry_forward_except_across_a_gap() -> None:

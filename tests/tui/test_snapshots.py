@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from textual.pilot import Pilot
 
-from support.console.console_world import WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 FOLDER = Path(__file__).with_name("snapshots")
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
@@ -18,14 +18,14 @@ _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
 _DIGEST = re.compile(r"terminal-\d+")
 
 
-def drawn(world: World) -> str:
+def drawn(world: ConsoleHarness) -> str:
     return _DIGEST.sub("terminal", _FONT.sub("", world.app.export_screenshot(title="gridctl", simplify=True)))
 
 
 @pytest.mark.parametrize("theme", ["dark", "light", "mono"])
 @pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
 def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.theme = theme

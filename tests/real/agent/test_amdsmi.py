@@ -14,7 +14,7 @@ from gridagent.telemetry.gpu.nvml_gpu import SLOW as NVML_SLOW
 from gridagent.telemetry.gpu.source import Timing
 from gridagent.telemetry.registry import open_source
 from support.services.amdsmi_stub import AmdStub, compiled, library, stub
-from support.services.gpu_source import BRISK, CALM, Heard, listen
+from support.services.gpu_source import BRISK, CALM, Readings, listen
 
 __all__ = ["library", "stub"]  # fixtures
 
@@ -35,7 +35,7 @@ PACED = Timing(interval_s=0.02, slow_s=0.05, read_s=60, start_s=60)
 
 
 def listening(
-    stub: AmdStub, test: Callable[[Heard], Awaitable[None]], *, timing: Timing = CALM, expected: int = 0
+    stub: AmdStub, test: Callable[[Readings], Awaitable[None]], *, timing: Timing = CALM, expected: int = 0
 ) -> None:
     listen(lambda: AmdSmi(root=str(stub.node), expected=expected, timing=timing), test)
 
@@ -47,7 +47,7 @@ def test_all_metrics_are_read_under_the_nvml_names(stub: AmdStub) -> None:
     stub.bus(0, VENDOR)
     stub.bus(1, VENDOR)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("amdsmi: reading") == "amdsmi: reading 2 GPUs"
         first = await heard.sample()
         assert first["v"] == {**EXPECTED, "lost": 0}
@@ -66,7 +66,7 @@ def test_all_metrics_are_read_under_the_nvml_names(stub: AmdStub) -> None:
 
 
 def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub: AmdStub) -> None:
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         for _ in range(20):
             await heard.sample()
         stub.set("0/temp", "crash")
@@ -86,7 +86,7 @@ def test_unsupported_metrics_are_null_without_an_error(stub: AmdStub, code: int)
         stub.set(f"0/{name}", f"!{code}")
     null = ["temp_c", "util_pct", "power_limit_w", "ecc_dbe_total", "retired_pages", "pcie_gen", "processes"]
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         v = (await heard.sample())["v"]
         assert {name: v[name] for name in null} == dict.fromkeys(null)
         assert (v["power_w"], v["lost"]) == (412, None)  # unknown without /sys
@@ -111,7 +111,7 @@ def test_the_librarys_no_value_markers_become_null_not_zero(stub: AmdStub) -> No
         ecc_sbe_total ecc_dbe_total pcie_width pcie_gen pcie_replay_total
     """.split()
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         v = (await heard.sample())["v"]
         assert {name: v[name] for name in null} == dict.fromkeys(null)
         assert (v["mem_temp_c"], v["pcie_width_max"], v["pcie_gen_max"]) == (52, 16, 5)
@@ -125,21 +125,21 @@ def test_fallback_fields_of_other_series_and_releases_are_read(stub: AmdStub) ->
     stub.set("0/power_limit", 560)
     stub.set("0/replays", -1)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample(power_w=300, power_limit_w=560, pcie_replay_total=8)
 
     listening(stub, test)
 
 
 def test_an_unreadable_block_makes_the_ecc_total_null_not_lower(stub: AmdStub) -> None:
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample(ecc_dbe_total=3)
         stub.set("0/umc_ue", "!2")  # the library's status for a file that it could not read
         await heard.sample(ecc_dbe_total=None, ecc_sbe_total=None)
         stub.set("0/umc_ue", 7)
         await heard.sample(ecc_dbe_total=8)
-        told = [r.v["v"]["ecc_dbe_total"] for r in heard.all if "ecc_dbe_total" in r.v.get("v", {})]
-        assert {value for value in told if value is not None} == {3, 8}
+        totals = [r.v["v"]["ecc_dbe_total"] for r in heard.all if "ecc_dbe_total" in r.v.get("v", {})]
+        assert {value for value in totals if value is not None} == {3, 8}
 
     listening(stub, test, timing=PACED)
 
@@ -147,7 +147,7 @@ def test_an_unreadable_block_makes_the_ecc_total_null_not_lower(stub: AmdStub) -
 def test_a_failed_read_is_null_and_reported_once(stub: AmdStub) -> None:
     stub.set("0/power_current", "!12")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         line = await heard.says("power_w")
         assert line == "gpu:0 (0000:c1:00.0): power_w: AMDSMI_STATUS_IO - I/O Error"
         await heard.sample(power_w=None, temp_c=61)
@@ -168,19 +168,19 @@ def test_a_gpu_that_fell_off_the_bus_is_lost_and_the_others_are_still_read(
     stub.bus(1, VENDOR)
     timing = Timing(interval_s=0.02, slow_s=3600, read_s=60, start_s=60, lost_s=0.1, relist_s=2)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:1", lost=0)
         stub.bus(1, gone)
         stub.set("1/temp", "hang")  # the driver may hang, so it must not be queried
         silent = await heard.sample("gpu:1", lost=None)
         assert set(silent["v"].values()) == {None}
-        said = await heard.says("is lost")
-        assert said == "gpu:1 (0000:d1:00.0) is lost: it does not respond on the PCI bus"
+        message = await heard.says("is lost")
+        assert message == "gpu:1 (0000:d1:00.0) is lost: it does not respond on the PCI bus"
         assert (await heard.sample("gpu:1", lost=1))["v"]["temp_c"] is None
         await heard.sample("gpu:0", temp_c=61, lost=0)
         await heard.sample("gpu:1", lost=None)  # a new process looks for it
         await heard.sample("gpu:1", lost=1)
-        assert [reading.v["line"] for reading in heard.all if reading.kind == "log"] == [said]
+        assert [reading.v["line"] for reading in heard.all if reading.kind == "log"] == [message]
         stub.clear("1/temp")
         stub.bus(1, VENDOR)
         await heard.says("gpu:1 (0000:d1:00.0) answers again")
@@ -193,7 +193,7 @@ def test_a_gpu_that_fell_off_the_bus_is_lost_and_the_others_are_still_read(
 def test_a_gpu_in_reset_is_unknown_not_lost(stub: AmdStub) -> None:
     stub.bus(0, VENDOR)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample(lost=0)
         stub.bus(0, ALL_ONES)
         for _ in range(20):
@@ -212,7 +212,7 @@ def test_a_suspended_gpu_is_neither_queried_nor_lost(stub: AmdStub) -> None:
     status = stub.device(0) / "power/runtime_status"
     status.write_text("suspended\n")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         for _ in range(10):
             asleep = await heard.sample(lost=0)
             assert {value for name, value in asleep["v"].items() if name != "lost"} == {None}
@@ -227,7 +227,7 @@ def test_a_suspended_gpu_is_neither_queried_nor_lost(stub: AmdStub) -> None:
 def test_a_hung_call_is_abandoned_and_the_other_gpus_are_read(stub: AmdStub) -> None:
     stub.set("count", 2)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:1", temp_c=61)
         stub.set("0/temp", "hang")
         line = await heard.says("driver unresponsive")
@@ -247,7 +247,7 @@ def test_missing_gpus_are_reported_and_an_unlisted_one_is_unknown(
 ) -> None:
     stub.set("count", 2)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:1", temp_c=61)
         stub.set("count", 1)
         stub.set("0/temp", "crash")
@@ -263,9 +263,11 @@ def test_missing_gpus_are_reported_and_an_unlisted_one_is_unknown(
 def test_a_missing_driver_is_reported_once_and_retried(stub: AmdStub) -> None:
     stub.set("init", "!34")
 
-    async def test(heard: Heard) -> None:
-        said = await heard.says("AMD SMI")
-        assert said == "amdsmi: AMD SMI cannot be used: AMDSMI_STATUS_DRIVER_NOT_LOADED - Driver not loaded"
+    async def test(heard: Readings) -> None:
+        message = await heard.says("AMD SMI")
+        assert (
+            message == "amdsmi: AMD SMI cannot be used: AMDSMI_STATUS_DRIVER_NOT_LOADED - Driver not loaded"
+        )
         silent = asyncio.ensure_future(heard.says(""))
         while heard.source._backoff.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
             assert not silent.done()
@@ -286,7 +288,7 @@ def test_a_missing_or_mismatched_library_is_reported(
         compiled(tmp_path, whole=False)
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         why = await heard.says(
             "AMD SMI cannot be used: libamd_smi.so is missing, or its release does not match"
         )

@@ -52,9 +52,9 @@ def test_evidence_is_collected_once_per_id_without_a_lease_while_frozen(world: F
     client.post("/v1/freeze", {"scope": "fleet", "frozen": True, "who": "ann", "reason": "storm"})
     status = collect(client)
     assert status.state == "done", status.error
-    told = Evidence(**{**status.value, "items": []})
-    packed = fetched(client, told.id)
-    assert (len(packed), hashlib.sha256(packed).hexdigest()) == (told.bytes, told.sha256)
+    evidence = Evidence(**{**status.value, "items": []})
+    packed = fetched(client, evidence.id)
+    assert (len(packed), hashlib.sha256(packed).hexdigest()) == (evidence.bytes, evidence.sha256)
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         names = archive.getnames()
         manifest = json.loads(archive.extractfile("manifest.json").read())  # type: ignore[union-attr]
@@ -66,7 +66,7 @@ def test_evidence_is_collected_once_per_id_without_a_lease_while_frozen(world: F
     client = agent.start().client()
     assert collect(client) == status
     assert archive_of(agent, "ev-1").stat().st_mtime_ns == mtime
-    assert fetched(client, told.id) == packed
+    assert fetched(client, evidence.id) == packed
     done = [r.data["event"] for r in journal.read(agent.home / "ops") if r.kind == "step"]
     assert done == ["accepted", "done"]
 

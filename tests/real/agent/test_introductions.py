@@ -11,7 +11,7 @@ __all__ = ["world"]
 
 @pytest.mark.quick
 def test_introduced_agents_reuse_their_connection_for_channel_setup(world: Fleet) -> None:
-    first, second, source, chair, request = meeting(world)
+    first, second, source, coordinator, request = meeting(world)
     urls = {"n2": second.url, "n3": second.url, "n4": "https://127.0.0.1:1", "n5": "http://[", "n6": ""}
     for who in ("viewer", "n2"):
         with pytest.raises(Refused, match="requires role operator"):
@@ -25,6 +25,6 @@ def test_introduced_agents_reuse_their_connection_for_channel_setup(world: Fleet
     assert connections(first, second) == kept
     second.end(signal.SIGKILL)
     second.start()
-    wait_for("the coordinator is back", lambda: world.known(second, chair.session))
+    wait_for("the coordinator is back", lambda: world.known(second, coordinator.session))
     source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]

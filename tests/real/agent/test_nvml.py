@@ -14,7 +14,7 @@ from gridagent.telemetry.gpu.nvml import Nvml
 from gridagent.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
 from gridagent.telemetry.gpu.source import HUNG_MAX, Timing
 from gridagent.telemetry.registry import open_source
-from support.services.gpu_source import BRISK, CALM, Heard, listen
+from support.services.gpu_source import BRISK, CALM, Readings, listen
 from support.services.nvml_stub import Stub, compiled, library, stub
 
 __all__ = ["library", "stub"]  # fixtures
@@ -36,7 +36,7 @@ SLOW_NAMES = {name for group in SLOW for name in group} | set(LINKS)
 
 
 def listening(
-    test: Callable[[Heard], Awaitable[None]],
+    test: Callable[[Readings], Awaitable[None]],
     *,
     timing: Timing = CALM,
     events: bool = False,
@@ -51,7 +51,7 @@ def test_all_metrics_are_read_under_the_recording_formats_names(stub: Stub) -> N
     stub.set("1/temp", 88)
     stub.set("1/field230", 2)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("nvml: reading") == "nvml: reading 2 GPUs, driver 999.10"
         first = await heard.sample()
         assert first["v"] == EXPECTED
@@ -78,7 +78,7 @@ def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub:
         ]
     )
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         for _ in range(20):
             await heard.sample("gpu:1")
         stub.set("1/temp", "crash")
@@ -94,7 +94,7 @@ def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub:
 
 
 def test_slow_metrics_are_read_repeatedly(stub: Stub) -> None:
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         for _ in range(3):
             await heard.until(lambda reading: "remap_pending" in reading.v.get("v", {}))
         assert set((await heard.sample())["v"]) - {"lost"} in (
@@ -111,7 +111,7 @@ def test_unsupported_metrics_are_null_without_an_error(stub: Stub, code: int) ->
         stub.set(f"0/{name}", f"!{code}")
     null = ["temp_c", "ecc_sbe_total", "remap_pending", "recovery_action", "nvlink_crc_total", "nvlink_down"]
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         v = (await heard.sample())["v"]
         assert {name: v[name] for name in [*null, "mig_mode"]} == dict.fromkeys([*null, "mig_mode"])
         assert (v["power_w"], v["lost"]) == (123.456, 0)
@@ -128,7 +128,7 @@ def test_the_drivers_no_value_markers_become_null_in_every_unit(stub: Stub) -> N
     for name in ("mem_used", "sbe", "throttle"):
         stub.set(f"0/{name}", -1)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("nvml: reading") == "nvml: reading 1 GPU"
         v = (await heard.sample())["v"]
         none = {"power_w", "power_limit_w", "mem_used_mib", "ecc_sbe_total", "throttle"}
@@ -142,7 +142,7 @@ def test_an_unknown_error_is_null_and_reported_once(stub: Stub) -> None:
     stub.set("0/power_mw", "!999")
     stub.set("0/temp", 0xFFFFFFFF)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         line = await heard.says("power_w")
         assert line == "gpu:0 (0000:1a:00.0): power_w: Unknown Error"
         v = (await heard.sample())["v"]
@@ -157,7 +157,7 @@ def test_an_unknown_error_is_null_and_reported_once(stub: Stub) -> None:
 def test_a_gpu_whose_calls_all_fail_is_neither_lost_nor_healthy(stub: Stub) -> None:
     stub.set("count", 2)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:1", lost=0)
         stub.set("1/all", "!999")
         values = (await heard.sample("gpu:1", lost=None))["v"]
@@ -172,7 +172,7 @@ def test_a_gpu_whose_calls_all_fail_is_neither_lost_nor_healthy(stub: Stub) -> N
 def test_a_lost_gpu_is_reported_and_the_others_are_still_read(stub: Stub) -> None:
     stub.set("count", 3)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:2", lost=0)
         stub.set("1/all", "!15")
         assert (
@@ -193,7 +193,7 @@ def test_a_gpu_that_is_lost_from_the_start_is_reported(stub: Stub) -> None:
     stub.set("count", 2)
     stub.set("0/all", "!15")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:0", lost=1)
         await heard.sample("gpu:1", lost=0, temp_c=41)
 
@@ -203,7 +203,7 @@ def test_a_gpu_that_is_lost_from_the_start_is_reported(stub: Stub) -> None:
 def test_names_stay_with_the_slot_when_the_driver_renumbers_gpus(stub: Stub) -> None:
     stub.set("count", 3)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:2", lost=0)
         stub.set("2/all", "!15")  # while a GPU is lost, NVML is restarted periodically
         await heard.says("gpu:2 (0000:3a:00.0) is lost")
@@ -222,7 +222,7 @@ def test_names_stay_with_the_slot_when_the_driver_renumbers_gpus(stub: Stub) -> 
 def test_a_hung_call_is_abandoned_and_the_other_gpus_are_read(stub: Stub) -> None:
     stub.set("count", 3)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample("gpu:2", lost=0)
         stub.set("1/temp", "hang")
         line = await heard.says("driver unresponsive")
@@ -245,7 +245,7 @@ def test_an_nvml_that_does_not_start_is_reported_and_retried(stub: Stub) -> None
     stub.set("init", "hang")
     timing = Timing(interval_s=0.02, start_s=2, pause_min_s=0.01, pause_max_s=0.01)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("driver unresponsive") == (
             "driver unresponsive: NVML has not started within 2 s"
         )
@@ -258,7 +258,7 @@ def test_an_nvml_that_does_not_start_is_reported_and_retried(stub: Stub) -> None
 
 
 def test_missing_gpus_are_reported_and_found_when_they_return(stub: Stub) -> None:
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("expected") == "the driver lists 1 GPU, 2 expected"
         await heard.sample("gpu:0")
         stub.set("count", 2)
@@ -271,7 +271,7 @@ def test_missing_gpus_are_reported_and_found_when_they_return(stub: Stub) -> Non
 def test_a_missing_driver_is_reported_once_and_retried(stub: Stub) -> None:
     stub.set("init", "!9")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         assert await heard.says("NVML") == "nvml: NVML cannot be used: Driver Not Loaded"
         silent = asyncio.ensure_future(heard.says(""))
         while heard.source._backoff.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
@@ -287,7 +287,7 @@ def test_a_missing_library_is_reported(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
     (tmp_path / "libnvidia-ml.so.1").write_text("no library")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.says("NVML Shared Library Not Found")
 
     listening(test)
@@ -297,7 +297,7 @@ def test_xids_come_through_nvml_as_the_kernel_prints_them(stub: Stub) -> None:
     stub.set("count", 2)
     whole = 0xFFFFFFFF
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         while set(stub.lines("registered")) != {"0", "1"}:
             await heard.sample()
         lines = []
@@ -318,7 +318,7 @@ def test_xids_come_through_nvml_as_the_kernel_prints_them(stub: Stub) -> None:
 def test_unsupported_events_are_reported_and_samples_still_arrive(stub: Stub) -> None:
     stub.set("events", "!3")
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.says("cannot get Xid events from NVML: Not Supported")
         await heard.sample(temp_c=41)
 
@@ -332,7 +332,7 @@ def test_mig_and_links(stub: Stub) -> None:
     for field in ("field38", "field45", "field52", "field59"):
         stub.set(f"0/{field}", "!3")  # as NVLink 5 does
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         v = (await heard.sample())["v"]
         assert (v["mig_mode"], v["util_pct"]) == (1, None)
         assert (v["nvlink_down"], v["nvlink_crc_total"], v["nvlink_recovery_total"]) == (1, None, 3 * 215)
@@ -344,7 +344,7 @@ def test_links_that_are_not_wired_are_not_down(stub: Stub) -> None:
     stub.set("0/remote", 0)
     stub.set("0/link3", 0)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         await heard.sample(nvlink_down=0)
         stub.set("0/link1", 0)
         await heard.sample(nvlink_down=1)
@@ -357,7 +357,7 @@ def test_an_older_driver_is_queried_through_its_older_functions(
 ) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", str(compiled(tmp_path / "old", "-DOLD_DRIVER")))
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         v = (await heard.sample())["v"]
         assert (v["throttle"], v["mem_used_mib"], v["ecc_sram_ue_total"]) == (1, 2048, 4)
         assert v["ecc_sram_threshold"] is None
@@ -374,7 +374,7 @@ def test_the_number_of_unkillable_children_is_bounded(stub: Stub, monkeypatch: p
     def spare(process: subprocess.Popen[bytes]) -> None:
         spared.append(process)
 
-    async def test(heard: Heard) -> None:
+    async def test(heard: Readings) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(subprocess.Popen, "kill", spare)
             while heard.source.hung_children() < HUNG_MAX:

@@ -48,7 +48,7 @@ def journaled(agent: Agent) -> list[dict[str, Any]]:
     return [record.data for record in journal.read(agent.home / "ops") if record.kind == "step"]
 
 
-def held_cut(world: Fleet, agent: Agent, op: str = "op-1") -> tuple[SessionPeer, Background]:
+def start_blocked_cutover(world: Fleet, agent: Agent, op: str = "op-1") -> tuple[SessionPeer, Background]:
     """Start a cutover that blocks in the session until the test releases it."""
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     peer.order(hold="cut")
@@ -139,7 +139,7 @@ def test_a_freeze_and_a_thaw_take_effect_even_if_they_cannot_be_saved(world: Fle
 
 
 def test_a_run_holds_the_node_until_it_releases_it(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     client = agent.client()
     assert client.status().running_op == "op-1"
     with pytest.raises(Refused, match="run-1") as caught:
@@ -159,7 +159,7 @@ def test_a_run_holds_the_node_until_it_releases_it(world: Fleet, agent: Agent) -
 
 
 def test_run_end_frees_the_node(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     peer.order(let="cut")
     running.end()
     client = agent.client()
@@ -170,7 +170,7 @@ def test_run_end_frees_the_node(world: Fleet, agent: Agent) -> None:
 
 
 def test_an_operation_that_outlives_its_run_does_not_take_the_node_back(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     client = agent.client()
     assert client.op("run.end", run="run-1").state == "done"
     peer.order(let="cut")
@@ -188,7 +188,7 @@ def test_an_operation_that_outlives_its_run_does_not_take_the_node_back(world: F
 
 
 def test_the_same_id_acts_once(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     args = {"session": peer.session, **CUT}
     again = Background(agent.client(), "handover.cut", args, id="op-1")
     assert agent.client().get("/v1/ops/op-1?wait_s=0")["state"] == "accepted"
@@ -204,7 +204,7 @@ def test_the_same_id_acts_once(world: Fleet, agent: Agent) -> None:
 
 
 def test_an_op_is_interrupted_if_the_agent_dies_during_it(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     agent.end(signal.SIGKILL)
     assert isinstance(running.end(), OSError)
     client = agent.start().client()
@@ -219,7 +219,7 @@ def test_an_op_is_interrupted_if_the_agent_dies_during_it(world: Fleet, agent: A
 
 
 def test_an_op_is_in_the_journal_before_its_effect(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     assert [data["event"] for data in journaled(agent)] == ["accepted"]
     peer.order(fail="cut", error="no luck")
     peer.order(let="cut")
@@ -229,7 +229,7 @@ def test_an_op_is_in_the_journal_before_its_effect(world: Fleet, agent: Agent) -
 
 
 def test_sigterm_lets_a_running_op_end(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     assert agent.process
     agent.process.send_signal(signal.SIGTERM)
     wait_for("nothing new is accepted", lambda: stopping(agent))
@@ -334,7 +334,7 @@ def test_invalid_requests_are_refused_and_not_journaled(world: Fleet, agent: Age
 
 
 def test_an_op_on_a_process_that_dies_fails_at_once(world: Fleet, agent: Agent) -> None:
-    peer, running = held_cut(world, agent)
+    peer, running = start_blocked_cutover(world, agent)
     peer.process.kill()
     peer.process.wait(DEADLINE_S)
     status = running.end()

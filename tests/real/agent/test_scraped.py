@@ -75,8 +75,8 @@ def test_promtool_complains_only_about_dcgm_names(agent: Agent) -> None:
     text = page(agent)
     own = [line for line in text.splitlines(keepends=True) if "DCGM_" not in line]
     assert complaints("".join(own)) == (0, [])
-    _, said = complaints(text)
-    assert all(line.startswith("DCGM_") and line.endswith(DCGMS_OWN) for line in said), said
+    _, problems = complaints(text)
+    assert all(line.startswith("DCGM_") and line.endswith(DCGMS_OWN) for line in problems), problems
 
 
 def ask(port: int, what: str, **query: str) -> Any:

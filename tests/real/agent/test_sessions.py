@@ -199,22 +199,22 @@ def test_a_farewell_leaves_the_digests_of_the_final_state(world: Fleet, agent: A
 
 
 def test_two_sessions_set_up_a_channel_through_their_agents(world: Fleet) -> None:
-    _, second, source, chair, request = meeting(world)
+    _, second, source, coordinator, request = meeting(world)
     source.send("ask", id=1, kind="meet", args={**request, "url": second.url})
     answer = source.event("answer")
     assert answer["ok"], answer
     assert (answer["value"]["host"], answer["value"]["port"]) == ("127.0.0.1", 4711)
-    asked = chair.event("command", kind="meet")["args"]
+    asked = coordinator.event("command", kind="meet")["args"]
     assert (asked["role"], asked["rank"], asked["purpose"]) == ("source", 1, "star")
     second.end(signal.SIGKILL)  # the members are known again after a restart
     second.start()
-    wait_for("the coordinator is back", lambda: world.known(second, chair.session))
+    wait_for("the coordinator is back", lambda: world.known(second, coordinator.session))
     source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]
 
 
 def test_a_non_member_cannot_set_up_a_channel(world: Fleet) -> None:
-    _, second, source, chair, request = meeting(world)
+    _, second, source, coordinator, request = meeting(world)
     third = world.agent("n3").start()
 
     def call(who: str, **changed: Any) -> str:
@@ -233,7 +233,7 @@ def test_a_non_member_cannot_set_up_a_channel(world: Fleet) -> None:
         assert not source.event("answer")["ok"]
     source.send("ask", id=4, kind="shell", args={})
     assert not source.event("answer")["ok"]
-    met = [event for event in seen_by(chair) if event.get("kind") == "meet"]
+    met = [event for event in seen_by(coordinator) if event.get("kind") == "meet"]
     assert met == []
 
 

@@ -35,7 +35,7 @@ def node_of(root: Path) -> None:
     (root / "dev").mkdir()
 
 
-def kernel_says(root: Path, seq: int, text: str) -> None:
+def append_kmsg(root: Path, seq: int, text: str) -> None:
     with (root / "dev/kmsg").open("a") as ring:
         ring.write(f"4,{seq},{int(time.monotonic() * 1e6)},-;{text}\n")
 
@@ -50,11 +50,11 @@ def until(agent: Agent, after: int, enough: Callable[[list[Record]], bool]) -> l
     return found
 
 
-def said(records: list[Record]) -> list[str]:
+def log_lines(records: list[Record]) -> list[str]:
     return [record["v"]["line"].partition(";")[2] for record in records if record["kind"] == "log"]
 
 
-def told(records: list[Record], device: str, metric: str) -> list[Any]:
+def metric_values(records: list[Record], device: str, metric: str) -> list[Any]:
     samples = [record["v"] for record in records if record["kind"] == "sample"]
     return [v["v"][metric] for v in samples if v["device"] == device and metric in v["v"]]
 
@@ -62,21 +62,23 @@ def told(records: list[Record], device: str, metric: str) -> list[Any]:
 @pytest.mark.quick
 def test_files_become_records_and_a_restart_repeats_no_line(world: Fleet, tmp_path: Path) -> None:
     node_of(tmp_path)
-    kernel_says(tmp_path, 1, "first")
+    append_kmsg(tmp_path, 1, "first")
     sources = ["kmsg", "ethernet?interval=0.2", "edac", "system", "rapl", "infiniband"]
     agent = world.agent(config=f"sources = {json.dumps(sources)}\nsysroot = {json.dumps(str(tmp_path))}\n")
     agent.start()
     devices = ("nic:eth5", "state"), ("node", "edac_ce_total"), ("node", "load1")
-    found = until(agent, 0, lambda seen: bool(said(seen)) and all(told(seen, *what) for what in devices))
-    assert said(found) == ["first"]
+    found = until(
+        agent, 0, lambda seen: bool(log_lines(seen)) and all(metric_values(seen, *what) for what in devices)
+    )
+    assert log_lines(found) == ["first"]
     assert {record["boot"] for record in found} == {"boot-of-the-tree"}
     assert "gridagent_node_edac_ce_total" in agent.client("viewer").request("GET", "/metrics").decode()
     agent.end(signal.SIGTERM)
-    kernel_says(tmp_path, 2, "while nobody listened")
+    append_kmsg(tmp_path, 2, "while nobody listened")
     agent.start()
-    kernel_says(tmp_path, 3, "and after")
-    more = until(agent, found[-1]["seq"], lambda seen: "and after" in said(seen))
-    assert said(more) == ["while nobody listened", "and after"]
+    append_kmsg(tmp_path, 3, "and after")
+    more = until(agent, found[-1]["seq"], lambda seen: "and after" in log_lines(seen))
+    assert log_lines(more) == ["while nobody listened", "and after"]
 
 
 def test_a_file_that_hangs_silences_one_source_only(world: Fleet, tmp_path: Path) -> None:
@@ -92,6 +94,6 @@ def test_a_file_that_hangs_silences_one_source_only(world: Fleet, tmp_path: Path
         return any(record["v"].get("state") == "hang" for record in seen)
 
     until(agent, 0, hangs)
-    found = until(agent, 0, lambda seen: hangs(seen) and len(told(seen, "node", "load1")) > 10)
+    found = until(agent, 0, lambda seen: hangs(seen) and len(metric_values(seen, "node", "load1")) > 10)
     assert sum(record["v"].get("state") == "hang" for record in found) == 1
     assert agent.end(signal.SIGTERM) == 0

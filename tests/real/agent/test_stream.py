@@ -85,13 +85,13 @@ def test_a_full_spool_drops_its_oldest_records_and_reports_a_gap(world: Fleet) -
     peer = world.peer(agent, job="j", rank=0, world_size=1)
     entries = [[step, 1000.0, 0.01, 1.5, None] for step in range(20)]
 
-    def tell() -> bool:
+    def send_progress() -> bool:
         peer.send("progress", job="j", rank=0, epoch=0, entries=entries)
         return len(list((agent.home / "spool").glob("*.jsonl"))) > 2
 
-    wait_for("several segments", tell)
+    wait_for("several segments", send_progress)
     first = agent.home / "spool" / f"{1:020d}.jsonl"
-    wait_for("the oldest segment is gone", lambda: tell() and not first.exists())
+    wait_for("the oldest segment is gone", lambda: send_progress() and not first.exists())
     with agent.client().stream(0) as stream:
         seqs = []
         for record in stream:

@@ -82,7 +82,7 @@ def test_a_worker_exits_with_the_status_of_a_rank_that_never_trained(tmp_path, s
 def test_a_rank_does_not_outlive_its_worker(tmp_path, stack, launcher, number):
     worker = Worker(tmp_path, stack, launcher)
     assert send(worker.contact, Holding(0, moved=False, recoverable=True))
-    assert [its.seat.launcher.name for its in supervisors_in(tmp_path / "launch")] == [launcher]
+    assert [supervisor.seat.launcher.name for supervisor in supervisors_in(tmp_path / "launch")] == [launcher]
     worker.process.send_signal(number)
     assert worker.process.wait(DEADLINE_S) == -number
     wait_for("the rank is gone", lambda: is_gone(worker.pid))

@@ -85,7 +85,7 @@ def test_an_incidents_evidence_is_collected_once_and_a_recording_replays_the_liv
         assert first["incident"] == incident.id
         assert first["file"] in gridctl(fleet.root, "incident", "show", incident.id).stdout
         wait_for("it is decided", lambda: client.get("incident", incident.id, Incident).decision)
-        told = findings(fleet)
+        live_findings = findings(fleet)
         seen = fleet.agents["n2"].client().status().stream_seq
         wait_for("the stream is read up to here", lambda: client.health()["followed"]["n2"] > seen)
         recorder.send_signal(signal.SIGINT)
@@ -101,7 +101,7 @@ def test_an_incidents_evidence_is_collected_once_and_a_recording_replays_the_liv
     assert b"unreadable line" not in replayed.stderr
     lines = [json.loads(line) for line in replayed.stdout.splitlines()]
     found = [(x["node"], x["kind"], x["device"]) for x in lines if x["type"] == "finding"]
-    assert found[: len(told)] == told
+    assert found[: len(live_findings)] == live_findings
     assert ("n2", "faulty") in [(x["node"], x["kind"]) for x in lines if x["type"] == "verdict"]
 
 

@@ -103,7 +103,7 @@ def uncordons(fleet: SwapFleet, capsys: pytest.CaptureFixture[str]) -> None:
         cordon_again(fleet, "n2")
 
 
-def upkeep(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
+def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
     fleet.home.policy_file.write_text("[slo]\nrack_latency_us = 1e7\n")
     wanted = ("--nodes", "n[1-4]", "--window", "now+4h")
     all_forms("maintain plan", *wanted)
@@ -169,6 +169,6 @@ def test_every_command_prints_real_values_in_every_format(
         assert data(fleet.root, "run", "list", "--where", "state!=done") == []
         uncordons(fleet, capsys)
         done.add("uncordon")
-        upkeep(fleet, all_forms)
+        maintenance_commands(fleet, all_forms)
         client.stop()
     assert done | ELSEWHERE == set(commands(typer.main.get_command(root)))

@@ -23,8 +23,8 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with Journal(root / "journal") as log:
         about = {"incident": "i1", "kind": "ecc", "node": "n1", "job": "lm"}
         log.append("incident", "c", {**about, "state": "open", "title": HOSTILE})
-        its = {"type": "decision", "decision": "swap_now", "action": "reset", "device": "gpu:0"}
-        log.append("decision", "c", {**about, **its})
+        decision = {"type": "decision", "decision": "swap_now", "action": "reset", "device": "gpu:0"}
+        log.append("decision", "c", {**about, **decision})
         log.append("incident", "c", {**about, "state": "closed", "title": HOSTILE})
     return root
 
@@ -154,9 +154,9 @@ def test_questions_are_listed_and_answered(home: Path) -> None:
 
 
 def test_the_output_of_explain_runs_as_sql(home: Path) -> None:
-    told = gridctl(home, "ask", "mttr", "--where", "node = 'n1'", "--explain").stdout
-    assert told.startswith("-- Mean time to repair\n-- meaning: ")
-    (row,) = json.loads(gridctl(home, "sql", "-o", "json", types=told).stdout)
+    explained = gridctl(home, "ask", "mttr", "--where", "node = 'n1'", "--explain").stdout
+    assert explained.startswith("-- Mean time to repair\n-- meaning: ")
+    (row,) = json.loads(gridctl(home, "sql", "-o", "json", types=explained).stdout)
     assert (row["scope"], row["incidents"]) == ("fleet", 1)
 
 

@@ -35,7 +35,7 @@ def test_node_facts_are_in_the_history(fleet: SwapFleet) -> None:
     query = "SELECT node, rack, serial, spare FROM nodes WHERE serial IS NOT NULL ORDER BY node"
     wait_for("facts of both nodes", lambda: len(data(fleet.root, "sql", query)) == 2)
     before = data(fleet.root, "sql", "SELECT count(*) AS n FROM events WHERE kind = 'facts'")
-    found = {its["name"]: its for its in data(fleet.root, "nodes")}
+    found = {row["name"]: row for row in data(fleet.root, "nodes")}
     for row in data(fleet.root, "sql", query):
         assert row["rack"] == found[row["node"]]["rack"]
         assert row["spare"] is False
@@ -92,17 +92,17 @@ def test_where_leaves_the_rows_that_match(fleet: SwapFleet) -> None:
     assert names("spares>0 | ranks!=none") == []
     rows = csv.DictReader(io.StringIO(gridctl(fleet.root, "nodes", "--where", "name=n2", "-o", "csv").stdout))
     assert [row["name"] for row in rows] == ["n2"]
-    assert [its["node"] for its in data(fleet.root, "risk", "--where", "node=n1 & index<=100")] == ["n1"]
+    assert [row["node"] for row in data(fleet.root, "risk", "--where", "node=n1 & index<=100")] == ["n1"]
     assert {row["preempt"] for row in data(fleet.root, "policy", "list", "--where", "preempt=yes")} == {"yes"}
     none = gridctl(fleet.root, "nodes", "--where", "state=nosuch")
     assert (none.stdout, none.stderr) == ("", "no match for state=nosuch in 2 rows\n")
-    for wrong, said in (
+    for wrong, message in (
         ("stat=ready", "unknown column 'stat'; columns: name, state, rack"),
         ("[n", "invalid regex"),
     ):
-        told = gridctl(fleet.root, "nodes", "--where", wrong, expect=Exit.USAGE)
-        assert (told.stdout, told.stderr.count("\n")) == ("", 1)
-        assert said in told.stderr
+        result = gridctl(fleet.root, "nodes", "--where", wrong, expect=Exit.USAGE)
+        assert (result.stdout, result.stderr.count("\n")) == ("", 1)
+        assert message in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -159,10 +159,10 @@ def test_every_refusal_has_its_exit_code(fleet: SwapFleet, command: str, code: E
 def test_control_characters_in_arguments_are_escaped_in_errors(
     fleet: SwapFleet, arguments: list[str], code: Exit
 ) -> None:
-    said = gridctl(fleet.root, *arguments, expect=code).stderr
-    assert not set(said) & set("\x1b\x07\r")
-    assert said.startswith(("gridctl: ", "Usage: "))
-    assert not any(line.startswith("ok") for line in said.splitlines()), said
+    message = gridctl(fleet.root, *arguments, expect=code).stderr
+    assert not set(message) & set("\x1b\x07\r")
+    assert message.startswith(("gridctl: ", "Usage: "))
+    assert not any(line.startswith("ok") for line in message.splitlines()), message
 
 
 def frozen(fleet: SwapFleet) -> list[list[str]]:
@@ -255,8 +255,8 @@ def test_somebody_elses_cordon_is_not_lifted(fleet: SwapFleet) -> None:
     agent.op("node.cordon", {"reason": "a burn-in", "owner": "scheduler"}, fence=2000)
     agent.lease(fence=2000, ttl_s=0)
     wait_for("the controller sees it", lambda: data(fleet.root, "nodes", "n2")[0]["status"]["cordoned"])
-    said = gridctl(fleet.root, "uncordon", "n2", "--yes", "--reason", "x", expect=Exit.REFUSED).stderr
-    assert "only scheduler can uncordon it" in said
+    message = gridctl(fleet.root, "uncordon", "n2", "--yes", "--reason", "x", expect=Exit.REFUSED).stderr
+    assert "only scheduler can uncordon it" in message
     agent.lease(fence=3000)
     agent.op("node.uncordon", {"owner": "scheduler"}, fence=3000)
     agent.lease(fence=3000, ttl_s=0)

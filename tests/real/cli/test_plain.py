@@ -28,14 +28,14 @@ def test_console_commands_and_cli_commands_work_in_a_pipe(fleet: SwapFleet) -> N
     assert done.stdout.count("n2 ") >= 2
     assert "the GPU has fallen off the PCIe bus" in done.stdout
     assert "other input runs as a gridctl command" in done.stdout
-    for said in (
+    for message in (
         "filter, character",
         "exit code 2",
         "exit code 4",
         "cannot prompt",
         "No closing quotation",
     ):
-        assert said in done.stderr, done.stderr
+        assert message in done.stderr, done.stderr
     assert fleet.agents["n1"].client().status().frozen == []
 
 
@@ -69,5 +69,5 @@ def test_console_commands_map_to_cli_commands(typed: str, meant: str) -> None:
 
 
 def test_nodes_are_filtered_by_verdict_and_risk_as_in_the_console(fleet: SwapFleet) -> None:
-    told = gridctl(fleet.root, "tui", "--plain", types="nodes risk<=100 & rack~=r1 & verdict!=faulty\n")
-    assert all(word in told.stdout for word in ("VERDICT", "n1", "n2"))
+    result = gridctl(fleet.root, "tui", "--plain", types="nodes risk<=100 & rack~=r1 & verdict!=faulty\n")
+    assert all(word in result.stdout for word in ("VERDICT", "n1", "n2"))

@@ -65,7 +65,7 @@ def other_clock(folder: Path) -> Path:
     return folder
 
 
-def told(fleet: SwapFleet) -> dict[str, Any]:
+def agent_states(fleet: SwapFleet) -> dict[str, Any]:
     """Return every agent's status and journal."""
     found: dict[str, Any] = {}
     for name, agent in fleet.agents.items():
@@ -93,11 +93,11 @@ def test_a_plan_is_refused_and_nothing_has_changed(
 ) -> None:
     fleet.home.policy_file.write_text(policy)
     assert len(fleet.controller().view("nodes", Node)) == len(fleet.agents), "and the policy is read"
-    before = told(fleet)
-    said = gridctl(fleet.root, "swap", "plan", "n2", "--to", spare, expect=Exit.REFUSED)
-    assert said.stdout == ""
-    assert words in said.stderr
-    assert told(fleet) == before
+    before = agent_states(fleet)
+    result = gridctl(fleet.root, "swap", "plan", "n2", "--to", spare, expect=Exit.REFUSED)
+    assert result.stdout == ""
+    assert words in result.stderr
+    assert agent_states(fleet) == before
 
 
 @pytest.mark.parametrize(
@@ -118,13 +118,13 @@ def test_a_rejected_certificate_is_reported_as_such_and_not_as_a_network_error(
         uri = "gridctl://testfleet/operator/eve"
         forge(tmp_path / "trust", fleet.authority, uri, days=1, made_days_ago=made_days_ago)
     shutil.copy(fleet.home.fleet_file, tmp_path)
-    before = told(fleet)
+    before = agent_states(fleet)
     try:
-        said = gridctl(tmp_path, "freeze", "--yes", "--reason", "a test", expect=Exit.UNKNOWN)
-        assert said.stdout.count(words) == len(fleet.agents)
+        result = gridctl(tmp_path, "freeze", "--yes", "--reason", "a test", expect=Exit.UNKNOWN)
+        assert result.stdout.count(words) == len(fleet.agents)
         planned = gridctl(tmp_path, "swap", "plan", "n2", expect=Exit.UNKNOWN)
         assert words in planned.stderr
     finally:
         with connect(Home.at(tmp_path)) as controller:
             controller.stop()
-    assert told(fleet) == before
+    assert agent_states(fleet) == before

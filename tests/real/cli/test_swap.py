@@ -12,7 +12,7 @@ from support.fleets.command_line import OnTerminal, data, gridctl
 from support.fleets.swap_fleet import parked, swap_fleet, training
 
 
-def looks_at_its_report(home: Path, incident: str) -> None:
+def check_report(home: Path, incident: str) -> None:
     """Read the report, close the incident with a verdict, and find the verdict in the HTML report."""
     shown = gridctl(home, "incident", "report", incident).stdout
     for words in ("corrected errors climb", "parameters", "uncordon n2", "before step"):
@@ -25,7 +25,7 @@ def looks_at_its_report(home: Path, incident: str) -> None:
 
 def left_to_do(home: Path, incident: str) -> list[str]:
     found = json.loads(gridctl(home, "incident", "report", incident, "-f", "json").stdout)
-    return [its["what"] for its in found["follow_ups"]]
+    return [follow_up["what"] for follow_up in found["follow_ups"]]
 
 
 @pytest.mark.quick
@@ -68,14 +68,14 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
         incident = data(root, "incident", "show", run["incident"])
         assert (incident["state"], incident["runs"]) == ("closed", [run["id"]])
         assert any("corrected errors climb" in moment["what"] for moment in incident["timeline"])
-        looks_at_its_report(root, incident["id"])
+        check_report(root, incident["id"])
         for again, words in (
             (["swap", "apply", plan["id"]], f"was applied as run {run['id']}"),
             (["run", "rollback", run["id"]], "was committed and is done"),
             (["run", "abort", run["id"]], "to reverse it, start a new handover"),
         ):
-            said = gridctl(root, *again, "--yes", "--reason", "a second time", expect=Exit.REFUSED).stderr
-            assert words in said
+            stderr = gridctl(root, *again, "--yes", "--reason", "a second time", expect=Exit.REFUSED).stderr
+            assert words in stderr
         assert data(root, "jobs")[0]["epoch"] == 1
 
         gridctl(root, "uncordon", "n2", expect=Exit.REFUSED)

@@ -79,8 +79,8 @@ def test_a_script_makes_a_fleet_and_renews_its_issuer(home: Path) -> None:
     wrong = gridctl(home, "init", "--renew-issuer", "--passphrase-file", "-", types="x\n", expect=Exit.ERROR)
     assert "wrong passphrase" in wrong.stderr
     assert serials(home) == renewed
-    told = [(act.what, act.target, act.serials) for _, act in read_acts(home / "trust")]
-    assert told == [("init", "rome", made), ("renew-issuer", "rome", renewed)]
+    actions = [(act.what, act.target, act.serials) for _, act in read_acts(home / "trust")]
+    assert actions == [("init", "rome", made), ("renew-issuer", "rome", renewed)]
     assert PASSPHRASE not in (home / "trust" / FILE).read_text()
 
 
@@ -115,8 +115,8 @@ def test_a_viewer_certificate_is_granted_and_revoked(home: Path) -> None:
     denied = gridctl(his, "grant", "eve", str(his / "eve"), "--yes", "--reason", "x", expect=Exit.ERROR)
     assert "in the home where `gridctl init` was run" in denied.stderr
     assert gridctl(home, "revoke", "viewer/bob", "--yes", "--reason", "he left").stdout.split() == [serial]
-    told = [(act.what, act.target, act.reason, act.serials) for _, act in read_acts(home / "trust")]
-    assert told[1:] == [
+    actions = [(act.what, act.target, act.reason, act.serials) for _, act in read_acts(home / "trust")]
+    assert actions[1:] == [
         ("grant", "viewer/bob", "on call", [serial]),
         ("revoke", "viewer/bob", "he left (unspecified)", [serial]),
     ]

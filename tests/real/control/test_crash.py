@@ -104,8 +104,8 @@ def test_an_automatic_run_is_resumed_by_each_new_controller_and_does_nothing_twi
     found = wait_for("the run ends", lambda: run_ended(client, run.id))
     assert found.state == "done", found
     moved_once(fleet, client, run)
-    told = [r.data for r in read(fleet.home.journal) if r.data.get("what") == "resume"]
-    assert [(data["who"], data["run"]) for data in told] == [("policy", run.id)] * 3
+    entries = [r.data for r in read(fleet.home.journal) if r.data.get("what") == "resume"]
+    assert [(data["who"], data["run"]) for data in entries] == [("policy", run.id)] * 3
     fleet.finish_job()
     assert verify(fleet.home.journal).ok
 
@@ -191,8 +191,8 @@ def test_the_cutover_is_consistent_when_the_coordinators_agent_dies(fleet: SwapF
 
 
 def waits(client: Client, run: Run) -> bool:
-    told = client.get("incident", run.incident, Incident).timeline
-    return any(f"gridctl run resume {run.id}" in moment.what for moment in told if moment.kind == "note")
+    entries = client.get("incident", run.incident, Incident).timeline
+    return any(f"gridctl run resume {run.id}" in moment.what for moment in entries if moment.kind == "note")
 
 
 def run_ended(client: Client, run: str) -> Run | None:

@@ -81,10 +81,10 @@ def test_an_incident_from_its_first_log_line_to_its_verdict(fleet: SwapFleet) ->
     fails(fleet, 3)
     (fresh,) = wait_for("a later finding opens another incident", lambda: open_ones(fleet))
     assert fresh.id != name
-    told = data(root, "incident", "show", name)
-    assert (told["state"], told["verdict"]) == ("closed", "false_alarm")
-    assert told["notes"][0]["reason"] == "words\nfrom stdin"
-    assert all("0000:03" not in str(finding) for finding in told["findings"])
+    reported = data(root, "incident", "show", name)
+    assert (reported["state"], reported["verdict"]) == ("closed", "false_alarm")
+    assert reported["notes"][0]["reason"] == "words\nfrom stdin"
+    assert all("0000:03" not in str(finding) for finding in reported["findings"])
     rows = data(root, "incident", "compare", name, fresh.id)
     assert {"what": "kind", "a": more.kind, "b": fresh.kind} in rows
     for form in ("table", "csv", "yaml"):
@@ -146,9 +146,9 @@ def test_conflicting_actions_of_two_operators_leave_a_consistent_state(fleet: Sw
                 verb = chance.choice(("ack", "assign", "close", "reopen", "merge", "note", "link"))
                 value = {"assign": who, "merge": other, "link": f"https://t.example/{who}/{number}"}
                 value["close"] = chance.choice(VERDICTS)
-                its = IncidentAction(who=who, reason=f"{who} {number} {HOSTILE}", value=value.get(verb, ""))
+                item = IncidentAction(who=who, reason=f"{who} {number} {HOSTILE}", value=value.get(verb, ""))
                 try:
-                    client.act(name, verb, its)
+                    client.act(name, verb, item)
                     done.append((name, verb))
                 except Refused as no:
                     if no.code not in ("not-now", "bad-request"):
@@ -157,22 +157,22 @@ def test_conflicting_actions_of_two_operators_leave_a_consistent_state(fleet: Sw
 
     with ThreadPoolExecutor(2) as both:
         done = [act for acts in both.map(quarrels, ("ann", "bob")) for act in acts]
-    told = {name: fleet.clients[-1].get("incident", name, Incident) for name in names}
+    reported = {name: fleet.clients[-1].get("incident", name, Incident) for name in names}
     folded = Incidents()
     for record in read(fleet.home.journal):
         folded.take(record)
-    assert {name: folded.get(name) for name in names} == told, "the journal reproduces the state"
+    assert {name: folded.get(name) for name in names} == reported, "the journal reproduces the state"
     history = {row["incident"]: row for row in History(fleet.home.journal).incidents()}
-    for name, incident in told.items():
-        its = history[name]
-        assert its["state"] == incident.state
-        assert (its["verdict"] or "", its["merged_into"] or "") == (incident.verdict, incident.merged_into)
+    for name, incident in reported.items():
+        item = history[name]
+        assert item["state"] == incident.state
+        assert (item["verdict"] or "", item["merged_into"] or "") == (incident.verdict, incident.merged_into)
         seen, whole = {name}, incident.merged_into
         while whole:
             assert whole not in seen, "merges form no cycle"
             seen.add(whole)
-            whole = told[whole].merged_into
-        assert all(told[part].merged_into == name for part in incident.merged)
+            whole = reported[whole].merged_into
+        assert all(reported[part].merged_into == name for part in incident.merged)
         for verb, kept in (("note", incident.notes), ("link", incident.links)):
             assert len(kept) == done.count((name, verb)), "each accepted action is stored once"
     written = [record for record in read(fleet.home.journal, before) if "who" in record.data]
@@ -204,9 +204,9 @@ def test_an_invalid_action_is_refused_clearly_and_writes_nothing(
     name = (open_ones(fleet) or [begin(fleet, 7)])[0].id
     before = len([r for r in read(fleet.home.journal) if "who" in r.data])
     filled = [name if argument == "ID" else argument for argument in arguments]
-    said = gridctl(fleet.root, "incident", *filled, expect=code).stderr
-    assert word in re.sub(r"\s+", " ", said)
-    assert not set(said) & set("\x1b\x07\r")
+    stderr = gridctl(fleet.root, "incident", *filled, expect=code).stderr
+    assert word in re.sub(r"\s+", " ", stderr)
+    assert not set(stderr) & set("\x1b\x07\r")
     assert len([r for r in read(fleet.home.journal) if "who" in r.data]) == before
 
 
@@ -238,8 +238,8 @@ def test_control_characters_and_markup_are_escaped_in_all_output(fleet: SwapFlee
         text = gridctl(fleet.root, "incident", "report", name, "-f", form).stdout
         assert not set(text) & set("\x1b\x07\r")
     assert "<b>ok" not in text
-    told = json.loads(gridctl(fleet.root, "incident", "report", name, "-f", "json").stdout)
-    assert told["incident"]["assigned_to"] == HOSTILE, "JSON keeps the raw value"
+    reported = json.loads(gridctl(fleet.root, "incident", "report", name, "-f", "json").stdout)
+    assert reported["incident"]["assigned_to"] == HOSTILE, "JSON keeps the raw value"
 
 
 def test_a_person_is_asked_for_a_reason(fleet: SwapFleet) -> None:
@@ -263,7 +263,7 @@ def test_a_limit_lists_the_newest_incidents_and_reports_the_truncation(fleet: Sw
     assert newer in shown.stdout
     assert older not in shown.stdout
     assert "truncated to the newest 1 incident; --limit 0 prints all" in shown.stderr
-    everything = [its["id"] for its in data(fleet.root, "incidents", "--all", "--limit", "0")]
+    everything = [item["id"] for item in data(fleet.root, "incidents", "--all", "--limit", "0")]
     assert everything[-2:] == [older, newer]
     (found,) = data(fleet.root, "incidents", "--all", "--limit", "1", "--where", f"id={older}")
     assert found["id"] == older, "the filter applies before the limit"

@@ -109,7 +109,7 @@ def test_a_node_that_fails_its_acceptance_test_is_quarantined(site: Site, ticket
     assert len(tickets) == 2
 
 
-def kernel_says(site: Site, node: str, line: str) -> None:
+def log_xid(site: Site, node: str, line: str) -> None:
     """Point the node's /proc and kernel log at the site's folder, then log an Xid."""
     (site.root / "kern.log").touch()
     site.reconfigure(node, "rack =", f'sysroot = "{site.root}"\nsources = ["log:/kern.log?as=kmsg"]\nrack =')
@@ -119,7 +119,7 @@ def kernel_says(site: Site, node: str, line: str) -> None:
 
 def test_a_repeat_offender_goes_into_quarantine(site: Site) -> None:
     site.home.policy_file.write_text("auto = true\n[quarantine]\nfaults_30d = 1\n")
-    kernel_says(site, "n2", "79, GPU has fallen off the bus.")
+    log_xid(site, "n2", "79, GPU has fallen off the bus.")
     (case,) = wait_for("the node is quarantined", lambda: site.data("quarantine", "list"))
     assert (case["node"], case["reason"]) == ("n2", "1 fault in 30 days (gpu_lost)")
     wait_for("its agent knows", lambda: site.fleet.node(2).client().status().quarantined)
@@ -170,10 +170,10 @@ def test_a_deferred_reset_runs_in_the_window_after_the_service(site: Site) -> No
     boot = site.root / "proc/sys/kernel/random/boot_id"
     boot.parent.mkdir(parents=True)
     boot.write_text("boot-1\n")
-    kernel_says(site, "n1", "63, Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate.")
+    log_xid(site, "n1", "63, Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate.")
     wait_for(
         "the reset is deferred",
-        lambda: [its for its in site.data("incidents") if its["choice"].get("action")],
+        lambda: [row for row in site.data("incidents") if row["choice"].get("action")],
     )
     name = site.begin("n1")
     wait_for("it reboots", lambda: site.called("reboot"))
@@ -215,9 +215,9 @@ def test_the_slurm_job_script_runs_without_slurm(site: Site, monkeypatch: pytest
 
 def test_latency_and_topology(site: Site) -> None:
     site.home.policy_file.write_text("[slo]\nrack_latency_us = 0.01\ncross_latency_us = 1e7\n")
-    assert [its["rack"] for its in site.data("topology")] == ["r0", "r0", "r1"]
-    told = json.loads(gridctl(site.home.state, "latency", "-o", "json", expect=Exit.NOT_VERIFIED).stdout)
-    assert {(its["node"], its["peer"]): its["met"] for its in told} == {
+    assert [row["rack"] for row in site.data("topology")] == ["r0", "r0", "r1"]
+    rows = json.loads(gridctl(site.home.state, "latency", "-o", "json", expect=Exit.NOT_VERIFIED).stdout)
+    assert {(row["node"], row["peer"]): row["met"] for row in rows} == {
         ("n1", "n2"): False,
         ("n2", "n1"): False,
         ("n1", "n3"): True,

@@ -27,7 +27,7 @@ from gridctl.notify import send
 from support.fleets.agents import free_port, wait_for
 from support.fleets.command_line import data, gridctl
 from support.fleets.swap_fleet import swap_fleet
-from support.services.notices import Web, World, config, served
+from support.services.notices import NotifierHarness, Web, config, served
 
 PATIENCE_S = 60.0
 ALERTMANAGER = shutil.which("prometheus-alertmanager")
@@ -37,7 +37,7 @@ ALERTMANAGER = shutil.which("prometheus-alertmanager")
 def test_each_receiver_is_notified_once_and_gets_the_acknowledgement(tmp_path: Path) -> None:
     async def play() -> None:
         async with served() as server:
-            world = World(
+            harness = NotifierHarness(
                 tmp_path,
                 config(
                     f'kind = "webhook"\nurl = "{server.url}/hook"\nsecret = "k"',
@@ -45,31 +45,31 @@ def test_each_receiver_is_notified_once_and_gets_the_acknowledgement(tmp_path: P
                     f'kind = "pagerduty"\nurl = "{server.url}/v2/enqueue"\nsecret = "ROUTING"',
                 ),
             )
-            world.incident()
-            world.finding("critical")
-            await world.until(lambda: len(world.told()) == 3)
+            harness.incident()
+            harness.finding("critical")
+            await harness.until(lambda: len(harness.deliveries()) == 3)
             for _ in range(3):
-                world.finding("critical")
-                await world.notifier.tick()
-            assert len(world.told()) == len(server.taken) == 3, "repeated findings send nothing"
-            by_path = {path: (body, headers, raw) for path, body, headers, raw in server.taken}
+                harness.finding("critical")
+                await harness.notifier.tick()
+            assert len(harness.deliveries()) == len(server.received) == 3, "repeated findings send nothing"
+            by_path = {path: (body, headers, raw) for path, body, headers, raw in server.received}
             body, headers, raw = by_path["/hook"]
             assert headers["X-Gridctl-Signature"] == f"sha256={hmac.digest(b'k', raw, 'sha256').hex()}"
             assert (body["severity"], body["incidents"][0]["node"]) == ("critical", "n1")
             assert "gridctl incident ack i-1" in by_path["/chat"][0]["text"]
             event = by_path["/v2/enqueue"][0]
             assert (event["routing_key"], event["event_action"]) == ("ROUTING", "trigger")
-            world.state.append(
+            harness.state.append(
                 "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
             )
-            await world.until(lambda: len(world.told()) == 6)
-            acked = [body for path, body, *_ in server.taken if path == "/v2/enqueue"][1]
+            await harness.until(lambda: len(harness.deliveries()) == 6)
+            acked = [body for path, body, *_ in server.received if path == "/v2/enqueue"][1]
             assert (acked["event_action"], acked["dedup_key"]) == ("acknowledge", event["dedup_key"])
-            world.incident("closed", "it is repaired")
-            await world.until(lambda: len(world.told()) == 9)
-            await world.notifier.tick()
-            assert world.notifier.history.threads == {}
-            await world.close()
+            harness.incident("closed", "it is repaired")
+            await harness.until(lambda: len(harness.deliveries()) == 9)
+            await harness.notifier.tick()
+            assert harness.notifier.history.threads == {}
+            await harness.close()
 
     asyncio.run(play())
 
@@ -82,25 +82,27 @@ def test_a_failed_notification_is_retried_even_by_the_next_controller(
     async def play() -> None:
         server = Web()
         text = config(f'kind = "webhook"\nurl = "{server.url}/hook?token=SECRET"')
-        world = World(tmp_path, text)
-        world.incident()
-        await world.until(lambda: any(trial.count > 2 for trial in world.notifier.retries.values()))
-        assert world.told() == [("to0", "opened", "failed")], "journaled once, not per attempt"
-        (late,) = world.notifier.status().late
+        harness = NotifierHarness(tmp_path, text)
+        harness.incident()
+        await harness.until(lambda: any(trial.count > 2 for trial in harness.notifier.retries.values()))
+        assert harness.deliveries() == [("to0", "opened", "failed")], "journaled once, not per attempt"
+        (late,) = harness.notifier.status().late
         assert "SECRET" not in late.why
-        assert "SECRET" not in "".join(str(r.data) for r in journal.read(world.home.journal))
-        await world.close()
+        assert "SECRET" not in "".join(str(r.data) for r in journal.read(harness.home.journal))
+        await harness.close()
         await server.start()
         server.answers = [500, 429, 302]
-        world = World(tmp_path, text)
-        await world.until(lambda: bool(server.taken))
-        await world.until(lambda: world.told()[-1] == ("to0", "opened", "sent"))
-        await world.close()
-        world = World(tmp_path, text)
+        harness = NotifierHarness(tmp_path, text)
+        await harness.until(lambda: bool(server.received))
+        await harness.until(lambda: harness.deliveries()[-1] == ("to0", "opened", "sent"))
+        await harness.close()
+        harness = NotifierHarness(tmp_path, text)
         for _ in range(5):
-            await world.notifier.tick()
-        assert world.told().count(("to0", "opened", "sent")) == len(server.taken) == 1, "never twice"
-        await world.close()
+            await harness.notifier.tick()
+        assert harness.deliveries().count(("to0", "opened", "sent")) == len(server.received) == 1, (
+            "never twice"
+        )
+        await harness.close()
         await server.stop()
 
     asyncio.run(play())
@@ -108,23 +110,23 @@ def test_a_failed_notification_is_retried_even_by_the_next_controller(
 
 def test_a_hung_receiver_does_not_block_the_others(tmp_path: Path) -> None:
     async def play() -> None:
-        heard: list[asyncio.StreamWriter] = []
-        hung = await asyncio.start_server(lambda _, writer: heard.append(writer), "127.0.0.1", 0)
+        connections: list[asyncio.StreamWriter] = []
+        hung = await asyncio.start_server(lambda _, writer: connections.append(writer), "127.0.0.1", 0)
         port = hung.sockets[0].getsockname()[1]
         async with served() as server:
-            world = World(
+            harness = NotifierHarness(
                 tmp_path,
                 config(
                     f'kind = "webhook"\nurl = "http://127.0.0.1:{port}"',
                     f'kind = "webhook"\nurl = "{server.url}"',
                 ),
             )
-            world.incident()
-            await world.until(lambda: len(server.taken) == 1 and bool(heard))
-            await world.close()
-        assert heard, "the hung receiver was contacted too"
+            harness.incident()
+            await harness.until(lambda: len(server.received) == 1 and bool(connections))
+            await harness.close()
+        assert connections, "the hung receiver was contacted too"
         hung.close()
-        for writer in heard:
+        for writer in connections:
             writer.close()
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
@@ -157,18 +159,18 @@ def test_mail(tmp_path: Path) -> None:
         return [message_from_bytes(path.read_bytes()) for path in sorted((box / "new").glob("*"))]
 
     async def play() -> None:
-        world = World(
+        harness = NotifierHarness(
             tmp_path,
             config(
                 f'kind = "mail"\nurl = "smtp://127.0.0.1:{port}"\nsender = "gridctl@example.org"\n'
                 'to = ["oncall@example.org"]'
             ),
         )
-        world.incident(title="ecc\r\nBcc: all@example.org")
-        await world.until(lambda: len(mails()) == 1)
-        world.incident("closed", "done")
-        await world.until(lambda: ("to0", "closed", "sent") in world.told())
-        await world.close()
+        harness.incident(title="ecc\r\nBcc: all@example.org")
+        await harness.until(lambda: len(mails()) == 1)
+        harness.incident("closed", "done")
+        await harness.until(lambda: ("to0", "closed", "sent") in harness.deliveries())
+        await harness.close()
 
     with running([*command, "-c", "aiosmtpd.handlers.Mailbox", str(box)], listens):
         asyncio.run(play())
@@ -214,27 +216,27 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
     async def play() -> None:
         home = tmp_path / "home"
         home.mkdir()
-        world = World(home, config(f'kind = "alertmanager"\nurl = "{alertmanager}"'))
-        world.incident()
-        world.finding("critical")
-        await world.until(lambda: bool(alerts()))
+        harness = NotifierHarness(home, config(f'kind = "alertmanager"\nurl = "{alertmanager}"'))
+        harness.incident()
+        harness.finding("critical")
+        await harness.until(lambda: bool(alerts()))
         (alert,) = alerts()
         assert alert["status"]["state"] in ("active", "unprocessed")
         assert alert["labels"]["incident"] == "i-1"
-        world.state.append(
+        harness.state.append(
             "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
         )
-        await world.until(lambda: [a["status"]["state"] for a in alerts()] == ["suppressed"])
+        await harness.until(lambda: [a["status"]["state"] for a in alerts()] == ["suppressed"])
         (silence,) = httpx.get(f"{alertmanager}/api/v2/silences").json()
         assert (silence["createdBy"], silence["comment"]) == ("ann", "acknowledged by ann")
-        world.incident("closed", "repaired")
-        await world.until(lambda: alerts() == [] and not world.notifier.history.threads)
-        world.incident()
-        await world.until(lambda: [a["status"]["state"] for a in alerts()] == ["active"])
-        world.finding("fatal")
-        world.incident("closed", "repaired")
-        await world.until(lambda: alerts() == [])
-        await world.close()
+        harness.incident("closed", "repaired")
+        await harness.until(lambda: alerts() == [] and not harness.notifier.history.threads)
+        harness.incident()
+        await harness.until(lambda: [a["status"]["state"] for a in alerts()] == ["active"])
+        harness.finding("fatal")
+        harness.incident("closed", "repaired")
+        await harness.until(lambda: alerts() == [])
+        await harness.close()
 
     asyncio.run(play())
 
@@ -246,14 +248,14 @@ def test_a_receiver_with_an_untrusted_certificate_is_sent_nothing(tmp_path: Path
     async def play() -> None:
         async with served(server_context(certificate, key)) as server:
             receiver = f'kind = "webhook"\nurl = "https://127.0.0.1:{server.port}"\nsecret = "k"'
-            world = World(tmp_path, config(receiver, f'{receiver}\nca = "{certificate}"'))
-            world.incident()
-            await world.until(lambda: len(world.told()) == 2)
-            assert sorted(world.told()) == [("to0", "opened", "failed"), ("to1", "opened", "sent")]
-            (late,) = world.notifier.status().late
+            harness = NotifierHarness(tmp_path, config(receiver, f'{receiver}\nca = "{certificate}"'))
+            harness.incident()
+            await harness.until(lambda: len(harness.deliveries()) == 2)
+            assert sorted(harness.deliveries()) == [("to0", "opened", "failed"), ("to1", "opened", "sent")]
+            (late,) = harness.notifier.status().late
             assert "CERTIFICATE_VERIFY_FAILED" in late.why
-            assert len(server.taken) == 1
-            await world.close()
+            assert len(server.received) == 1
+            await harness.close()
 
     asyncio.run(play())
 

@@ -34,8 +34,12 @@ def test_a_dead_machine_is_declared_failed_and_a_dead_agent_is_not() -> None:
         assert probe["rtt_us"] > 0
 
         def decided() -> list[tuple[str, str]]:
-            told = (record.data for record in read(fleet.home.journal) if record.kind == "decision")
-            return [(its["node"], its["rule"]) for its in told if its.get("type") == "decision"]
+            decisions = (record.data for record in read(fleet.home.journal) if record.kind == "decision")
+            return [
+                (decision["node"], decision["rule"])
+                for decision in decisions
+                if decision.get("type") == "decision"
+            ]
 
         dead.end(signal.SIGKILL)
         with nobody_at(dead.url):

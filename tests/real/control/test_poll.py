@@ -90,14 +90,14 @@ def test_a_silent_node_is_polled_with_backoff_and_does_not_delay_the_others(flee
 def test_an_invalid_node_url_is_reported_and_the_other_nodes_are_polled(fleet: SwapFleet) -> None:
     with beside(fleet, x1="https://[::1", x2="https://127.0.0.9:99999", x3="nowhere") as client:
         for name in ("x1", "x2", "x3"):
-            found = wait_for(f"{name} was polled", lambda name=name: asked(client, name))
+            found = wait_for(f"{name} was polled", lambda name=name: polled_node(client, name))
             assert not found.reachable
             assert found.error
         seen = node(client, "n1").seen_unix_s
         wait_for("n1 is polled", lambda: node(client, "n1").seen_unix_s > seen)
 
 
-def asked(client: Client, name: str) -> Node | None:
+def polled_node(client: Client, name: str) -> Node | None:
     found = node(client, name)
     return found if found.polled else None
 
@@ -123,17 +123,17 @@ def test_an_unreadable_certificate_blocks_planning_until_it_is_repaired(fleet: S
     before = certificate.read_bytes()
     certificate.write_text("half of one")
     try:
-        wait_for("the error is reported", lambda: "operator.crt" in said(client))
+        wait_for("the error is reported", lambda: "operator.crt" in plan_error(client))
         assert [found.name for found in client.view("nodes", Node)] == ["n1"]
         client.freeze("fleet", YES)  # uses the certificate loaded earlier
         assert fleet.agents["n1"].client("viewer").status().frozen == ["fleet"]
     finally:
         certificate.write_bytes(before)
-    wait_for("it plans again", lambda: "operator.crt" not in said(client))
+    wait_for("it plans again", lambda: "operator.crt" not in plan_error(client))
     client.thaw("fleet", YES)
 
 
-def said(client: Client) -> str:
+def plan_error(client: Client) -> str:
     try:
         client.plan(Request(node="n9"))
     except Exception as error:

@@ -213,15 +213,15 @@ def test_a_read_only_controller_changes_nothing(fleet: SwapFleet) -> None:
 def test_an_invalid_policy_blocks_planning_and_applying(fleet: SwapFleet, client: Client, plan: Plan) -> None:
     fleet.home.policy_file.write_text('require_same_rack = "perhaps"\n')
     try:
-        wait_for("the controller has read it", lambda: said_no(client) or None)
+        wait_for("the controller has read it", lambda: policy_rejected(client) or None)
         with pytest.raises(GridctlError, match=r"policy\.toml"):
             client.apply(plan.id, gate(plan))
     finally:
         fleet.home.policy_file.unlink()
-    wait_for("the controller plans again", lambda: not said_no(client) or None)
+    wait_for("the controller plans again", lambda: not policy_rejected(client) or None)
 
 
-def said_no(client: Client) -> bool:
+def policy_rejected(client: Client) -> bool:
     try:
         client.plan(Request(node="n2"))
     except GridctlError as error:

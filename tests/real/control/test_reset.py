@@ -63,8 +63,8 @@ class Site:
         return self.agent
 
     def plan(self, *devices: str, waiver: str = "") -> Plan:
-        wish = Request(node="n1", devices=[*devices], who="ann", runbook="reset", waiver=waiver)
-        return self.client.plan(wish)
+        request = Request(node="n1", devices=[*devices], who="ann", runbook="reset", waiver=waiver)
+        return self.client.plan(request)
 
     def hold(self) -> None:
         (self.folder / "hold").touch()
@@ -115,13 +115,13 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
     assert run["state"] == "done"
     assert site.calls == ["-i GPU-00000000-0000-4000-8000-000000000001"]
     assert (site.folder / "children").read_text().split() == [(site.folder / "own").read_text().strip()]
-    told = site.journal()
-    begun = next(i for i, d in enumerate(told) if (d.get("step"), d.get("state")) == ("reset", "started"))
+    logged = site.journal()
+    begun = next(i for i, d in enumerate(logged) if (d.get("step"), d.get("state")) == ("reset", "started"))
     taken = next(
-        i for i, d in enumerate(told) if (d.get("what"), d.get("state")) == ("evidence", "collected")
+        i for i, d in enumerate(logged) if (d.get("what"), d.get("state")) == ("evidence", "collected")
     )
     assert taken < begun
-    assert Path(told[taken]["file"]).parent == root / "evidence"
+    assert Path(logged[taken]["file"]).parent == root / "evidence"
     (value,) = next(step for step in run["steps"] if step["name"] == "reset")["values"]
     assert (value["status"], "hunter2" in value["text"]) == (0, False)
     assert "\x1b" not in gridctl(root, "run", "show", run["id"]).stdout
@@ -210,10 +210,10 @@ def test_the_gpu_is_not_reported_back_while_a_dead_agents_reset_command_runs(sit
     site.agent.start()
     notes = site.agent.home / "spool"
 
-    def told(words: str) -> bool:
+    def logged(words: str) -> bool:
         return any(words in path.read_text() for path in notes.glob("*.jsonl"))
 
-    wait_for("the new agent sees it", lambda: told("started by a previous agent is still running"))
+    wait_for("the new agent sees it", lambda: logged("started by a previous agent is still running"))
     site.client.resume(run, gate(plan))
     assert ended(site.client, run).code == "outcome-unknown"
     site.client.resume(run, gate(plan))
@@ -223,7 +223,7 @@ def test_the_gpu_is_not_reported_back_while_a_dead_agents_reset_command_runs(sit
     )
     assert back.state != "done"
     site.let()
-    wait_for("the command has ended", lambda: told("has ended: GPU telemetry resumed"))
+    wait_for("the command has ended", lambda: logged("has ended: GPU telemetry resumed"))
     assert ended(site.client, run).state == "done"
     assert len(site.calls) == 1
 
@@ -264,12 +264,12 @@ def test_the_agent_refuses_a_reset_unless_the_node_is_idle_and_runs_it_once(
     script = tmp_path / "reset.sh"
     script.write_text(f"#!/bin/sh\necho $* >> {tmp_path}/called\n[ $1 = sleeps ] && sleep 600\nexit 7\n")
     script.chmod(0o700)
-    with fleet() as world:
-        bare = world.agent("n2").start().client()
+    with fleet() as agents:
+        bare = agents.agent("n2").start().client()
         assert bare.status().resets == []
         bare.lease()
         assert refusal(bare, boot=bare.status().boot_id) == "no-command"
-        agent = world.agent(
+        agent = agents.agent(
             config=f'reset_gpu = ["{script}", "sleeps", "{{index}}"]\nreboot = ["{script}", "now"]'
         )
         client = agent.start().client()
@@ -278,7 +278,7 @@ def test_the_agent_refuses_a_reset_unless_the_node_is_idle_and_runs_it_once(
         assert client.status().resets == ["gpu", "reboot"]
         assert refusal(client, **args) == "not-idle", "it is not cordoned"
         client.op("node.cordon", {"reason": "r"})
-        peer = world.peer(agent, role="rank", job="j", rank=0, world_size=1)
+        peer = agents.peer(agent, role="rank", job="j", rank=0, world_size=1)
         assert refusal(client, **args) == "not-idle", "a rank is there"
         peer.send("farewell", reason="finished")
         wait_for("it has ended", lambda: client.status().ranks[0].state == "finished")

@@ -17,7 +17,7 @@ from gridagent.journal import Journal, Record, read
 from gridctl.history.audit.verify import audit
 from support.services.secret_service import clean_environment, secret_service
 
-_WORLD = """
+_PRELUDE = """
 import asyncio, os, sys, time
 from gridctl.journal.state import JournalState
 from gridctl.control.archive.signer import EVERY_S, FIRST_S, KEYRING_WARN_S, JournalSigner
@@ -51,11 +51,11 @@ async def play():
 _RUN = "asyncio.run(play())\nledger.close()\n"
 
 
-def played(environment: dict[str, str], home: Path, play: str) -> str:
+def run_scenario(environment: dict[str, str], home: Path, play: str) -> str:
     """Run a scenario and return its stderr. It must exit even if the keyring has not answered."""
     lines = "".join(f"    {line}\n" for line in play.strip().splitlines())
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", _WORLD + lines + _RUN, str(home)],
+        [sys.executable, "-W", "ignore", "-c", _PRELUDE + lines + _RUN, str(home)],
         env={**environment, "PYTHONPATH": os.pathsep.join(sys.path)},
         capture_output=True,
         text=True,
@@ -83,7 +83,7 @@ KEY = "AuditKey.from_keyring(account(home.trust, home.journal), make=True)"
 def test_signs_soon_after_the_start_and_every_hour_if_anything_was_written(
     keyring: dict[str, str], tmp_path: Path
 ) -> None:
-    said = played(
+    stderr = run_scenario(
         keyring,
         tmp_path,
         f"""
@@ -109,7 +109,7 @@ for _ in range(3):
 assert signed() == 2, "not before the hour is over"
 """,
     )
-    assert said.count("the journal is not signed") == 1
+    assert stderr.count("the journal is not signed") == 1
     found = audit(tmp_path / "journal", [tmp_path / "checkpoints.jsonl"])
     assert (found.ok, found.checkpoints, found.covered_seq) == (True, 2, 3)
     assert [record.data["seq"] for record in in_journal(tmp_path)] == [1, 3]
@@ -124,7 +124,7 @@ def test_a_keyring_that_never_answers_blocks_nothing(tmp_path: Path) -> None:
         silent.bind(str(bus))
         silent.listen()
         environment = clean_environment(tmp_path) | {"DBUS_SESSION_BUS_ADDRESS": f"unix:path={bus}"}
-        said = played(
+        stderr = run_scenario(
             environment,
             tmp_path / "home",
             """
@@ -140,11 +140,11 @@ assert [t.name for t in threading.enumerate()].count("keyring") == 1, "it is ask
 assert signed() == 0
 """,
         )
-    assert said.count("the journal is not signed") == 1
+    assert stderr.count("the journal is not signed") == 1
 
 
 def test_a_missing_keyring_is_reported_and_the_signer_continues(tmp_path: Path) -> None:
-    said = played(
+    stderr = run_scenario(
         clean_environment(tmp_path) | {"DBUS_SESSION_BUS_ADDRESS": "unix:path=/nowhere"},
         tmp_path / "home",
         """
@@ -155,13 +155,13 @@ for _ in range(2):
     await until(lambda: signer.problem)
 """,
     )
-    assert "no keyring" in said
+    assert "no keyring" in stderr
 
 
 def test_an_unwritable_signature_file_is_reported_and_retried(
     keyring: dict[str, str], tmp_path: Path
 ) -> None:
-    said = played(
+    stderr = run_scenario(
         keyring,
         tmp_path,
         f"""
@@ -176,7 +176,7 @@ later(EVERY_S)
 await until(lambda: signed() == 1)
 """,
     )
-    assert "checkpoints.jsonl" in said
+    assert "checkpoints.jsonl" in stderr
     assert len(in_journal(tmp_path)) == 1, "a signature that was not saved is not journaled"
 
 
@@ -186,7 +186,7 @@ def test_a_broken_chain_is_not_signed(keyring: dict[str, str], tmp_path: Path) -
             log.append("step", "x", {"number": number})
     (segment,) = (tmp_path / "journal").glob("*.jsonl")
     segment.write_bytes(segment.read_bytes().replace(b'"number":1', b'"number":7'))
-    said = played(
+    stderr = run_scenario(
         keyring,
         tmp_path,
         f"""
@@ -196,4 +196,4 @@ await until(lambda: signer.problem)
 assert signed() == 0
 """,
     )
-    assert "the journal is not signed: its hash chain is broken" in said
+    assert "the journal is not signed: its hash chain is broken" in stderr

@@ -84,7 +84,7 @@ def test_the_slurm_port_works_through_commands_and_rest(cluster: Cluster, way: s
         cluster("sbatch", "--parsable", "-wn[1-2]", "--gres=gpu:1", "-J", name, "--wrap", "srun task")
     )
     wait_for("its tasks run", lambda: all((cluster.root / f"{way}.{rank}").exists() for rank in (0, 1)))
-    (job,) = [its for its in run(slurm.jobs()) if its.id == number]
+    (job,) = [item for item in run(slurm.jobs()) if item.id == number]
     assert (job.name, job.user, job.state, job.nodes) == (name, "root", "RUNNING", ["n1", "n2"])
     assert job.steps == {"batch": ["n1"], "0": ["n1", "n2"]}
     run(slurm.signal(number, "USR1"))
@@ -106,8 +106,8 @@ def test_the_slurm_port_works_through_commands_and_rest(cluster: Cluster, way: s
             )
         )
     )
-    (its,) = run(slurm.reservations())
-    assert (its.nodes, its.start_unix_s, its.end_unix_s, its.flags[0]) == (
+    (item,) = run(slurm.reservations())
+    assert (item.nodes, item.start_unix_s, item.end_unix_s, item.flags[0]) == (
         ["n3", "n4"],
         soon,
         soon + 60,
@@ -130,7 +130,7 @@ def test_manual_changes_in_slurm_are_not_overridden(cluster: Cluster, home: Home
     assert "ask Bo" in do(home, "resume", "n2", expect=Exit.REFUSED)
     assert "KEEP" in do(home, "resume", "n3", expect=Exit.REFUSED)
     do(home, "resume", "n4")
-    assert [its["name"] for its in data(home.state, "slurm", "nodes", "--where", "owner=gridctl")] == ["n2"]
+    assert [item["name"] for item in data(home.state, "slurm", "nodes", "--where", "owner=gridctl")] == ["n2"]
     cluster(
         "scontrol", "create", "ReservationName=bo", "Nodes=n4", "Users=root", "Start=now+900", "Duration=1"
     )

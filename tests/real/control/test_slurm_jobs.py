@@ -67,7 +67,7 @@ class Training:
         self.id = cluster("sbatch", "--parsable", f"-wn[1-{nodes}]", "--gres=gpu:1", "job")
         self.run.wait_step(5)
 
-    def told(self, form: str) -> str:
+    def squeue(self, form: str) -> str:
         return self.cluster("squeue", "-hj", self.id, "-o", form)
 
     def finish(self) -> None:
@@ -81,7 +81,7 @@ class Training:
 
 
 def parked(site: Site) -> list[str]:
-    return sorted(its["node"] for its in site.data("spares") if its["state"] == "parked")
+    return sorted(item["node"] for item in site.data("spares") if item["state"] == "parked")
 
 
 def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: Site) -> None:
@@ -99,7 +99,7 @@ def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: 
     cluster.start("slurmctld")
     assert site.until(name, "done") == dict.fromkeys(cluster.names, "renewed")
     assert sorted(site.called("renew")) == sorted(site.called("load")) == cluster.names
-    assert (job.told("%T %N"), {state(cluster, its)[-5:] for its in cluster.names}) == (
+    assert (job.squeue("%T %N"), {state(cluster, item)[-5:] for item in cluster.names}) == (
         "RUNNING n[1-4]",
         {" none"},
     )
@@ -108,7 +108,7 @@ def test_every_node_is_serviced_and_the_job_never_stops(cluster: Cluster, site: 
     assert "Restarts=0" in ended
     acts = site.data("audit", "show", "--what", "visit")
     assert [act["node"] for act in acts if act["state"] == "renewed"] == site.called("renew")
-    assert [its["state"] for its in site.data("run", "list")] == ["done"] * 3
+    assert [item["state"] for item in site.data("run", "list")] == ["done"] * 3
     assert site.data("incidents") == []
     gridctl(site.home.state, "audit", "verify")
 
@@ -149,7 +149,7 @@ def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     assert "n[2-3]" in site.do("spares", "hold", "1", "--per-rack")
     assert "is already that large" in site.do("spares", "hold", "1", "--per-rack")
     wait_for("they are parked", lambda: parked(site) == ["n2", "n3"])
-    assert [its["switch"] for its in site.data("topology")] == ["r0", "r0", "r1", "r1"]
+    assert [item["switch"] for item in site.data("topology")] == ["r0", "r0", "r1", "r1"]
     site.do("spares", "release")
     wait_for("Slurm has them back", lambda: not cluster("squeue", "-h") and not parked(site))
 
@@ -170,7 +170,7 @@ def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     assert "n4 stays" in site.do("spares", "release", expect=Exit.REFUSED)
     site.do("slurm", "shrink", "n2")
     wait_for("it is drained", lambda: state(cluster, "n2").startswith("drained gridctl"))
-    assert job.told("%T %N") == "RUNNING n[1,3]"
+    assert job.squeue("%T %N") == "RUNNING n[1,3]"
     job.run.wait_step(job.run.steps(0) + 5)
     job.finish()
     assert "ExitCode=0:0" in (ended := cluster("scontrol", "show", "job", job.id)), (
@@ -192,7 +192,7 @@ def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster,
         assert not cluster("squeue", "-htR", "-w", visit.node)
         site.do("maintain", "done", name, visit.node)
     site.until(name, "done")
-    assert job.told("%T %N") == "RUNNING n1"
+    assert job.squeue("%T %N") == "RUNNING n1"
     site.do("spares", "release")
     job.finish()
 
@@ -203,7 +203,7 @@ def test_setting_an_evacuated_node_down_ends_no_job(cluster: Cluster, site: Site
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
     site.do("swap", "apply", site.data("swap", "plan", "n2")["id"])
     assert "ends no job" in site.do("slurm", "down", "n2")
-    wait_for("it has left the job", lambda: job.told("%T %N") == "RUNNING n[1,3-4]")
+    wait_for("it has left the job", lambda: job.squeue("%T %N") == "RUNNING n[1,3-4]")
     job.run.wait_step(job.run.steps(0) + 5)
     job.finish()
 
@@ -220,7 +220,7 @@ def test_srun_sees_neither_a_swap_nor_a_kill(
     site.do("swap", "apply", site.data("swap", "plan", "n2")["id"])
     job.run.limit(held := job.run.steps(0) + 5)
     wait_for("rank 0 waits", lambda: (job.run.folder / f"waits-0-{held}").exists())
-    os.kill(next(its.pid for its in site.fleet.ranks("llm") if its.rank == 0), signal.SIGKILL)
+    os.kill(next(item.pid for item in site.fleet.ranks("llm") if item.rank == 0), signal.SIGKILL)
     job.run.limit(job.run.job.steps)
     wait_for(
         "the other ranks are stalled",

@@ -42,8 +42,8 @@ def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
         assert (cordoned.cordoned, cordoned.cordon_owner) == (True, "gridctl")
         incident = wait_for("the incident is closed", lambda: closed(client, plan.incident))
         assert (incident.kind, incident.runs) == ("manual", [run.id])
-        told = [moment.kind for moment in incident.timeline]
-        assert [kind for kind in told if kind not in ("note", "lease")][:4] == [
+        kinds = [moment.kind for moment in incident.timeline]
+        assert [kind for kind in kinds if kind not in ("note", "lease")][:4] == [
             "incident",
             "plan",
             "gate",

@@ -30,7 +30,7 @@ def proposed(client: Client) -> Plan | None:
     return plans[0] if plans else None
 
 
-def said(fleet: SwapFleet) -> list[tuple[str, str]]:
+def journal_kinds(fleet: SwapFleet) -> list[tuple[str, str]]:
     kinds = ("finding", "decision", "incident", "plan")
     return [(r.kind, str(r.data.get("kind", ""))) for r in read(fleet.home.journal) if r.kind in kinds]
 
@@ -52,19 +52,19 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert incident.state == "open"
         assert incident.findings
         assert incident.decision["decision"] == "swap_now"
-        before = said(fleet)
+        before = journal_kinds(fleet)
         client = fleet.kill_controller()
         seen = fleet.agents["n2"].client().status().stream_seq
         wait_for("the stream was read again", lambda: client.health()["followed"].get("n2", 0) >= seen)
-        assert said(fleet) == before, "nothing is found twice after a restart"
+        assert journal_kinds(fleet) == before, "nothing is found twice after a restart"
         run = client.apply(plan.id, gate(plan, "memory errors"))
         found = ended(client, run.id)
         assert found.state == "done", found
         wait_for("the incident is closed", lambda: closed(client, plan.incident))
-        told = [m.kind for m in client.get("incident", plan.incident, Incident).timeline]
-        order = [told.index(k) for k in ("incident", "finding", "decision", "plan", "gate", "run")]
+        reported = [m.kind for m in client.get("incident", plan.incident, Incident).timeline]
+        order = [reported.index(k) for k in ("incident", "finding", "decision", "plan", "gate", "run")]
         assert order == sorted(order)
-        assert "note" in told, "the phases that the agents reported"
+        assert "note" in reported, "the phases that the agents reported"
         fleet.finish_job()
         made = report(read_incident(History(fleet.home.journal), plan.incident))
         assert "Xid 48" in " ".join(line for seen in made.evidence for line in seen.lines)
@@ -73,14 +73,14 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
             option.rejected or option.action == made.choices[-1].action for option in made.choices[-1].options
         )
         assert [(g.who, g.reason, g.run) for g in made.gates] == [("ann", "memory errors", run.id)]
-        (cut,) = made.cuts
-        assert (cut.outcome, cut.ranks, set(cut.digests)) == ("commit", 3, {"1"})
+        (cutover,) = made.cuts
+        assert (cutover.outcome, cutover.ranks, set(cutover.digests)) == ("commit", 3, {"1"})
         assert made.cost is not None
         (cost,) = data(fleet.root, "ask", "recovered-cost")["rows"]
         assert 50 < cost["mean_power_w"] < 1000, "as reported by the recording's GPUs"
         kwh = cost["gpu_h_per_recovered_gpu_h"] * cost["mean_power_w"] / 1000
         assert cost["kwh_per_recovered_gpu_h"] == pytest.approx(kwh)
-        assert made.cost.gpu_h == 3 * cut.pause_s / 3600
+        assert made.cost.gpu_h == 3 * cutover.pause_s / 3600
         assert {phase.phase for phase in made.phases} >= {"armed", "prepared", "committed", "running"}
         assert made.follow_ups[0].what.startswith("n2 was cordoned")
         assert made.unread == 0
@@ -99,11 +99,11 @@ def test_with_auto_enabled_a_failing_node_is_evacuated_without_an_operator() -> 
         (fleet.agents["n2"].home / "replay.go").touch()
         (run,) = wait_for("a run was begun", lambda: client.view("runs", Run))
         found = ended(client, run.id)
-        told = [(step.name, step.state, step.error) for step in found.steps]
+        reported = [(step.name, step.state, step.error) for step in found.steps]
         assert (found.state, found.node, found.who) == ("done", "n2", "policy"), (
             found.code,
             found.text,
-            told,
+            reported,
         )
         wait_for("the incident is closed", lambda: closed(client, found.incident))
         assert len(client.view("runs", Run)) == 1
@@ -118,7 +118,7 @@ def test_a_running_controller_picks_up_a_site_override_of_an_xid() -> None:
         fleet.controller()
         buses = iter(range(0x10, 0x1000))
 
-        def told(rule: str) -> bool:
+        def reported(rule: str) -> bool:
             """Another GPU falls off the bus; is the rule among those of the findings so far?"""
             with log.open("a") as file:
                 bus = next(buses)
@@ -127,10 +127,10 @@ def test_a_running_controller_picks_up_a_site_override_of_an_xid() -> None:
                 )
             return any(r.data.get("rule") == rule for r in read(fleet.home.journal) if r.kind == "finding")
 
-        wait_for("the built-in rule applies", lambda: told("xid.79"))
+        wait_for("the built-in rule applies", lambda: reported("xid.79"))
         override = '[xid.79]\nreason = "a test"\npreempt = false\n'
         fleet.home.policy_file.write_text(override)
-        wait_for("the override applies", lambda: told("xid.79+site"))
+        wait_for("the override applies", lambda: reported("xid.79+site"))
         found = [r.data for r in read(fleet.home.journal) if r.data.get("rule") == "xid.79+site"]
         assert not any(data["preempt_job"] for data in found if data["type"] == "finding")
 

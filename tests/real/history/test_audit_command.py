@@ -97,8 +97,8 @@ def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_pat
 
 def test_doctor_reports_whether_the_chain_is_signed(keyring: dict[str, str], tmp_path: Path) -> None:
     def doctor() -> dict[str, tuple[str, str]]:
-        told = json.loads(gridctl(keyring, tmp_path, "doctor", "-o", "json", expect=7))
-        return {check["what"]: (check["state"], check["text"]) for check in told}
+        checks = json.loads(gridctl(keyring, tmp_path, "doctor", "-o", "json", expect=7))
+        return {check["what"]: (check["state"], check["text"]) for check in checks}
 
     assert "signed" not in doctor(), "there is no journal"
     fill(tmp_path / "journal", 3)

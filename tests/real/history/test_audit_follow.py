@@ -74,8 +74,8 @@ def test_a_writer_and_its_follower(home: Path) -> None:
             assert int(wrote.stdout.readline()) == seen
         assert len(list((home / "journal").glob("*.jsonl"))) > 5, "it followed across segments"
         follower.send_signal(signal.SIGTERM)
-        rest, told = follower.communicate(timeout=DEADLINE_S)
-        assert (follower.returncode, rest, told) == (0, "", "")
+        rest, stderr = follower.communicate(timeout=DEADLINE_S)
+        assert (follower.returncode, rest, stderr) == (0, "", "")
     with follow(home, after=seen - 2) as follower:
         assert sequences(follower.stdout, 2) == [seen - 1, seen], "it resumes at --after"
         write(home, 1)

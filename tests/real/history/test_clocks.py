@@ -58,7 +58,7 @@ def test_every_query_works_and_no_duration_is_negative(tmp_path: Path, first: in
             assert all((row[n] or 0) >= 0 for row in rows for n in lengths), question.name
         made = report(sources(history, INCIDENT))
         times = [getattr(made.times, name) for name in made.times.__struct_fields__]
-        assert all(its is None or (its >= 0 and math.isfinite(its)) for its in times)
+        assert all(duration is None or (duration >= 0 and math.isfinite(duration)) for duration in times)
         shown = document(made, None)
         assert markdown.write(shown)
         assert page.write(shown)

@@ -61,9 +61,9 @@ def fill(place: HistoryPaths) -> None:
 def test_commands_in_all_forms(tmp_path: Path) -> None:
     fill(place_in(tmp_path))
     assert json.loads(gridctl(tmp_path, "compact", "-o", "json"))["sealed_seq"] == 50
-    told = json.loads(gridctl(tmp_path, "stats", "-o", "json"))
-    assert told["journal_dir"] == str(tmp_path / "journal")
-    assert {"bytes", "rows", "bytes_per_sample", "tables", "sealed_seq", "keeps"} <= told.keys()
+    result = json.loads(gridctl(tmp_path, "stats", "-o", "json"))
+    assert result["journal_dir"] == str(tmp_path / "journal")
+    assert {"bytes", "rows", "bytes_per_sample", "tables", "sealed_seq", "keeps"} <= result.keys()
     assert "50" in gridctl(tmp_path, "stats")
     assert gridctl(tmp_path, "stats", "-o", "csv").startswith("table,span_s,rows,bytes")
     assert "sealed_seq: 50" in gridctl(tmp_path, "stats", "-o", "yaml")
@@ -108,8 +108,8 @@ def test_an_export_has_the_same_views_and_imports_byte_for_byte(tmp_path: Path) 
     with Journal(place.journal) as log:
         log.append("note", "x", {"text": "not sealed yet", "f": 1e-7})
     made = tmp_path / "out.duckdb"
-    told = export(place, made)
-    assert (told.records, told.samples, told.head) == (51, 3, verify(place.journal).head)
+    result = export(place, made)
+    assert (result.records, result.samples, result.head) == (51, 3, verify(place.journal).head)
     here = History(place.journal)
     with duckdb.connect(str(made), read_only=True) as there:
         for view in (*VIEWS, "samples"):
@@ -123,9 +123,9 @@ def test_an_export_has_the_same_views_and_imports_byte_for_byte(tmp_path: Path) 
         assert STORAGE.rsplit(".", 1)[0] in str(version[0])
     back = place_in(tmp_path / "back")
     taken = import_history(back, Retention(), made)
-    assert (taken.records, taken.samples, taken.head) == (51, 3, told.head)
+    assert (taken.records, taken.samples, taken.head) == (51, 3, result.head)
     content = [
-        b"".join(p.read_bytes() for p in sorted(its.journal.glob("0*.jsonl"))) for its in (place, back)
+        b"".join(p.read_bytes() for p in sorted(paths.journal.glob("0*.jsonl"))) for paths in (place, back)
     ]
     assert content[0] == content[1]
     assert History(back.journal).query("FROM samples ORDER BY ALL") == here.query("FROM samples ORDER BY ALL")

@@ -79,10 +79,12 @@ def test_a_failed_write_is_reported_and_leaves_nothing(stuck: Path) -> None:
     for verb in VERBS:
         words = [word.replace("DISK", str(stuck)) for word in verb]
         done = gridctl(home, *words, expect=Exit.ERROR)
-        said = [line for line in done.stderr.splitlines() if not line.startswith("not included")]
-        assert len(said) == 1, (verb, said)
-        assert str(stuck) in said[0], "where"
-        assert any(why in said[0] for why in ("No space", "Read-only", "reserved for the journal")), "and why"
+        errors = [line for line in done.stderr.splitlines() if not line.startswith("not included")]
+        assert len(errors) == 1, (verb, errors)
+        assert str(stuck) in errors[0], "where"
+        assert any(why in errors[0] for why in ("No space", "Read-only", "reserved for the journal")), (
+            "and why"
+        )
         assert names(stuck) == before, verb
 
 
@@ -108,7 +110,7 @@ def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) 
     (disk / "filler").unlink()
     gridctl(new, "history", "import", whole)
     place = [HistoryPaths.for_home(Home.at(home), Retention()) for home in (disk / "home", new)]
-    one, other = (History(its.journal, its.store).query("FROM events")[1] for its in place)
+    one, other = (History(paths.journal, paths.store).query("FROM events")[1] for paths in place)
     assert one == other
     assert (
         gridctl(new, "history", "import", whole, expect=Exit.ERROR).stderr.count("already has a history") == 1

@@ -39,13 +39,15 @@ def measure(place: HistoryPaths) -> None:
     ((boundary,),) = History(place.journal).query("SELECT boundary_step FROM handovers")[1]
     spool = Spool(place.spool)
     for seconds in (range(200), [9000]):
-        told = []
+        entries = []
         for n in seconds:
             step = {"job": "lm", "rank": 0, "epoch": int(n >= boundary), "step": n, "loss": 3 - n / 1e4}
             for kind, v in (("progress", step), ("sample", {"device": "gpu:3", "v": {"temp_c": 60}})):
                 seq = 2 * n + 1 + (kind == "sample")
-                told.append(StreamRecord(seq=seq, boot="b", t_unix_s=NOW - 40 + n, node="n2", kind=kind, v=v))
-        spool.write(told, told[-1].t_unix_s)
+                entries.append(
+                    StreamRecord(seq=seq, boot="b", t_unix_s=NOW - 40 + n, node="n2", kind=kind, v=v)
+                )
+        spool.write(entries, entries[-1].t_unix_s)
         spool.close()
 
 
@@ -87,8 +89,8 @@ def test_a_rehashed_chain_is_reported_at_its_first_changed_record(place: History
     shutil.rmtree(place.journal)
     moments = (NOW + after_s for after_s, _, _ in STORY)
     with Journal(place.journal, lambda: next(moments)) as log:
-        for _, kind, told in STORY:
-            log.append(kind, "ctl", told | {"who": "bob"} if kind == "gate" else told)
+        for _, kind, entries in STORY:
+            log.append(kind, "ctl", entries | {"who": "bob"} if kind == "gate" else entries)
     assert audit(place.journal, [], history=History(place.journal)).first_bad == GATE
 
 
@@ -136,8 +138,8 @@ def test_the_losses_around_a_handover_are_kept_forever(
 
 
 def test_a_verdict_is_an_audited_action_and_keeps_the_title(tmp_path: Path) -> None:
-    said = {"incident": INCIDENT, "node": "n2", "kind": "ecc_dbe", "who": "eve", "reason": "looked"}
-    write(tmp_path / "journal", (9e4, "incident", said | {"state": "closed", "verdict": "false_alarm"}))
+    fields = {"incident": INCIDENT, "node": "n2", "kind": "ecc_dbe", "who": "eve", "reason": "looked"}
+    write(tmp_path / "journal", (9e4, "incident", fields | {"state": "closed", "verdict": "false_alarm"}))
     (act,) = data(tmp_path, "audit", "show", "--actor", "eve", "--node", "n2")
     assert (act["what"], act["text"]) == ("close", "false_alarm: looked")
     assert History(tmp_path / "journal").incident(INCIDENT)["title"] == "ecc_dbe on gpu:3 of n2"

@@ -25,7 +25,7 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
-def told(seq: int, node: str, kind: str, t_unix_s: float, **v: object) -> StreamRecord:
+def stream_record(seq: int, node: str, kind: str, t_unix_s: float, **v: object) -> StreamRecord:
     return StreamRecord(seq=seq, boot="b", t_unix_s=t_unix_s, node=node, kind=kind, v=v)
 
 
@@ -37,14 +37,14 @@ def home(tmp_path: Path) -> Path:
     values = [("gpu:3", {"temp_c": 50.0 + n % 7, "ecc_dbe_total": float(n // 100)}) for n in range(600)]
     values += [("nic:mlx5_0/1", {"link_downed_total": float(n // 100)}) for n in range(600)]
     records = [
-        told(n, "n2", "sample", NOW - 300 + n % 600, device=device, v=v)
+        stream_record(n, "n2", "sample", NOW - 300 + n % 600, device=device, v=v)
         for n, (device, v) in enumerate(values)
     ]
     steps = [{"job": "lm", "rank": 0, "epoch": 0, "step": n, "loss": 2.0, "step_s": 0.1} for n in range(200)]
-    records += [told(n, "n1", "progress", NOW - 100 + n, **step) for n, step in enumerate(steps)]
+    records += [stream_record(n, "n1", "progress", NOW - 100 + n, **step) for n, step in enumerate(steps)]
     spool.write(records, NOW)
     spool.close()
-    spool.write([told(9999, "n9", "sample", NOW + 900, device="gpu:0", v={"x": 1.0})], NOW + 900)
+    spool.write([stream_record(9999, "n9", "sample", NOW + 900, device="gpu:0", v={"x": 1.0})], NOW + 900)
     spool.close()
     compact(HistoryPaths.for_home(Home.at(tmp_path), Retention()), Retention())
     return tmp_path

@@ -96,7 +96,7 @@ def test_telemetry_that_is_kept_is_in_the_report(history: Measured) -> None:
     assert [line.name for line in errors.series] == ["gpu:3 ecc_dbe_total"]
     assert step_s.series
     assert len(temperature.series[0].points) > 10
-    beside = {its.step: its for its in made.losses}
+    beside = {item.step: item for item in made.losses}
     assert sorted(beside) == list(range(55, 65))
     assert beside[59].loss == pytest.approx(2.0 - 0.59)
     assert (beside[59].side, beside[60].side) == ("before", "after")
@@ -133,21 +133,21 @@ def spool() -> list[StreamRecord]:
         "source": "kmsg",
         "line": "NVRM: Xid (PCI:0000:9b:00.0): 48, pid=7, name=python, Double Bit ECC Error",
     }
-    told = [("beat", {"boot": "b", "seq": n}) for n in range(30)] + [("log", line)]
+    entries = [("beat", {"boot": "b", "seq": n}) for n in range(30)] + [("log", line)]
     return [
         StreamRecord(seq=n, boot="b", t_unix_s=NOW - 30 + n, node="n2", kind=kind, v=v)
-        for n, (kind, v) in enumerate(told)
+        for n, (kind, v) in enumerate(entries)
     ]
 
 
 def test_a_spool_replaces_the_lines_quoted_by_findings(history: Measured, tmp_path: Path) -> None:
     digest = packed(tmp_path / "a.tar.gz", spool())
-    told = spooled(tmp_path / "a.tar.gz", digest)
-    assert told == spool(), "the torn last line is left out"
+    entries = spooled(tmp_path / "a.tar.gz", digest)
+    assert entries == spool(), "the torn last line is left out"
     with pytest.raises(ArchiveMismatch):
         spooled(tmp_path / "a.tar.gz", "0" * 64)
-    found = [r for r in excerpt(history, read(history, INCIDENT), told).records if r.node == "n2"]
-    assert [r.v["line"] for r in found if r.kind == "log"] == [told[-1].v["line"]]
+    found = [r for r in excerpt(history, read(history, INCIDENT), entries).records if r.node == "n2"]
+    assert [r.v["line"] for r in found if r.kind == "log"] == [entries[-1].v["line"]]
     assert sum(r.kind == "beat" for r in found) == 30
     inside = [r for r in found if r.kind == "sample" and NOW - 30 <= r.t_unix_s <= NOW]
     assert inside == [], "the spool's period is not included twice"
@@ -161,9 +161,9 @@ def test_replay_repeats_the_original_decision(tmp_path: Path) -> None:
             changed = {"file": str(evidence), "sha256": digest} if data.get("what") == "evidence" else {}
             log.append(kind, "ctl", {**data, **changed})
     out = tmp_path / "cut.jsonl.gz"
-    said = gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(out)).stderr
-    assert "not included: no samples are stored for that period" in said
-    assert "evidence archive" not in said, "it was available"
+    stderr = gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(out)).stderr
+    assert "not included: no samples are stored for that period" in stderr
+    assert "evidence archive" not in stderr, "it was available"
     again = gridctl(tmp_path, "replay", str(out), "-o", "json").stdout
     decided = [line for line in map(msgspec.json.decode, again.splitlines()) if line["type"] == "decision"]
     assert [(line["node"], line["preempt_job"]) for line in decided] == [("n2", True)]
@@ -183,10 +183,10 @@ def test_replay_repeats_the_original_decision(tmp_path: Path) -> None:
 def test_without_evidence_the_lines_of_findings_are_played(tmp_path: Path, raw: bool) -> None:
     with Journal(tmp_path / "journal", lambda: NOW) as log:
         for _, kind, data in STORY:
-            log.append(kind, "ctl", {name: its for name, its in data.items() if raw or name != "raw"})
+            log.append(kind, "ctl", {name: item for name, item in data.items() if raw or name != "raw"})
     out = tmp_path / "cut.jsonl"
-    said = gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(out)).stderr
-    assert "n2-ev-1.tar.gz" in said
+    stderr = gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(out)).stderr
+    assert "n2-ev-1.tar.gz" in stderr
     recording = Recording(out)
     played = list(recording.records())
     recording.close()

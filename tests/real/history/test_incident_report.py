@@ -29,7 +29,7 @@ from support.samples.incident_story import HOSTILE, INCIDENT, NOW, STORY, UNCORD
 
 ZONE = ZoneInfo("Europe/Zurich")
 GOLDEN = Path(__file__).parent / "data" / "incident-report.md"
-VOID = {"meta", "br", "img", "link", "input"}
+VOID_TAGS = {"meta", "br", "img", "link", "input"}
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ class Page(HTMLParser):
 
     def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
         self.tags.add(tag)
-        if tag not in VOID:
+        if tag not in VOID_TAGS:
             self.open.append(tag)
         for name, value in attributes:
             assert not name.startswith("on"), f"{tag} {name}"
@@ -102,7 +102,7 @@ class Page(HTMLParser):
 
     def handle_startendtag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
         self.handle_starttag(tag, attributes)
-        if tag not in VOID:
+        if tag not in VOID_TAGS:
             self.open.pop()
 
     def handle_endtag(self, tag: str) -> None:
@@ -138,7 +138,10 @@ def test_a_plot_has_lines_marks_and_gaps_and_counts_omitted_series(source: Sourc
     first = drawn[drawn.index('<path class="s0" d="M') :].split("</path>")[0]
     assert first.count("M") == 2, "where nothing was measured the line is broken"
     assert "handover</text>" in drawn
-    assert [(its.step, its.side) for its in made.losses][4:6] == [(59, "before"), (60, "after")]
+    assert [(loss_row.step, loss_row.side) for loss_row in made.losses][4:6] == [
+        (59, "before"),
+        (60, "after"),
+    ]
 
 
 def test_hostile_text_is_escaped_everywhere(source: Source) -> None:

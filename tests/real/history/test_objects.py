@@ -26,8 +26,8 @@ def endpoint() -> Iterator[str]:
 
 @pytest.fixture
 def place(tmp_path: Path, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> HistoryPaths:
-    told = {"ACCESS_KEY_ID": "a", "SECRET_ACCESS_KEY": "b", "REGION": "us-east-1", "ALLOW_HTTP": "true"}
-    for name, value in {**told, "ENDPOINT_URL": endpoint}.items():
+    settings = {"ACCESS_KEY_ID": "a", "SECRET_ACCESS_KEY": "b", "REGION": "us-east-1", "ALLOW_HTTP": "true"}
+    for name, value in {**settings, "ENDPOINT_URL": endpoint}.items():
         monkeypatch.setenv(f"AWS_{name}", value)
     bucket = tmp_path.name.replace("_", "-")
     with urllib.request.urlopen(urllib.request.Request(f"{endpoint}/{bucket}", method="PUT")):

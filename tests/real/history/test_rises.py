@@ -23,7 +23,9 @@ TODAY = time.time() // DAY_S * DAY_S
 RISES = "SELECT node, device, metric, sum(rise) FROM rises GROUP BY ALL ORDER BY ALL"
 
 
-def told(at_s: float, value: float, metric: str = "link_downed_total", device: str = "nic:mlx5_0/1") -> Any:
+def counter_sample(
+    at_s: float, value: float, metric: str = "link_downed_total", device: str = "nic:mlx5_0/1"
+) -> Any:
     v = {"device": device, "v": {metric: value, "state": 1}}
     return StreamRecord(seq=int(at_s) + 1, boot="b", t_unix_s=at_s, node="n1", kind="sample", v=v)
 
@@ -47,11 +49,13 @@ def place(tmp_path: Path) -> HistoryPaths:
 def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) -> None:
     for age_d in (100, 5, 0):
         begin = TODAY - age_d * DAY_S
-        counted = [told(begin + 10 * n, value) for n, value in enumerate([7, 7, 9, 9, 2, 3, 0, 0, 1])]
-        others = [told(begin + 10 * n, float(n), "rx_bytes_total") for n in range(5)]
-        others += [told(begin + 10 * n, float(n), "rcv_err_total", "gpu:0") for n in range(5)]
+        counted = [
+            counter_sample(begin + 10 * n, value) for n, value in enumerate([7, 7, 9, 9, 2, 3, 0, 0, 1])
+        ]
+        others = [counter_sample(begin + 10 * n, float(n), "rx_bytes_total") for n in range(5)]
+        others += [counter_sample(begin + 10 * n, float(n), "rcv_err_total", "gpu:0") for n in range(5)]
         spool(place, *counted, *others)
-    spool(place, told(TODAY + 100, 1.0))
+    spool(place, counter_sample(TODAY + 100, 1.0))
     # 7 to 9, 2 to 3, 0 to 1. The first value after a counter reset is ignored: its age is unknown.
     before = ask(place, RISES)
     assert before == [("n1", "nic:mlx5_0/1", "link_downed_total", 3 * 4.0)]
@@ -60,10 +64,14 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
     assert ask(place, RISES) == before
     tiers = "SELECT span_s, count(*), sum(rise) FROM rises GROUP BY 1 ORDER BY 1"
     assert ask(place, tiers) == [(1, 3, 4.0), (60, 2, 4.0), (3600, 1, 4.0)]
-    spool(place, told(TODAY + 110, 3.0), told(TODAY + 120, 3.0))  # rises from an already compacted value
+    spool(
+        place, counter_sample(TODAY + 110, 3.0), counter_sample(TODAY + 120, 3.0)
+    )  # rises from an already compacted value
     compact(place, Retention())
-    spool(place, told(TODAY + 130, 3.0), told(TODAY + 5 * DAY_S, 9.0))  # the time of this increase is unknown
-    spool(place, told(TODAY + 5 * DAY_S + 1, 9.0))
+    spool(
+        place, counter_sample(TODAY + 130, 3.0), counter_sample(TODAY + 5 * DAY_S, 9.0)
+    )  # the time of this increase is unknown
+    spool(place, counter_sample(TODAY + 5 * DAY_S + 1, 9.0))
     compact(place, Retention())
     assert ask(place, tiers)[0] == (1, 4, 6.0), "each of them once"
 
@@ -71,8 +79,8 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
 def test_data_of_an_earlier_version_is_counted_before_and_after_a_compaction(
     place: HistoryPaths,
 ) -> None:
-    spool(place, *(told(TODAY - 5 * DAY_S + 60 * n, float(n // 3)) for n in range(9)))
-    spool(place, told(TODAY + 1, 0.0))
+    spool(place, *(counter_sample(TODAY - 5 * DAY_S + 60 * n, float(n // 3)) for n in range(9)))
+    spool(place, counter_sample(TODAY + 1, 0.0))
     compact(place, Retention())
     found = ask(place, RISES)
     assert found == [("n1", "nic:mlx5_0/1", "link_downed_total", 2.0)]
@@ -88,8 +96,8 @@ def test_data_of_an_earlier_version_is_counted_before_and_after_a_compaction(
 
 
 def test_a_damaged_file_of_rises_is_rebuilt(place: HistoryPaths) -> None:
-    spool(place, *(told(TODAY + n, float(n)) for n in range(3)))
-    spool(place, told(TODAY + 9, 2.0))
+    spool(place, *(counter_sample(TODAY + n, float(n)) for n in range(3)))
+    spool(place, counter_sample(TODAY + 9, 2.0))
     compact(place, Retention())
     (file,) = place.store.catalog().files_for("rises")
     path = Path(place.store.url(file.path))
@@ -103,7 +111,7 @@ def test_an_export_contains_rises_and_an_import_recomputes_them(place: HistoryPa
 
     with Journal(place.journal) as log:
         log.append("note", "x", {})
-    spool(place, *(told(TODAY + n, float(n)) for n in range(3)))
+    spool(place, *(counter_sample(TODAY + n, float(n)) for n in range(3)))
     export(place, tmp_path / "x.duckdb")
     with duckdb.connect(str(tmp_path / "x.duckdb"), read_only=True) as exported:
         assert exported.execute("SELECT sum(rise) FROM rises").fetchall() == [(2.0,)]
@@ -136,8 +144,8 @@ def test_covariance_counts_ports_without_findings(place: HistoryPaths, tmp_path:
         (-3, "local_integrity_total", 1),  # a finding already covers this day
     ):
         at_s = TODAY + (day + 0.5) * DAY_S - 600
-        spool(place, told(at_s, 5.0, metric), told(at_s + 10, 5.0 + rise, metric))
-    spool(place, told(TODAY, 0.0))
+        spool(place, counter_sample(at_s, 5.0, metric), counter_sample(at_s + 10, 5.0 + rise, metric))
+    spool(place, counter_sample(TODAY, 0.0))
 
     def answer(*more: str) -> dict[str, Any]:
         asked = ("ask", "covariance", "--until", f"{time.strftime('%Y-%m-%d', time.gmtime(TODAY))}", *more)

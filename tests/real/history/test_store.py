@@ -24,7 +24,7 @@ from gridctl.model.policy import Retention
 DAY_S = 86_400.0
 NOW = 1_790_000_000.0
 #: Tables and views that depend only on the journal.
-OF_THE_JOURNAL = ("records", "row_incidents", "row_runs", "events", "incidents", "runs", "steps")
+JOURNAL_VIEWS = ("records", "row_incidents", "row_runs", "events", "incidents", "runs", "steps")
 ODD = "i\n\x1b[31m'; DROP \u2028\U0001f600\x00"
 
 
@@ -44,13 +44,13 @@ def write(place: HistoryPaths, days: int = 3, a_day: int = 40, first: float = NO
             log.append("incident", "x", {"incident": name, "state": "closed", "node": "n1", "kind": "ecc"})
 
 
-def sealed(place: HistoryPaths, **more: Any) -> Compacted:
+def run_compaction(place: HistoryPaths, **more: Any) -> Compacted:
     return compact(place, Retention(), **more)
 
 
 def everything(place: HistoryPaths) -> dict[str, Any]:
     history = History(place.journal, place.store, place.spool)
-    return {view: sorted(_rows(history, view), key=repr) for view in OF_THE_JOURNAL}
+    return {view: sorted(_rows(history, view), key=repr) for view in JOURNAL_VIEWS}
 
 
 def _rows(history: History, view: str) -> list[tuple[Any, ...]]:
@@ -75,15 +75,15 @@ def place(tmp_path: Path) -> HistoryPaths:
 def test_queries_return_the_same_before_and_after_archiving(place: HistoryPaths) -> None:
     before, content = everything(place), lines(place)
     assert len(before["events"]) == 120
-    found = sealed(place)
+    found = run_compaction(place)
     assert (found.records, found.sealed_seq, found.problem, found.damaged) == (120, 120, "", ())
     assert everything(place) == before
     assert lines(place) == content  # archiving never touches the journal
-    assert sealed(place).records == 0
+    assert run_compaction(place).records == 0
 
 
 def test_newer_records_are_read_from_the_journal(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     history = History(place.journal)
     assert history.query("SELECT count(*) FROM events")[1] == [(120,)]
     with Journal(place.journal) as log:
@@ -91,12 +91,12 @@ def test_newer_records_are_read_from_the_journal(place: HistoryPaths) -> None:
         assert history.incident("new")["state"] == "open"
         log.append("incident", "x", {"incident": "new", "state": "closed"})
         assert history.incident("new")["state"] == "closed"
-        assert sealed(place).sealed_seq == 122
+        assert run_compaction(place).sealed_seq == 122
         assert history.incident("new")["state"] == "closed"
 
 
 def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     content = lines(place)
     for path in place.journal.glob("*.jsonl"):
         path.unlink()
@@ -106,7 +106,7 @@ def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
 
 
 def test_records_have_a_file_per_day_and_incidents_one_per_past_month(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     catalog = place.store.catalog()
     assert (
         len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
@@ -123,11 +123,11 @@ def test_records_have_a_file_per_day_and_incidents_one_per_past_month(place: His
 
 
 def test_readers_of_an_older_catalog_keep_their_files_for_a_while(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     older = {file.path for file in place.store.catalog().files}
     with Journal(place.journal, lambda: NOW - 100 * DAY_S) as log:
         log.append("incident", "x", {"incident": "late", "state": "open"})
-    sealed(place)
+    run_compaction(place)
     catalog = place.store.catalog()
     gone = {file.path for file in catalog.replaced}
     assert gone
@@ -137,7 +137,7 @@ def test_readers_of_an_older_catalog_keep_their_files_for_a_while(place: History
     for file in text["replaced"]:
         file["t_unix_s"] -= 3600
     (Path(place.store.where) / "catalog.json").write_text(json.dumps(text))
-    sealed(place)
+    run_compaction(place)
     assert not any(Path(place.store.url(path)).exists() for path in gone)
     assert place.store.catalog().replaced == ()
 
@@ -149,7 +149,7 @@ def test_a_clock_that_jumps_loses_nothing(tmp_path: Path) -> None:
         for number in range(8):
             log.append("run", "x", {"run": f"r{number}", "state": "done"})
     before = everything(place)
-    assert sealed(place).sealed_seq == 8
+    assert run_compaction(place).sealed_seq == 8
     assert everything(place) == before
     assert place.store.catalog().files_for("records")[0].rows in (1, 4)
 
@@ -160,7 +160,7 @@ def test_a_damaged_file_is_reported_bypassed_and_rebuilt(
     place: HistoryPaths, table: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.url(place.store.catalog().files_for(table)[0].path))
     content = path.read_bytes()
     if how == "gone":
@@ -174,32 +174,32 @@ def test_a_damaged_file_is_reported_bypassed_and_rebuilt(
         assert str(path) in caplog.text
     else:
         assert str(path) in stats(place, Retention()).problem
-    found = sealed(place, rebuild=True)
+    found = run_compaction(place, rebuild=True)
     assert found.damaged == (str(path),)
     assert stats(place, Retention()).problem == ""
     assert everything(place) == before
 
 
 def test_compaction_rebuilds_a_damaged_file_automatically(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.url(place.store.catalog().files_for("records")[-1].path))
     path.write_bytes(b"PAR1" + bytes(path.stat().st_size - 8) + b"PAR1")
     with Journal(place.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # on the same day as that file
         log.append("note", "x", {"text": "more"})
-    assert sealed(place).damaged == (str(path),)
+    assert run_compaction(place).damaged == (str(path),)
     assert len(everything(place)["events"]) == 121
 
 
 def test_a_changed_bit_is_found_by_the_next_compaction(place: HistoryPaths) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.url(place.store.catalog().files_for("records")[1].path))
     content = bytearray(path.read_bytes())
     content[len(content) // 3] ^= 4
     path.write_bytes(content)
-    assert sealed(place).damaged == (str(path),)
+    assert run_compaction(place).damaged == (str(path),)
     assert everything(place) == before
-    assert sealed(place).damaged == ()
+    assert run_compaction(place).damaged == ()
 
 
 @pytest.mark.parametrize(
@@ -207,14 +207,14 @@ def test_a_changed_bit_is_found_by_the_next_compaction(place: HistoryPaths) -> N
 )
 def test_a_damaged_catalog_hides_nothing_of_the_journal(place: HistoryPaths, content: bytes) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.where) / "catalog.json"
     path.write_bytes(content)
     assert everything(place) == before
     with pytest.raises(CatalogError, match=r"catalog.json.*--rebuild"):
-        sealed(place)
+        run_compaction(place)
     assert str(path) in stats(place, Retention()).problem
-    assert sealed(place, rebuild=True).sealed_seq == 120
+    assert run_compaction(place, rebuild=True).sealed_seq == 120
     assert everything(place) == before
 
 
@@ -223,28 +223,28 @@ def test_a_catalog_that_is_not_a_regular_file_hides_and_blocks_nothing(
     place: HistoryPaths, put: Callable[[Path], None]
 ) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.where) / "catalog.json"
     path.unlink()
     put(path)
     assert everything(place) == before
     assert str(path) in stats(place, Retention()).problem
     with pytest.raises(CatalogError, match=r"catalog\.json"):
-        sealed(place)
-    assert sealed(place, rebuild=True).sealed_seq == 120
+        run_compaction(place)
+    assert run_compaction(place, rebuild=True).sealed_seq == 120
     assert everything(place) == before
 
 
 def test_a_fifo_in_the_store_counts_as_damaged_and_blocks_nothing(place: HistoryPaths) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = next(Path(place.store.where).glob("records/*.parquet"))
     path.unlink()
     os.mkfifo(path)
     place.spool.mkdir(exist_ok=True)
     os.mkfifo(place.spool / "0000000001.jsonl")
     assert everything(place) == before
-    assert sealed(place).damaged == (str(path),)
+    assert run_compaction(place).damaged == (str(path),)
     assert everything(place) == before
 
 
@@ -255,7 +255,7 @@ def test_a_fifo_in_the_store_counts_as_damaged_and_blocks_nothing(place: History
 def test_a_catalog_names_nothing_outside_the_store(place: HistoryPaths, of: str, path: str) -> None:
     """Files that the catalog lists as replaced get deleted."""
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     segments = sorted(place.journal.iterdir())
     catalog = Path(place.store.where) / "catalog.json"
     text = json.loads(catalog.read_bytes())
@@ -263,24 +263,24 @@ def test_a_catalog_names_nothing_outside_the_store(place: HistoryPaths, of: str,
     text[of][0]["path"] = path
     catalog.write_text(json.dumps(text))
     with pytest.raises(CatalogError, match="damaged"):
-        sealed(place)
+        run_compaction(place)
     assert sorted(place.journal.iterdir()) == segments
     assert everything(place) == before
 
 
 def test_a_newer_catalog_is_left_alone(place: HistoryPaths) -> None:
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     path.write_text(json.dumps({**text, "version": VERSION + 1}))
     with pytest.raises(CatalogError, match="use a newer gridctl"):
-        sealed(place, rebuild=True)
+        run_compaction(place, rebuild=True)
     assert len(everything(place)["events"]) == 120
 
 
 def test_an_older_catalog_is_migrated(place: HistoryPaths) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     for file in text["files"]:
@@ -288,7 +288,7 @@ def test_an_older_catalog_is_migrated(place: HistoryPaths) -> None:
     path.write_text(json.dumps({**text, "version": 1}))
     assert place.store.catalog().files == msgspec.structs.replace(place.store.catalog()).files
     assert everything(place) == before
-    sealed(place)
+    run_compaction(place)
     assert everything(place) == before
 
 
@@ -296,38 +296,38 @@ def test_a_damaged_segment_is_archived_up_to_the_damage(place: HistoryPaths) -> 
     third = sorted(place.journal.glob("*.jsonl"))[2]
     content = third.read_bytes()
     third.write_bytes(content.replace(b'"state":"open"', b'"state":"oPen"', 1))
-    found = sealed(place)
+    found = run_compaction(place)
     assert 0 < found.sealed_seq < 120
     assert third.name in found.problem
     assert "modified" in found.problem
     assert len(everything(place)["events"]) == 120  # the modified record is shown; verify reports it
     third.write_bytes(content)
-    assert sealed(place).sealed_seq == 120
+    assert run_compaction(place).sealed_seq == 120
 
 
 def test_a_truncated_or_replaced_journal_is_reported(place: HistoryPaths, tmp_path: Path) -> None:
-    sealed(place)
+    run_compaction(place)
     last = sorted(place.journal.glob("*.jsonl"))[-1]
     last.unlink()
-    assert "no longer has record 120" in sealed(place).problem
+    assert "no longer has record 120" in run_compaction(place).problem
     with pytest.raises(Exception, match="only copy"):
-        sealed(place, rebuild=True)
+        run_compaction(place, rebuild=True)
     assert len(everything(place)["events"]) == 120
     for path in place.journal.glob("*.jsonl"):
         path.unlink()
     write(place, first=NOW)
-    assert "differs from the archive" in sealed(place).problem
+    assert "differs from the archive" in run_compaction(place).problem
 
 
 def test_row_tables_built_by_a_different_select_are_rebuilt(place: HistoryPaths) -> None:
     before = everything(place)
-    sealed(place)
+    run_compaction(place)
     path = Path(place.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
     text["made_by"] = {"incidents": "another", "gone": "long ago"}
     path.write_text(json.dumps(text))
     assert everything(place) == before
-    sealed(place)
+    run_compaction(place)
     assert everything(place) == before
     assert "gone" not in place.store.catalog().made_by
 
@@ -337,19 +337,19 @@ def test_an_unwritable_store_is_reported(place: HistoryPaths) -> None:
     root.parent.mkdir(exist_ok=True)
     root.write_text("no folder")
     with pytest.raises(StoreError, match="cannot be written"):
-        sealed(place)
+        run_compaction(place)
     assert len(everything(place)["events"]) == 120
 
 
 def test_only_one_process_compacts_at_a_time(place: HistoryPaths) -> None:
     with LocalStore(Path(place.store.where)).writing(), pytest.raises(StoreError, match="another process"):
-        sealed(place)
+        run_compaction(place)
 
 
 def test_stats(place: HistoryPaths) -> None:
     found = stats(place, Retention())
     assert (found.journal_dir, found.journal_seq, found.sealed_seq) == (str(place.journal), 120, 0)
-    sealed(place)
+    run_compaction(place)
     found = stats(place, Retention())
     assert (found.sealed_seq, found.problem) == (120, "")
     assert {table.table: table.rows for table in found.tables}["records"] == 120

@@ -218,10 +218,10 @@ def test_a_full_disk_leaves_room_to_the_journal(tmp_path: Path) -> None:
         subprocess.run(["umount", str(tmp_path)], check=True)
 
 
-async def _kept(home: Home, taps: Taps, count: int) -> None:
+async def _run_archiver(home: Home, taps: Taps, count: int) -> None:
     clock = [0.0]
-    keeper = TelemetryArchiver(home, taps, lambda: clock[0])
-    keeper.start()
+    archiver = TelemetryArchiver(home, taps, lambda: clock[0])
+    archiver.start()
     place = place_in(home.state)
     while not taps.taps:
         await asyncio.sleep(0)
@@ -229,15 +229,15 @@ async def _kept(home: Home, taps: Taps, count: int) -> None:
         taps.feed(sample(n + 1, time.time() - 10))
     while sum(path.stat().st_size for path in spooled(home.spool)) < 60 * count:
         await asyncio.sleep(0.01)
-    await keeper.tick()
+    await archiver.tick()
     assert place.store.catalog().generation == 0  # not due yet
     clock[0] = 1000.0
-    await keeper.tick()
-    assert keeper.child is not None
-    assert await keeper.child.wait() == 0
-    await keeper.tick()
-    assert keeper.child is None
-    await keeper.close()
+    await archiver.tick()
+    assert archiver.child is not None
+    assert await archiver.child.wait() == 0
+    await archiver.tick()
+    assert archiver.child is None
+    await archiver.close()
 
 
 def test_the_controller_spools_and_compacts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -247,7 +247,7 @@ def test_the_controller_spools_and_compacts(tmp_path: Path, caplog: pytest.LogCa
     with Journal(home.journal) as log:
         log.append("note", "x", {"text": "t"})
         with caplog.at_level(logging.WARNING):
-            asyncio.run(_kept(home, Taps(lambda _: None), 50))
+            asyncio.run(_run_archiver(home, Taps(lambda _: None), 50))
     assert caplog.text == ""
     assert place_in(tmp_path).store.catalog().sealed_seq == 1
     assert ask(place_in(tmp_path), "SELECT count(DISTINCT node) FROM samples") == [(1,)]

@@ -123,7 +123,7 @@ def kill(trained: TrainingFleet, job: Job, moment: str, **environment: str) -> R
     return run
 
 
-def wait_standing(run: Run) -> None:
+def wait_stalled(run: Run) -> None:
     for holder in run.ranks.values():
         agent = holder.agent
         wait_for("the rank stalls", lambda agent=agent: status_of(agent, run.name).state == "standing")
@@ -145,10 +145,10 @@ def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
     """With four ranks, one is not a neighbour of the dead one. All stall long before the 60 s timeout."""
     killed_s = time.monotonic()
     run = kill(trained, Job("ddp", world=world, steps=24), moment, GRIDAGENT_HOLD_S="6")
-    wait_standing(run)
+    wait_stalled(run)
     assert time.monotonic() - killed_s < 50
-    told = [status_of(holder.agent, run.name) for holder in run.ranks.values()]
-    assert {status.step for status in told} == ({10} if moment in ("tail", "voted") else {9})
+    statuses = [status_of(holder.agent, run.name) for holder in run.ranks.values()]
+    assert {status.step for status in statuses} == ({10} if moment in ("tail", "voted") else {9})
     for rank, holder in run.ranks.items():
         assert holder.process.wait(DEADLINE_S) == 75
         log = (run.folder / f"rank-{rank}.log").read_text()
@@ -159,7 +159,7 @@ def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
 def test_a_stalled_rank_answers_describe(trained: TrainingFleet) -> None:
     """The rank answers at once, and the gradients of the aborted step are not a blocker."""
     run = kill(trained, Job("ddp", steps=24), "late")
-    wait_standing(run)
+    wait_stalled(run)
     for holder in run.ranks.values():
         args = {"session": status_of(holder.agent, run.name).session}
         status = holder.agent.client().op("job.describe", args, run="look", fence=0, job=run.name)

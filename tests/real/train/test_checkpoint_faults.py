@@ -27,7 +27,14 @@ from gridctl.trust import Authority
 from gridctl.trust.escrow import Escrow
 from support.fleets import agents
 from support.fleets.agents import wait_for
-from support.fleets.checkpoint_fleet import BUCKET, CheckpointFleet, Rank, checkpoint_fleet, vault, vault_pid
+from support.fleets.checkpoint_fleet import (
+    BUCKET,
+    CheckpointFleet,
+    Rank,
+    checkpoint_fleet,
+    connect_server,
+    server_pid,
+)
 from support.marks import in_full
 from support.services.s3 import ceph, moto
 
@@ -164,7 +171,7 @@ def test_a_failing_object_store_is_reported_and_gets_all_chunks_once_it_is_back(
 
 def test_a_write_that_fails_within_a_file_leaves_nothing_behind(rank: Rank) -> None:
     rank.save()
-    pid, before = vault_pid(rank.fleet.node(1)), stored(rank, "disk")
+    pid, before = server_pid(rank.fleet.node(1)), stored(rank, "disk")
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (100_000, resource.RLIM_INFINITY))
     try:
         with pytest.raises(CheckpointError, match="too large"):
@@ -284,7 +291,10 @@ def test_only_its_own_node_signs_a_manifest_or_sends_its_files(rank: Rank, tmp_p
 
 def test_a_stale_foreign_or_expired_key_is_refused_with_the_reason(rank: Rank) -> None:
     its = rank.spread()
-    with closing(vault(rank.fleet.node(5))) as line, closing(vault(rank.fleet.node(4))) as elsewhere:
+    with (
+        closing(connect_server(rank.fleet.node(5))) as line,
+        closing(connect_server(rank.fleet.node(4))) as elsewhere,
+    ):
         good, late, longer = (
             rank.release(line, its),
             rank.release(line, its, expires_unix_s=1.0),

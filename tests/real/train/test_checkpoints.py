@@ -14,8 +14,8 @@ from gridctl.cli.exits import Exit
 from gridctl.model.checkpoints import Checkpoint, CheckpointRequest
 from gridctl.model.plans import ROLLBACK
 from support.fleets.agents import wait_for
-from support.fleets.checkpoint_commands import do, goes_on, is_identical, listed, refused, requeue, taken
-from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet, vault_pid
+from support.fleets.checkpoint_commands import do, is_identical, listed, refused, requeue, taken, wait_resumed
+from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet, server_pid
 from support.fleets.command_line import data, gridctl
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
@@ -35,25 +35,30 @@ def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lo
 ) -> None:
     with drill(fleet, Job("buckets"), spares=0) as it:
         do(it, "start", "--every", "10", "--erasure-each", "1", "--object-each", "1", *YES)
-        first, its = taken(it), taken(it, "memory", "erasure", "object", more=10)
-        assert its.parent.startswith(f"{it.run.name}@{its.step - 10}.")
-        assert its.bytes["parameters"] < 2 * 4 * 4000, "replicas split the writing"
+        first, checkpoint = taken(it), taken(it, "memory", "erasure", "object", more=10)
+        assert checkpoint.parent.startswith(f"{it.run.name}@{checkpoint.step - 10}.")
+        assert checkpoint.bytes["parameters"] < 2 * 4 * 4000, "replicas split the writing"
         assert "is training" in refused(it, "restore", *YES)
         (trial,) = do(it, "verify")
-        assert (trial["checkpoint"], trial["outcome"], trial["notes"]) == (its.id, "verified", [])
-        assert f"{its.step} {float(trial['probe_loss']).hex()}" == it.run.trace().losses[0][its.step]
-        changes = {row["name"]: row["change"] for row in do(it, "diff", its.id, name=first.id)}
+        assert (trial["checkpoint"], trial["outcome"], trial["notes"]) == (checkpoint.id, "verified", [])
+        assert (
+            f"{checkpoint.step} {float(trial['probe_loss']).hex()}"
+            == it.run.trace().losses[0][checkpoint.step]
+        )
+        changes = {row["name"]: row["change"] for row in do(it, "diff", checkpoint.id, name=first.id)}
         assert (changes["model/0.weight"], changes["optimizer#further"]) == ("changed", "same")
         for verb in ("ls", "show", "advise"):
             for form in ("table", "csv", "yaml"):
                 assert gridctl(it.home.state, "checkpoint", verb, it.run.name, "-o", form).stdout
         requeue(it, first=3)
         shutil.rmtree(fleet.node(1).home / "checkpoints")
-        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(its.id, "restored")]
-        goes_on(it, its.step)
+        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [
+            (checkpoint.id, "restored")
+        ]
+        wait_resumed(it, checkpoint.step)
         taken(it, "erasure")
-        assert next(one for one in listed(it) if one.epoch).parent == its.id
-        is_identical(it, its.step)
+        assert next(one for one in listed(it) if one.epoch).parent == checkpoint.id
+        is_identical(it, checkpoint.step)
         releases = data(it.home.state, "audit", "show", "--what", "key-release")
         assert sorted(act["node"] for act in releases) == ["n3", "n4", "n4", "n5"]
         assert all("not_attested" in act["text"] for act in releases)
@@ -85,20 +90,20 @@ KINDS = [
 def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job: Job) -> None:
     with drill(fleet, job, spares=0, policy="auto = true\n") as it:
         do(it, "start", "--every", "10", *YES)
-        its = taken(it)
+        checkpoint = taken(it)
         requeue(it)
-        is_identical(it, its.step)
+        is_identical(it, checkpoint.step)
 
 
 @pytest.mark.parametrize("world", [2, *in_full(1, 4)])
 def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) -> None:
     with drill(fleet, Job("gathered", script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
-        its, folder = taken(it), it.run.folder
+        checkpoint, folder = taken(it), it.run.folder
         requeue(it, world=world)
         assert f"world size 3 -> {world}" in do(it, "restore", *YES)[0]["notes"][0]
-        goes_on(it, its.step)
-        name = f"whole-{its.step}-0"
+        wait_resumed(it, checkpoint.step)
+        name = f"whole-{checkpoint.step}-0"
         assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
         assert (taken(it).world_size, it.told().state) == (world, "training")
 
@@ -120,33 +125,37 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         ] in senseless["why"]
         assert "disk of n2: decryption failed" in broken["why"]
         assert (good["checkpoint"], good["outcome"]) == (damaged.parent, "restored")
-        assert [its.abandoned for its in listed(it)] == [its.step >= damaged.step for its in listed(it)]
+        assert [checkpoint.abandoned for checkpoint in listed(it)] == [
+            its.step >= damaged.step for its in listed(it)
+        ]
         is_identical(it, damaged.step - 10)
 
 
 def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job()) as it:
         do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
-        first = wait_for("there is one", lambda: [its for its in listed(it) if its.tiers])[-1]
+        first = wait_for(
+            "there is one", lambda: [checkpoint for checkpoint in listed(it) if checkpoint.tiers]
+        )[-1]
         it.hold()
         pinned = do(it, "pin", *YES)[0]["id"]
         it.release()
         it.do(node="n2")
-        os.kill(vault_pid(fleet.node(1)), signal.SIGKILL)
+        os.kill(server_pid(fleet.node(1)), signal.SIGKILL)
         step = it.step(0)
         wait_for("they go on", lambda: sum(c.step > step and "disk" in c.tiers for c in listed(it)) >= 2)
         it.hold()
         wait_for(
             "old ones go", lambda: [c.id for c in listed(it) if not c.epoch and "disk" in c.tiers] == [pinned]
         )
-        assert {its.series for its in listed(it)} == {first.series}
+        assert {checkpoint.series for checkpoint in listed(it)} == {first.series}
         it.release()
         do(it, "advise", "--mtti", "1h", "--stall", "6s", "--restart", "0s", "--apply", *YES)
         wait_for("it is applied", lambda: 170 < it.told().checkpointing.schedule.every_s < 240)
         do(it, "stop", *YES)
         do(it, "pin", "--remove", *YES, name=pinned)
         do(it, "gc", "--keep", "1", *YES)
-        assert sum("disk" in its.tiers for its in listed(it)) == 1
+        assert sum("disk" in checkpoint.tiers for checkpoint in listed(it)) == 1
         do(it, "start", "--every", "10", *YES)
         assert taken(it).series == first.series
         assert it.finish() == 0
@@ -156,10 +165,11 @@ def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: Chec
 def test_a_hung_checkpoint_server_stalls_training_once_and_is_reported(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job(), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
-        os.kill(pid := vault_pid(fleet.node(1)), signal.SIGSTOP)
+        os.kill(pid := server_pid(fleet.node(1)), signal.SIGSTOP)
         try:
             wait_for(
-                "some are missed", lambda: (its := it.told().ranks[0].protection.saving) and its.missed > 2
+                "some are missed",
+                lambda: (checkpoint := it.told().ranks[0].protection.saving) and checkpoint.missed > 2,
             )
             shown = gridctl(it.home.state, "jobs", it.run.name).stdout
             assert "training waited" in shown
@@ -175,7 +185,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
 ) -> None:
     with drill(fleet, Job(world=2, options=("--tenant", "acme")), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
-        its = taken(it)
+        checkpoint = taken(it)
         assert it.run.name in refused(it, "rotate", *YES, name="acme", code=Exit.OK)
         assert "an older key is still in use" in refused(it, "retire", *YES, name="acme")
         requeue(it)
@@ -183,7 +193,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         it.home.policy_file.write_text("require_attestation = true\n")
         assert "not_attested" in refused(it, "verify")
         it.home.policy_file.write_text("")
-        assert its.id in refused(it, "retire", *YES, name="acme", code=Exit.OK)
+        assert checkpoint.id in refused(it, "retire", *YES, name="acme", code=Exit.OK)
         assert "stale key" in refused(it, "verify", code=Exit.NOT_VERIFIED)
         assert {r.data["state"] for r in read(it.home.journal) if r.data.get("what") == "key-release"} == {
             "refused"
@@ -201,11 +211,11 @@ def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet
         late = taken(it, more=30)
         requeue(it)
         assert "NOT bit-identical" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
-        goes_on(it, early.step)
+        wait_resumed(it, early.step)
         assert (taken(it).step < late.step, it.told().checkpointing.schedule.keep) == (True, 100)
         requeue(it)
         do(it, "restore", *YES, name=late.id)
-        assert [its.abandoned for its in listed(it)] == [its.epoch == 1 for its in listed(it)]
+        assert [checkpoint.abandoned for checkpoint in listed(it)] == [its.epoch == 1 for its in listed(it)]
         assert do(it, "show")["id"] == late.id
 
 
@@ -233,8 +243,8 @@ def test_a_rollback_to_a_snapshot_abandons_later_checkpoints(fleet: CheckpointFl
         step = taken(it, more=22).step - 5
         it.release()
         it.do(runbook=ROLLBACK, step=step)
-        its = taken(it)
+        checkpoint = taken(it)
         assert [c.abandoned for c in listed(it)] == [not c.epoch and c.step > step for c in listed(it)]
         requeue(it)
         do(it, "restore", *YES)
-        is_identical(it, its.step)
+        is_identical(it, checkpoint.step)

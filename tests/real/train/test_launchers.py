@@ -41,11 +41,11 @@ def launch(
     return drill(fleet, Job("ddp", world=sum(ranks), env=(("GRIDAGENT_HOLD_S", str(hold_s)),)), **how)
 
 
-def recover(it: Drill, rank: int, **wish: object) -> None:
+def recover(it: Drill, rank: int, **request_fields: object) -> None:
     kill_rank(it, rank)
     it.stands()
-    plan = it.do(runbook="recover-rank", **wish)
-    assert plan.bit_identical != ("shrink" in wish), str(plan.blockers)
+    plan = it.do(runbook="recover-rank", **request_fields)
+    assert plan.bit_identical != ("shrink" in request_fields), str(plan.blockers)
 
 
 @pytest.mark.quick
@@ -62,7 +62,7 @@ def test_c10d_with_restarts_keeps_siblings_and_its_rendezvous_host(fleet: Launch
         assert "Keep n1 up" in " ".join(it.do(node="n1").notes)
         with pytest.raises(Refused) as refused:
             it.client.plan(Request(runbook="reset", node="n1", who="ann", waiver="a test"))
-        assert any("serves the c10d" in its.text for its in refused.value.blockers)
+        assert any("serves the c10d" in item.text for item in refused.value.blockers)
         ends_well(it)
 
 
@@ -127,11 +127,11 @@ def test_a_node_dies_with_its_launcher(fleet: LaunchedFleet) -> None:
 @matrix
 def test_a_job_that_has_shrunk_ends_with_0(fleet: LaunchedFleet) -> None:
     with launch(fleet, static(), (1, 2), spares=0) as it:
-        launchers = {its.process for its in it.run.ranks.values()}
+        launchers = {item.process for item in it.run.ranks.values()}
         recover(it, 1, shrink=True)
         it.run.write("stop", str(it.hold(20)))
         it.run.let_run()
-        assert [its.wait(DEADLINE_S) for its in launchers] == [0, 0]
+        assert [item.wait(DEADLINE_S) for item in launchers] == [0, 0]
 
 
 @matrix
@@ -152,9 +152,9 @@ def test_a_death_that_nobody_recovers_fails_each_launcher(
     fleet: LaunchedFleet, attempts: bool, hold_s: int
 ) -> None:
     with launch(fleet, static(), (1, 2), hold_s=hold_s, spares=0, attempts=attempts) as it:
-        launchers = {its.process for its in it.run.ranks.values()}
+        launchers = {item.process for item in it.run.ranks.values()}
         kill_rank(it, 0)
-        assert [its.wait(DEADLINE_S) for its in launchers] == [1, 1]
+        assert [item.wait(DEADLINE_S) for item in launchers] == [1, 1]
         assert "SIGKILL" in (it.run.folder / "launcher-0.log").read_text()
 
 
@@ -164,12 +164,12 @@ def test_torchrun_restarts_a_job_that_nobody_recovers(fleet: LaunchedFleet) -> N
     # With a shared store, torch 2.13's restarted workers read the addresses of the dead ones.
     env = (("GRIDAGENT_HOLD_S", "3"), ("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1"))
     with drill(fleet, Job("ddp", world=2, env=env), spares=0) as it:
-        launchers = {its.process for its in it.run.ranks.values()}
+        launchers = {item.process for item in it.run.ranks.values()}
         kill_rank(it, 1)
         lines = it.run.folder / "rank-1.txt"
         wait_for("it begins again", lambda: f"\n{lines.read_text()}".count("\n0 ") == 2)
         it.run.write("stop", "5")
-        assert [its.wait(DEADLINE_S) for its in launchers] == [0, 0]
+        assert [item.wait(DEADLINE_S) for item in launchers] == [0, 0]
 
 
 @matrix

@@ -72,7 +72,7 @@ def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, kille
             it.stands()
         turned_back = it.apply(it.plan(node="n2"))
         assert (turned_back.state, "gives a different batch" in turned_back.text) == ("aborted", True)
-        it.spares_anew(1)
+        it.replace_spares(1)
         plan = wait_for("a spare is known", lambda: it.plan(node="n2"))
         assert (plan.bit_identical, [blocker.code for blocker in plan.blockers]) == (False, ["next-batch"])
         assert it.apply(plan).state == "done"

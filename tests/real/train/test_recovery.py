@@ -9,7 +9,7 @@ from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job, assert_same
-from support.fleets.recoveries import apply, ended_run, stands, watched
+from support.fleets.recoveries import apply, ended_run, wait_stalled, watched
 from support.fleets.swap_fleet import wait_for
 
 CASES = [
@@ -34,7 +34,7 @@ def test_a_rank_that_dies_costs_no_step(crashing: CrashFleet, job: Job, fault: s
     rank = int(fault.rpartition(":")[2])
     with watched(crashing, job, fault) as (client, run):
         assert run.ranks.pop(rank).process.wait(DEADLINE_S) == -signal.SIGKILL
-        assert stands(client, run) == sorted(run.ranks)
+        assert wait_stalled(client, run) == sorted(run.ranks)
         plan = apply(client, run, f"n{rank + 1}")
         assert [move.dead for move in plan.moves] == [True]
         run.ranks[rank], run.left = run.left[0], []
@@ -62,7 +62,7 @@ def test_connections_that_break_cost_no_step(crashing: CrashFleet) -> None:
     """No process died, so the rank that moves sends its own state."""
     job = Job("ddp", steps=24)
     with watched(crashing, job, "drop:backward:9:2") as (client, run):
-        assert stands(client, run) == [0, 1, 2]
+        assert wait_stalled(client, run) == [0, 1, 2]
         plan = apply(client, run, "n2")
         assert [move.dead for move in plan.moves] == [False]
         run.ranks[1], run.left = run.left[0], [run.ranks[1]]

@@ -66,18 +66,18 @@ def test_recovery_is_bit_identical_or_reports_why_not(
     control = crashing.control(job)
     with watched(crashing, job, fault) as (client, run):
         assert run.ranks.pop(rank).process.wait(DEADLINE_S) == -signal.SIGKILL
-        told, said = outcome(client, run, f"n{rank + 1}")
-        if told == "recovered":
+        result, message = outcome(client, run, f"n{rank + 1}")
+        if result == "recovered":
             run.ranks[rank], run.left = run.left[0], []
             assert_same(run, run.finish(), control)
-        assert (told, why in said + run.logs()) == (ends, True), (told, said, run.logs())
+        assert (result, why in message + run.logs()) == (ends, True), (result, message, run.logs())
 
 
 def outcome(client: Client, run: Run, node: str) -> tuple[str, str]:
     """Try to recover a job that has lost a rank; return the outcome and its message."""
-    if not wait_for("the job stalls or ends", lambda: standing(client, run) or codes(run)):
+    if not wait_for("the job stalls or ends", lambda: is_stalled(client, run) or codes(run)):
         raise AssertionError
-    if not standing(client, run):
+    if not is_stalled(client, run):
         ended = set(codes(run))
         return ("ended" if ended == {EXIT_REQUEUE} else "lost"), str(ended)
     wait_for(
@@ -92,7 +92,7 @@ def outcome(client: Client, run: Run, node: str) -> tuple[str, str]:
     return ("recovered" if found.state == "done" else found.state), found.text
 
 
-def standing(client: Client, run: Run) -> bool:
+def is_stalled(client: Client, run: Run) -> bool:
     return any(job.name == run.name and job.state == "standing" for job in client.view("jobs", model.Job))
 
 

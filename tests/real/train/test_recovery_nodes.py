@@ -12,7 +12,7 @@ from gridctl.model.runs import Incident
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job, Run, assert_same
-from support.fleets.recoveries import apply, ended_run, stands, watched
+from support.fleets.recoveries import apply, ended_run, wait_stalled, watched
 from support.fleets.swap_fleet import wait_for
 
 JOB = Job("ddp", steps=24)
@@ -34,14 +34,14 @@ def test_the_agent_of_the_dead_rank_restarts(crashing: CrashFleet) -> None:
     control = crashing.control(JOB)
     with watched(crashing, JOB, FAULT) as (client, run):
         assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
-        stands(client, run)
+        wait_stalled(client, run)
         wait_for("there is an incident", lambda: client.view("incidents", Incident))
         agent = crashing.agents["n2"]
         agent.end(signal.SIGKILL)
         wait_for("the node is silent", lambda: rank_1(client, run, "unknown"))
         agent.start("--allow-damage")
-        told = agent.client().status()
-        assert (told.ranks, [mark.split()[0] for mark in told.marks.values()]) == ([], ["9"])
+        status = agent.client().status()
+        assert (status.ranks, [mark.split()[0] for mark in status.marks.values()]) == ([], ["9"])
         wait_for("the new agent reports the rank lost", lambda: rank_1(client, run, "lost"))
         plan = apply(client, run, "n2")
         assert [(move.dead, move.origin) for move in plan.moves] == [(True, "n2")]
@@ -55,7 +55,7 @@ def test_an_unreachable_node_is_recovered_only_with_assume_dead(crashing: CrashF
     control = crashing.control(JOB)
     with watched(crashing, JOB, FAULT) as (client, run):
         assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
-        stands(client, run)
+        wait_stalled(client, run)
         agent = crashing.agents["n2"]
         agent.end(signal.SIGKILL)
         try:

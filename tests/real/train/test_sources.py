@@ -29,21 +29,21 @@ def planned(it: Drill, *words: str) -> Plan:
 def stored(it: Drill) -> None:
     """Wait until all ranks have a snapshot of the same step on disk and in the remote store."""
 
-    def look() -> bool:
+    def poll() -> bool:
         names = [
             path.name
             for path in it.fleet.root.glob(f"**/{series}/*.snapshot")
             if "gridagent-" not in str(path)
         ]
         moments = [name.partition("-")[2] for name in names]
-        return any(moments.count(its) == 2 * it.job.world for its in moments)
+        return any(moments.count(item) == 2 * it.job.world for item in moments)
 
     series = wait_for("it takes snapshots", lambda: (job := it.told()) and job.replication).series
-    wait_for("snapshots are stored", look)
+    wait_for("snapshots are stored", poll)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("moment", ["backward", *in_full(*(its for its in MOMENTS if its != "backward"))])
+@pytest.mark.parametrize("moment", ["backward", *in_full(*(item for item in MOMENTS if item != "backward"))])
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:
         it.strike(1)
@@ -53,7 +53,7 @@ def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str)
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
-@pytest.mark.parametrize("moment", ["late", *in_full(*(its for its in MOMENTS if its != "late"))])
+@pytest.mark.parametrize("moment", ["late", *in_full(*(item for item in MOMENTS if item != "late"))])
 def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
     """First a whole node is lost. The second recovery is automatic."""
     with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:
@@ -102,7 +102,7 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         assert (found.state, "digests differ from those recorded" in found.text) == ("aborted", True), (
             found.text
         )
-        it.spares_anew(2)
+        it.replace_spares(2)
         plan = it.do(runbook="recover-rank", source="remote")
         assert (chosen(plan), it.finish()) == (["remote"], plan.cost.steps_lost)
 
@@ -159,7 +159,7 @@ def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
         trace, control = it.traces()
         for left in it.run.ranks:
             ours, theirs = (
-                [float.fromhex(line.split()[1]) for line in its.losses[left]] for its in (trace, control)
+                [float.fromhex(line.split()[1]) for line in item.losses[left]] for item in (trace, control)
             )
             assert len(ours) == len(theirs)
             assert ours[: step + 12] == pytest.approx(theirs[: step + 12], rel=1e-4)

@@ -90,8 +90,8 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
         assert "has a standby" in gridctl(home, "standby", "add", job, "1", *YES, expect=Exit.REFUSED).stderr
         for form in Format:
             assert "hot" in gridctl(home, "standby", "list", "-o", form.value).stdout
-        listed = {its["session"]: its["following"] for its in data(home, "standby", "list")}
-        assert {(its["rank"], its["state"]) for its in listed.values()} == {(1, "hot"), (2, "hot")}
+        listed = {item["session"]: item["following"] for item in data(home, "standby", "list")}
+        assert {(item["rank"], item["state"]) for item in listed.values()} == {(1, "hot"), (2, "hot")}
         first, second = sorted(it.run.left, key=lambda spare: listed[spare.session]["rank"])
         first.process.kill()
         gridctl(home, "standby", "drop", job, "2", *YES)
@@ -125,15 +125,15 @@ def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: 
     with drill(crashing, Job("ddp"), "late:1") as it:
         it.do(runbook="standby-add", rank=1)
         it.run.write("strikes", str(it.hold()))
-        chair = crashing.agents["n3"].process
-        assert chair is not None
-        chair.send_signal(signal.SIGSTOP)
+        coordinator = crashing.agents["n3"].process
+        assert coordinator is not None
+        coordinator.send_signal(signal.SIGSTOP)
         try:
             it.release()
             it.bury(1)
             wait_for("no plan can be made", refused)
         finally:
-            chair.send_signal(signal.SIGCONT)
+            coordinator.send_signal(signal.SIGCONT)
         it.goes_on()
         assert it.finish() == 0
 
@@ -190,12 +190,14 @@ def test_a_second_death_before_the_cutover_keeps_the_first_standby_usable(
     crashing: CrashFleet, job: Job
 ) -> None:
     def ends() -> list[str]:
-        return [its.state for its in it.client.view("runs", Run) if its.who == "policy" and its.state in ENDS]
+        return [
+            item.state for item in it.client.view("runs", Run) if item.who == "policy" and item.state in ENDS
+        ]
 
     with drill(crashing, job, spares=2) as it:
         first = it.do(runbook="standby-add", rank=1).moves[0].target.session
         it.do(runbook="standby-add", rank=3)
-        standbys = sorted(it.run.left, key=lambda its: its.session != first)
+        standbys = sorted(it.run.left, key=lambda item: item.session != first)
         gridctl(it.home.state, "freeze", it.run.name, *YES)
         it.hold()
         it.kill(1)

@@ -12,7 +12,7 @@ import pytest
 from gridctl.model.plans import Gate
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.drill import drill, hangs
+from support.fleets.drill import drill, fence_plan
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS
 from support.fleets.swap_fleet import ended, wait_for
@@ -82,7 +82,7 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
             assert [holder.process.wait(DEADLINE_S) for holder in it.run.ranks.values()] == [75, 75]
             return
         it.run.job = FOUR  # new spares have no injected pause
-        it.spares_anew(len(it.dead))
+        it.replace_spares(len(it.dead))
         it.stands()
         it.do(runbook="recover-rank")
         assert it.finish() == 0
@@ -94,7 +94,7 @@ def test_a_frozen_process_is_fenced_and_its_rank_stays_on_the_node(crashing: Cra
         it.hold()
         it.run.ranks[1].process.send_signal(signal.SIGSTOP)
         it.release()
-        assert it.apply(hangs(it, "n2")).state == "done"
+        assert it.apply(fence_plan(it, "n2")).state == "done"
         it.bury(1)
         it.stands()
         assert it.do(runbook="recover-rank").moves[0].target.node == "n2"

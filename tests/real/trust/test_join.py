@@ -246,8 +246,8 @@ def test_only_a_valid_node_can_renew_and_only_its_own_certificate(
     csr = json.dumps({"csr": enrolment._new_request("n1")[1]}).encode()
     operator = controller.authority.trust_dir
     with connected(client_context(operator), controller.port) as connection:
-        status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "may not request a certificate for node 'n1'" in said) == (403, True)
+        status, body = ask(connection, "/v1/renew", "POST", csr)
+        assert (status, "may not request a certificate for node 'n1'" in body) == (403, True)
     controller.authority.write_identity(tmp_path / "n2", "node", "n2", [HOST])
     with connected(client_context(tmp_path / "n2"), controller.port) as connection:
         assert ask(connection, "/v1/renew", "POST", csr)[0] == 403
@@ -255,17 +255,17 @@ def test_only_a_valid_node_can_renew_and_only_its_own_certificate(
         tmp_path / "foreign", controller.authority, "gridctl://other/node/n1", role="node", file_name="node"
     )
     with connected(client_context(tmp_path / "foreign"), controller.port) as connection:
-        status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "belongs to another fleet" in said) == (403, True)
+        status, body = ask(connection, "/v1/renew", "POST", csr)
+        assert (status, "belongs to another fleet" in body) == (403, True)
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     bare.load_verify_locations(operator / "ca.crt")
     with connected(bare, controller.port) as connection:
-        status, said = ask(connection, "/v1/renew", "POST", csr)
-        assert (status, "presented no certificate" in said) == (403, True)
+        status, body = ask(connection, "/v1/renew", "POST", csr)
+        assert (status, "presented no certificate" in body) == (403, True)
         assert ask(connection, "/v1/join", "POST", b"{}")[0] == 403
         garbage = json.dumps({"secret": "x", "csr": "x"}).encode()
-        status, said = ask(connection, "/v1/join", "POST", garbage)
-        assert (status, json.loads(said)["code"]) == (400, "bad-request")
+        status, body = ask(connection, "/v1/join", "POST", garbage)
+        assert (status, json.loads(body)["code"]) == (400, "bad-request")
 
 
 # Kills its own process at the COUNTth change that it makes below ROOT.

@@ -40,7 +40,7 @@ except TrustError as error:
 """
 
 
-def act(environment: dict[str, str], what: str, trust: Path, passphrase: str = "") -> tuple[int, str]:
+def run_action(environment: dict[str, str], what: str, trust: Path, passphrase: str = "") -> tuple[int, str]:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", _ACT, what, str(trust), passphrase],
         env=environment | {"PYTHONPATH": os.pathsep.join(sys.path)},
@@ -92,88 +92,88 @@ def no_service(tmp_path: Path) -> dict[str, str]:
 @pytest.mark.quick
 def test_the_root_key_is_stored_only_in_the_keyring(service: dict[str, str], tmp_path: Path) -> None:
     trust = tmp_path / "op" / "trust"
-    status, said = act(service, "init", trust)
-    assert status == 0, said
-    assert "in the keyring (keyring.backends.SecretService.Keyring)" in said
+    status, stderr = run_action(service, "init", trust)
+    assert status == 0, stderr
+    assert "in the keyring (keyring.backends.SecretService.Keyring)" in stderr
     assert not root_key_files(tmp_path)
     assert not (trust / rootkey.ENCRYPTED_FILE).exists()
     assert stat.S_IMODE((trust / "issuer.key").stat().st_mode) == 0o600
     assert stat.S_IMODE(trust.stat().st_mode) == 0o700
     before = (trust / "issuer.crt").read_bytes()
-    assert act(service, "renew-issuer", trust) == (0, "")
+    assert run_action(service, "renew-issuer", trust) == (0, "")
     assert (trust / "issuer.crt").read_bytes() != before
 
 
 def test_two_fleets_share_a_keyring(service: dict[str, str], tmp_path: Path) -> None:
     for name in "ab":
-        status, said = act(service, "init", tmp_path / name / "trust")
-        assert status == 0, said
+        status, stderr = run_action(service, "init", tmp_path / name / "trust")
+        assert status == 0, stderr
     for name in "ab":
-        assert act(service, "renew-issuer", tmp_path / name / "trust") == (0, "")
+        assert run_action(service, "renew-issuer", tmp_path / name / "trust") == (0, "")
 
 
 def test_a_locked_keyring_stops_what_needs_it_and_nothing_else(
     own_service: dict[str, str], tmp_path: Path
 ) -> None:
     trust = tmp_path / "op" / "trust"
-    assert act(own_service, "init", trust)[0] == 0
-    assert act(own_service, "lock", trust) == (0, "")
+    assert run_action(own_service, "init", trust)[0] == 0
+    assert run_action(own_service, "lock", trust) == (0, "")
     before = {path: path.read_bytes() for path in trust.iterdir()}
-    status, said = act(own_service, "renew-issuer", trust)
+    status, stderr = run_action(own_service, "renew-issuer", trust)
     assert status == 1
-    assert "KeyringIsLocked: the keyring is locked" in said
-    assert "unlock it" in said
+    assert "KeyringIsLocked: the keyring is locked" in stderr
+    assert "unlock it" in stderr
     assert {path: path.read_bytes() for path in trust.iterdir()} == before
-    status, said = act(own_service, "init", tmp_path / "other" / "trust", "a passphrase, though")
+    status, stderr = run_action(own_service, "init", tmp_path / "other" / "trust", "a passphrase, though")
     assert status == 1, "a locked keyring must not silently become a file"
-    assert "KeyringIsLocked" in said
+    assert "KeyringIsLocked" in stderr
     assert list((tmp_path / "other").iterdir()) == []
-    assert act(own_service, "unattended", trust) == (0, "")
+    assert run_action(own_service, "unattended", trust) == (0, "")
 
 
 def test_another_users_keyring_has_no_root_key(
     service: dict[str, str], own_service: dict[str, str], tmp_path: Path
 ) -> None:
     trust = tmp_path / "op" / "trust"
-    assert act(service, "init", trust)[0] == 0
-    status, said = act(own_service, "renew-issuer", trust)
+    assert run_action(service, "init", trust)[0] == 0
+    status, stderr = run_action(own_service, "renew-issuer", trust)
     assert status == 1
-    assert "has no root key" in said
+    assert "has no root key" in stderr
 
 
 def test_without_a_keyring_a_passphrase_is_used_and_the_user_is_notified(
     no_service: dict[str, str], tmp_path: Path
 ) -> None:
     trust = tmp_path / "op" / "trust"
-    status, said = act(no_service, "init", trust, "correct horse battery")
-    assert status == 0, said
+    status, stderr = run_action(no_service, "init", trust, "correct horse battery")
+    assert status == 0, stderr
     assert (
-        "no keyring service is running: storing the root key in a passphrase-encrypted file instead" in said
+        "no keyring service is running: storing the root key in a passphrase-encrypted file instead" in stderr
     )
     path = trust / rootkey.ENCRYPTED_FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert not root_key_files(tmp_path)
-    assert act(no_service, "renew-issuer", trust, "correct horse battery") == (0, "")
+    assert run_action(no_service, "renew-issuer", trust, "correct horse battery") == (0, "")
     key = rootkey.load(trust, Authority(trust).ca, lambda _: "correct horse battery")
     (tmp_path / "leak").write_bytes(certificates.key_pem(key))
     assert root_key_files(tmp_path) == [tmp_path / "leak"]  # so the search above can find it
-    status, said = act(no_service, "renew-issuer", trust, "incorrect horse battery")
-    assert (status, "wrong passphrase" in said) == (1, True)
-    status, said = act(no_service, "renew-issuer", trust)
-    assert (status, "needs its passphrase" in said) == (1, True)
+    status, stderr = run_action(no_service, "renew-issuer", trust, "incorrect horse battery")
+    assert (status, "wrong passphrase" in stderr) == (1, True)
+    status, stderr = run_action(no_service, "renew-issuer", trust)
+    assert (status, "needs its passphrase" in stderr) == (1, True)
     path.write_bytes(path.read_bytes()[:-20])
-    status, said = act(no_service, "renew-issuer", trust, "correct horse battery")
-    assert (status, "is damaged" in said) == (1, True)
+    status, stderr = run_action(no_service, "renew-issuer", trust, "correct horse battery")
+    assert (status, "is damaged" in stderr) == (1, True)
 
 
 def test_without_a_keyring_or_a_terminal_nothing_is_created(
     no_service: dict[str, str], tmp_path: Path
 ) -> None:
-    status, said = act(no_service, "init", tmp_path / "op" / "trust")
+    status, stderr = run_action(no_service, "init", tmp_path / "op" / "trust")
     assert status == 1
-    assert "no terminal to ask for a passphrase" in said
-    status, said = act(no_service, "init", tmp_path / "op" / "trust", "too short")
-    assert (status, "at least 12 characters" in said) == (1, True)
+    assert "no terminal to ask for a passphrase" in stderr
+    status, stderr = run_action(no_service, "init", tmp_path / "op" / "trust", "too short")
+    assert (status, "at least 12 characters" in stderr) == (1, True)
     assert list((tmp_path / "op").iterdir()) == []
 
 
@@ -202,14 +202,14 @@ def test_no_other_keyring_gets_the_root_key(no_service: dict[str, str], tmp_path
     sys.path.insert(0, str(modules))
     try:
         trust = tmp_path / "op" / "trust"
-        status, said = act(environment, "init", trust)
+        status, stderr = run_action(environment, "init", trust)
         assert status == 1
-        assert backend in said or "no keyring service is running" in said
-        status, said = act(environment, "init", trust, "correct horse battery")
-        assert status == 0, said
+        assert backend in stderr or "no keyring service is running" in stderr
+        status, stderr = run_action(environment, "init", trust, "correct horse battery")
+        assert status == 0, stderr
     finally:
         sys.path.remove(str(modules))
-    assert "encrypted file instead" in said
+    assert "encrypted file instead" in stderr
     assert not secret_file.exists()
     assert not root_key_files(tmp_path)
 

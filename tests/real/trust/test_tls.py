@@ -115,9 +115,9 @@ def test_a_wrong_fleet_or_role_is_refused(
 ) -> None:
     forge(tmp_path / "odd", authority, uri)
     with connected(client_context(tmp_path / "odd"), server.port) as connection:
-        status, said = ask(connection)
+        status, body = ask(connection)
     assert status == 403
-    assert why in said
+    assert why in body
 
 
 def test_an_operators_certificate_cannot_serve(authority: Authority, tmp_path: Path) -> None:
@@ -165,15 +165,15 @@ def test_a_revoked_party_is_refused_on_the_next_request_of_an_open_connection(
         assert authority.revoke("operator/ann") == []
         assert ask(controllers, "/v1/crl", "PUT", authority.crl_pem()) == (200, "True")
         assert ask(controllers, "/v1/crl", "PUT", authority.crl_pem()) == (200, "False")
-        status, said = ask(anns)
+        status, body = ask(anns)
         assert status == 403
-        assert "of operator ann of fleet lab" in said
-        assert "is revoked" in said
+        assert "of operator ann of fleet lab" in body
+        assert "is revoked" in body
         assert anns.sock.getsockname() == address, "it was the same connection"
-        status, said = ask(anns, "/v1/crl", "PUT", old_list)  # the revoked one cannot undo it
+        status, body = ask(anns, "/v1/crl", "PUT", old_list)  # the revoked one cannot undo it
         assert status == 403
-        status, said = ask(controllers, "/v1/crl", "PUT", old_list)
-        assert (status, "older" in said) == (403, True)
+        status, body = ask(controllers, "/v1/crl", "PUT", old_list)
+        assert (status, "older" in body) == (403, True)
     with connected(client_context(tmp_path / "ann"), server.port) as connection:
         assert ask(connection)[0] == 403
     # A client refuses a revoked server in the same way.
@@ -243,8 +243,8 @@ def test_a_renewed_issuer_is_accepted_and_a_stolen_one_is_not(
         authority.renew_issuer(lambda _: passphrase, compromised=True)
         assert identity.install_crl(server.trust_dir, authority.crl_pem())
         with connected(client_context(tmp_path / "bob"), server.port) as connection:
-            status, said = ask(connection)
-            assert (status, "is revoked" in said) == (403, True)
+            status, body = ask(connection)
+            assert (status, "is revoked" in body) == (403, True)
         with connected(client_context(authority.trust_dir), server.port) as connection:
             assert ask(connection)[0] == 200
         with pytest.raises(IdentityError, match="older"):

@@ -152,7 +152,7 @@ def test_a_read_only_console_cannot_be_armed(fleet: SwapFleet, client: Client) -
 
 def test_a_refused_action_is_reported_and_changes_nothing(fleet: SwapFleet, client: Client) -> None:
     async def play(person: Person) -> None:
-        for command, said in (
+        for command, message in (
             ("ack i-none", "unknown name"),
             ("abort n1", "applies only to: run"),
             ("swap n1", "no known ranks on n1"),
@@ -166,7 +166,7 @@ def test_a_refused_action_is_reported_and_changes_nothing(fleet: SwapFleet, clie
             await person.presses("colon")
             await person.types(command)
             await person.presses("enter")
-            await person.sees(command, lambda said=said: said in person.foot())
+            await person.sees(command, lambda said=message: said in person.foot())
         await person.presses("colon")
         await person.types("runbook p-none")
         await person.presses("enter")

@@ -100,7 +100,7 @@ def test_every_request_needs_the_token(server: Server) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_no_console_process_outlives_the_server(server: Server, number: int) -> None:
-    async def look() -> list[int]:
+    async def connect_and_signal() -> list[int]:
         jar = aiohttp.CookieJar(unsafe=True)
         async with aiohttp.ClientSession(cookie_jar=jar) as somebody:
             async with somebody.get(f"{server.base}/?token={server.token}"):
@@ -115,7 +115,7 @@ def test_no_console_process_outlives_the_server(server: Server, number: int) -> 
                 server.process.send_signal(number)
                 return started
 
-    started = asyncio.run(look())
+    started = asyncio.run(connect_and_signal())
     assert len(started) == 1
     server.process.wait(timeout=PATIENCE_S)
     end_s = time.monotonic() + PATIENCE_S
@@ -191,12 +191,12 @@ def test_a_browser_shows_it_and_its_keys_arrive(fleet: SwapFleet) -> None:
         chromium.wait()
 
 
-async def _drive(server: Server, told: Path) -> None:
+async def _drive(server: Server, port_file: Path) -> None:
     end_s = time.monotonic() + PATIENCE_S
-    while not told.exists() or not told.read_text().strip():
+    while not port_file.exists() or not port_file.read_text().strip():
         assert time.monotonic() < end_s, "no Chromium came up"
         await asyncio.sleep(0.05)
-    port = told.read_text().split()[0]
+    port = port_file.read_text().split()[0]
     async with aiohttp.ClientSession() as session:
         async with session.get(f"http://127.0.0.1:{port}/json/list") as answer:
             page = next(each for each in await answer.json() if each["type"] == "page")

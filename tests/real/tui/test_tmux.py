@@ -82,10 +82,10 @@ class Tmux:
         self("kill-server")
 
 
-def until(what: str, look: Callable[[], T]) -> T:
+def until(what: str, probe: Callable[[], T]) -> T:
     end_s = time.monotonic() + PATIENCE_S
     while time.monotonic() < end_s:
-        if found := look():
+        if found := probe():
             return found
         time.sleep(0.05)
     raise AssertionError(f"never saw {what}")

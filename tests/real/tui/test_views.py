@@ -111,5 +111,5 @@ def test_a_checkpoint_reported_by_the_script_is_in_console_and_history(fleet: Sw
     terminal.sees(r"checkpoint: +step \d+")
     terminal.presses("q")
     terminal.ends()
-    told = gridctl(fleet.root, "sql", "SELECT job, path, state FROM checkpoints", "-o", "csv").stdout
-    assert told.split()[1:] == [f"lm,{fleet.out / 'model.pt'},told"]
+    output = gridctl(fleet.root, "sql", "SELECT job, path, state FROM checkpoints", "-o", "csv").stdout
+    assert output.split()[1:] == [f"lm,{fleet.out / 'model.pt'},told"]

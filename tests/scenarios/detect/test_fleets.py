@@ -27,8 +27,8 @@ def as_text(line: dict[str, Any]) -> str:
 
 def trace(name: str) -> str:
     """Return all output except each node's initial "healthy" verdict."""
-    told = [line for line in lines(name) if line["t"] % 7200 >= 1 or line["kind"] != "healthy"]
-    return "\n".join(map(as_text, told)) + "\n" * bool(told)
+    reported = [line for line in lines(name) if line["t"] % 7200 >= 1 or line["kind"] != "healthy"]
+    return "\n".join(map(as_text, reported)) + "\n" * bool(reported)
 
 
 @pytest.mark.parametrize("name", SCENARIOS)

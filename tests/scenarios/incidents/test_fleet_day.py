@@ -15,10 +15,12 @@ NODES, GPUS, HOURS, SEED, TIMES = 64, 2, 24.0, "25", 60.0
 
 @cache
 def day() -> Score:
-    who = fleet(NODES, SEED, GPUS)
-    story = life(who, HOURS, TIMES)
-    jobs = [Job(job, {str(rank): node for rank, node in enumerate(m)}) for job, m in who.jobs.items()]
-    playback = Playback(builtin(), who.nodes, job_members(jobs))
+    simulated_fleet = fleet(NODES, SEED, GPUS)
+    story = life(simulated_fleet, HOURS, TIMES)
+    jobs = [
+        Job(job, {str(rank): node for rank, node in enumerate(m)}) for job, m in simulated_fleet.jobs.items()
+    ]
+    playback = Playback(builtin(), simulated_fleet.nodes, job_members(jobs))
     judge = Scorer(story.truth())
     for record in play(story, HOURS):
         for line in playback.feed(record):

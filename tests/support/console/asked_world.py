@@ -6,19 +6,19 @@ from gridctl.client.api import Client
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Confirm
-from support.console.console_world import World
+from support.console.console_world import ConsoleHarness
 
-NOBODY = NoResponse("no controller answers")
+NO_RESPONSE = NoResponse("no controller answers")
 
 
-class Answers:
+class FakeClient:
     """Fake `Client` that looks up responses by request path. A stored `GridctlError` is raised."""
 
     def __init__(self) -> None:
         self.known: dict[str, Any] = {}
         self.asked: list[str] = []
 
-    def __enter__(self) -> "Answers":
+    def __enter__(self) -> "FakeClient":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -32,28 +32,28 @@ class Answers:
 
     def _answer(self, path: str) -> Any:
         self.asked.append(path)
-        answer = self.known.get(path, NOBODY)
+        answer = self.known.get(path, NO_RESPONSE)
         if isinstance(answer, GridctlError):
             raise answer
         return answer
 
 
-class AskedWorld(World):
+class FakeClientHarness(ConsoleHarness):
     """`answers.known` holds the controller's responses."""
 
     def __init__(self, *lines: Live) -> None:
-        self.answers = Answers()
+        self.answers = FakeClient()
         super().__init__(*lines)
 
-    def nobody(self) -> Client:
+    def connect(self) -> Client:
         return cast("Client", self.answers)
 
 
-def asked(world: World) -> Confirm:
+def asked(world: ConsoleHarness) -> Confirm:
     screen = world.app.screen
     assert isinstance(screen, Confirm)
     return screen
 
 
-def painted(world: World) -> str:
+def painted(world: ConsoleHarness) -> str:
     return "\n".join(strip.text for strip in world.app.screen._compositor.render_strips())

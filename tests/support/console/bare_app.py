@@ -19,7 +19,7 @@ class BareApp(App[None]):
     def __init__(self, widget: Widget) -> None:
         super().__init__()
         self.widget = widget
-        self.told: list[tuple[str, str]] = []
+        self.received: list[tuple[str, str]] = []
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
         return VARIABLES

@@ -30,7 +30,7 @@ NODES = [
             silent_since_unix_s=T0 - 60),
 ]  # fmt: skip
 HEALTH = Health(fleet="prod", pid=1, version="0", mode="acting")
-WHOLE = Live(
+FULL_UPDATE = Live(
     t_unix_s=T0,
     whole=True,
     health=HEALTH,
@@ -42,13 +42,13 @@ WHOLE = Live(
 )
 
 
-class World:
+class ConsoleHarness:
     """Feeds the app the live updates that a test queues."""
 
     def __init__(
         self,
         *lines: Live,
-        kept: SavedLayouts | None = None,
+        saved_layouts: SavedLayouts | None = None,
         keys: dict[str, str] | None = None,
         ascii: bool = False,  # noqa: A002
     ) -> None:
@@ -57,12 +57,12 @@ class World:
             self.lines.put(line)
         self.now_s = 0.0
         seat = Preferences(
-            theme="dark", saved_layouts=kept or SavedLayouts(None), keys=keys or {}, ascii=ascii
+            theme="dark", saved_layouts=saved_layouts or SavedLayouts(None), keys=keys or {}, ascii=ascii
         )
         known = themes(Path("/nonexistent"))
-        self.app = ConsoleApp(self.listen, self.nobody, known, seat, clock=lambda: self.now_s)
+        self.app = ConsoleApp(self.listen, self.connect, known, seat, clock=lambda: self.now_s)
 
-    def nobody(self) -> Client:
+    def connect(self) -> Client:
         raise NoResponse("no controller answers")
 
     def listen(self) -> Iterator[Live]:
@@ -70,10 +70,10 @@ class World:
             yield line
         raise NoResponse("no controller answers")
 
-    async def until(self, pilot: Pilot[None], holds: Callable[[], bool]) -> None:
+    async def until(self, pilot: Pilot[None], condition: Callable[[], bool]) -> None:
         for _ in range(500):
             await pilot.pause()
-            if holds():
+            if condition():
                 return
             await asyncio.sleep(0.01)
         raise AssertionError((self.text("top"), self.text("foot")))
@@ -93,7 +93,7 @@ class World:
 
 
 def play(
-    world: World, test: Callable[[Pilot[None]], Awaitable[None]], size: tuple[int, int] = (100, 30)
+    world: ConsoleHarness, test: Callable[[Pilot[None]], Awaitable[None]], size: tuple[int, int] = (100, 30)
 ) -> None:
     async def run() -> None:
         async with world.app.run_test(size=size, notifications=True) as pilot:

@@ -30,12 +30,12 @@ from gridctl.trust.authority import Authority
 from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 
-def wait_for(what: str, look: Callable[[], Any]) -> Any:
+def wait_for(what: str, poll: Callable[[], Any]) -> Any:
     """Poll until the result is true, and return it."""
     end_s = time.monotonic() + DEADLINE_S
     while (began_s := time.monotonic()) < end_s:
         with contextlib.suppress(OSError, http.client.HTTPException):
-            if found := look():
+            if found := poll():
                 return found
         time.sleep(pause_s(began_s))
     raise AssertionError(f"not within {DEADLINE_S:.0f} s: {what}")

@@ -29,12 +29,12 @@ def taken(it: Drill, *tiers: str, more: int = 12, every: int = 10) -> Checkpoint
     step = step if step % every else it.hold(1)
     wanted = (it.told().epoch, step - step % every)
 
-    def look() -> Checkpoint | None:
+    def poll() -> Checkpoint | None:
         return next(
             (c for c in listed(it) if (c.epoch, c.step) == wanted and {"disk", *tiers} <= {*c.tiers}), None
         )
 
-    return wait_for(f"step {wanted[1]} is in {tiers}", look)
+    return wait_for(f"step {wanted[1]} is in {tiers}", poll)
 
 
 def requeue(it: Drill, *options: str, first: int = 1, world: int = 0) -> None:
@@ -49,13 +49,13 @@ def requeue(it: Drill, *options: str, first: int = 1, world: int = 0) -> None:
     wait_for("they wait", lambda: it.run.alive() and it.told().state in ("resuming", "training"))
 
 
-def goes_on(it: Drill, step: int) -> None:
+def wait_resumed(it: Drill, step: int) -> None:
     it.run.limit(step + 1)
     it.run.wait_step(1)
 
 
 def is_identical(it: Drill, step: int) -> None:
-    goes_on(it, step)
+    wait_resumed(it, step)
     trace, control = it.traces()
     assert trace.losses == {rank: lines[step:] for rank, lines in control.losses.items()}
     assert trace.digests == control.digests

@@ -56,13 +56,13 @@ def checkpoint_fleet(server: Callable[[], Any] = moto) -> Iterator[CheckpointFle
             yield fleet
 
 
-def vault(agent: Agent) -> RpcConnection:
+def connect_server(agent: Agent) -> RpcConnection:
     assert wait_for("the checkpoint server runs", lambda: agent.client().op("checkpoint.offer").value)
     return RpcConnection(str(agent.home / "vault.sock"))
 
 
-def vault_pid(agent: Agent) -> int:
-    with closing(vault(agent)):
+def server_pid(agent: Agent) -> int:
+    with closing(connect_server(agent)):
         children = Path(f"/proc/{agent.process.pid}/task/{agent.process.pid}/children").read_text().split()
     return next(
         int(pid) for pid in children if b"gridagent.checkpoint" in Path(f"/proc/{pid}/cmdline").read_bytes()
@@ -88,7 +88,7 @@ class Rank:
         for agent in fleet.agents.values():
             agent.client().lease()
             agent.client().op("checkpoint.expect", {"job": self.job, "series": "ab" * 8, "senders": ["n1"]})
-        self.line = vault(fleet.node(1))
+        self.line = connect_server(fleet.node(1))
 
     def save(self, *tiers: str, train: bool = True) -> list[str]:
         """Train one step and save it. Return the tiers' errors; raise `CheckpointError` if the save fails."""

@@ -56,9 +56,9 @@ class Person:
     async def types(self, text: str) -> None:
         await self.pilot.press(*("space" if letter == " " else letter for letter in text))
 
-    async def sees(self, what: str, look: Callable[[], bool]) -> None:
+    async def sees(self, what: str, condition: Callable[[], bool]) -> None:
         end_s = asyncio.get_running_loop().time() + PATIENCE_S
-        while not look():
+        while not condition():
             assert asyncio.get_running_loop().time() < end_s, (what, self.foot(), self.page())
             await asyncio.sleep(0.05)
 

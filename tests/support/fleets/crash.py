@@ -49,7 +49,7 @@ class Point:
     phase: str  #: number and name of the phase, or the step of the preparation
     held: str  #: PARTY@PHASE of the machine that stops its process; PARTY in the preparation
     stage: int
-    says: str
+    description: str
 
     @property
     def id(self) -> str:
@@ -78,7 +78,7 @@ PROCESSES = {"source": "source:1", "target": "target:1", "survivor": "survivor:2
 AGENTS = {f"{name}'s agent": party for name, party in PROCESSES.items()}
 
 
-def promised(point: Point, victim: str) -> tuple[str, ...]:
+def allowed_outcomes(point: Point, victim: str) -> tuple[str, ...]:
     """Return a cell's allowed outcomes; several if two messages race to the coordinator.
 
     new: the target has the rank in generation 1. old: the source has it in generation 0. returned: the source
@@ -107,7 +107,7 @@ class Cell:
 
     def __init__(self, fleet: CrashFleet, point: Point, victim: str) -> None:
         self.fleet, self.point, self.victim = fleet, point, victim
-        self.seen = ""  #: how it ended: see `promised`
+        self.seen = ""  #: how it ended: see `allowed_outcomes`
         self.run_state = ""  #: of the controller's run
         self.took_s = 0.0  #: from the kill to the end of the run
         job = Job("ddp", ("attempt",), steps=STEPS)
@@ -146,14 +146,14 @@ class Cell:
         self._until_held(journal)
         began_s = time.monotonic()
         self._kill()
-        self._go_on()
+        self._continue_held()
         self._restart()
         self._until_ended()
         self.took_s = time.monotonic() - began_s
-        self._look()
+        self._observe_outcome()
         if self.seen == "stands":
             self._recover()
-        assert self.seen in promised(self.point, self.victim), self.seen
+        assert self.seen in allowed_outcomes(self.point, self.victim), self.seen
         self._check_records()
         if self.seen == "requeued":
             self._check_requeued()
@@ -248,7 +248,7 @@ class Cell:
             kill_controller(self.home)
             self.client.close()
 
-    def _go_on(self) -> None:
+    def _continue_held(self) -> None:
         for holder in (self.held, self.spare):
             holder.process.send_signal(signal.SIGCONT)
 
@@ -294,22 +294,22 @@ class Cell:
         run = self.client.get("run", self.run_id, OperatorRun)
         return run if run.state in (*ENDS, "held", "interrupted") else None
 
-    def _look(self) -> None:
+    def _observe_outcome(self) -> None:
         """Set `seen` once the outcome is clear: all ranks did three more steps, stalled or exited."""
         start = min(self.job.steps(rank) for rank in range(3))
         self.job.limit(LIMIT + 5)
 
-        def look() -> str:
+        def poll() -> str:
             if all(min(LIMIT, start) + 3 <= self.job.steps(rank) for rank in range(3)):
                 return self._training()
-            if self._stand():
+            if self._is_stalled():
                 return "stands"
             trainers = [h for h in (*self.job.ranks.values(), self.spare) if h.process.poll() is None]
             return "" if trainers else "requeued"
 
-        self.seen = wait_for("the job trains, stalls or has ended", look)
+        self.seen = wait_for("the job trains, stalls or has ended", poll)
 
-    def _stand(self) -> bool:
+    def _is_stalled(self) -> bool:
         """Return whether all surviving ranks are stalled and the controller knows it."""
         state = {r.rank: r.state for r in self.fleet.ranks(self.job.name) if r.state not in model.GIVEN_UP}
         state.pop(self.dead, None)
@@ -342,7 +342,7 @@ class Cell:
         run = wait_for("the recovery ends", ended)
         assert run.state == "done", run
         self.run_state = f"{self.run_state}, recovery {run.state}"
-        self._look()
+        self._observe_outcome()
         assert self.seen == "recovered", self.seen
 
     def _training(self) -> str:

@@ -25,8 +25,10 @@ class CrashFleet(TrainingFleet):
 
     def agent(self, name: str = "n1", config: str = "") -> Agent:
         (self.root / "remote").mkdir(exist_ok=True)
-        shelf = f'snapshot_memory = "{self.root / name}"\nsnapshot_remote = "{self.root / "remote"}"\n'
-        return super().agent(name, f'serial = "SN-{name}"\n{shelf}{config}')
+        snapshot_config = (
+            f'snapshot_memory = "{self.root / name}"\nsnapshot_remote = "{self.root / "remote"}"\n'
+        )
+        return super().agent(name, f'serial = "SN-{name}"\n{snapshot_config}{config}')
 
     def _fork(self, run: Run, what: str, argv: list[str], environment: dict[str, str]) -> Process:
         return super()._fork(run, what, argv, {**environment, **dict(run.job.env)})  # the spare's too

@@ -48,7 +48,7 @@ class Drill:
         self.run.left.append(self.fleet.park(self.run, node))
         return self.run.left[-1]
 
-    def spares_anew(self, count: int) -> None:
+    def replace_spares(self, count: int) -> None:
         """Kill the spares that the agent parked after an aborted run, and park `count` of our own."""
         client = self.fleet.node(len(self.fleet.agents)).client()
         wait_for("no spare is left", lambda: no_spare(client))
@@ -57,10 +57,12 @@ class Drill:
 
     def told(self) -> model.Job | None:
         """Return the controller's view of the job."""
-        return next((its for its in self.client.view("jobs", model.Job) if its.name == self.run.name), None)
+        return next(
+            (item for item in self.client.view("jobs", model.Job) if item.name == self.run.name), None
+        )
 
-    def plan(self, **wish: Any) -> Plan:
-        return self.client.plan(Request(job=self.run.name, who="ann", **wish))
+    def plan(self, **request_fields: Any) -> Plan:
+        return self.client.plan(Request(job=self.run.name, who="ann", **request_fields))
 
     def apply(self, plan: Plan) -> OperatorRun:
         """The run, once it has ended."""
@@ -69,9 +71,9 @@ class Drill:
         )
         return self.ended(begun.id)
 
-    def do(self, **wish: Any) -> Plan:
+    def do(self, **request_fields: Any) -> Plan:
         """Plans and applies; the run must be done."""
-        plan = self.plan(**wish)
+        plan = self.plan(**request_fields)
         found = self.apply(plan)
         assert found.state == "done", found.text
         return plan
@@ -79,17 +81,17 @@ class Drill:
     def goes_on(self, epoch: int = 1) -> Plan:
         """Wait until an automatic run has brought the job to that generation; return its plan."""
 
-        def look() -> OperatorRun | None:
-            runs = [its for its in self.client.view("runs", OperatorRun) if its.who == "policy"]
+        def poll() -> OperatorRun | None:
+            runs = [item for item in self.client.view("runs", OperatorRun) if item.who == "policy"]
             return next((r for r in runs if self.client.get("plan", r.plan, Plan).epoch_to == epoch), None)
 
-        found = self.ended(wait_for("gridctl acts by itself", look).id)
+        found = self.ended(wait_for("gridctl acts by itself", poll).id)
         assert found.state == "done", found.text
         return self.client.get("plan", found.plan, Plan)
 
     def cut(self, plan: Plan) -> dict[str, Any]:
         """The `CutReport` of a plan's run."""
-        (found,) = [its for its in self.client.view("runs", OperatorRun) if its.plan == plan.id]
+        (found,) = [item for item in self.client.view("runs", OperatorRun) if item.plan == plan.id]
         return next(step.values[0] for step in ended(self.client, found.id).steps if step.name == "cut")
 
     def ended(self, run: str) -> OperatorRun:
@@ -99,7 +101,7 @@ class Drill:
             found = ended(self.client, run)
         plan = self.client.get("plan", found.plan, Plan)
         for move in plan.moves if plan.has_cutover and found.state == "done" else []:
-            (new,) = [its for its in self.run.left if its.session == move.target.session]
+            (new,) = [item for item in self.run.left if item.session == move.target.session]
             self.run.left.remove(new)
             self.run.left += filter(None, [self.run.ranks.get(move.rank)])
             self.run.ranks[move.rank] = new
@@ -120,7 +122,9 @@ class Drill:
         for path in waits:  # left from before a rollback
             path.unlink(missing_ok=True)
         self.run.limit(step)
-        wait_for(f"all come to step {step}", lambda: self.run.alive() and all(its.exists() for its in waits))
+        wait_for(
+            f"all come to step {step}", lambda: self.run.alive() and all(item.exists() for item in waits)
+        )
         return step
 
     def release(self) -> None:
@@ -148,12 +152,12 @@ class Drill:
     def stands(self) -> None:
         """Wait until the controller reports all surviving ranks as stalled."""
 
-        def look() -> bool:
+        def poll() -> bool:
             job = self.told()
             standing = [rank.rank for rank in job.ranks if rank.state == "standing"] if job else []
             return bool(job and job.state == "standing" and standing == sorted(self.run.ranks))
 
-        wait_for("the job stalls", lambda: self.run.alive() and look())
+        wait_for("the job stalls", lambda: self.run.alive() and poll())
 
     def traces(self) -> tuple[Trace, Trace]:
         """Let the job end; return its trace and that of the undisturbed run."""
@@ -183,7 +187,7 @@ def drill(
     fleet: CrashFleet, job: Job, *faults: str, spares: int = 1, policy: str = "", attempts: bool = True
 ) -> Iterator[Drill]:
     """`faults`: MOMENT:RANK, where a rank kills itself once `strike` is called (jobs/faults.py)."""
-    words = [*["attempt"] * attempts, *(f"fault=kill:{its.replace(':', ':told:')}" for its in faults)]
+    words = [*["attempt"] * attempts, *(f"fault=kill:{item.replace(':', ':told:')}" for item in faults)]
     with supervised(Drill(fleet, job, words, policy)) as it:
         for _ in range(spares):
             it.park()
@@ -221,10 +225,10 @@ def supervised(it: Drill) -> Iterator[Drill]:
         fleet.check_and_clear()
 
 
-def hangs(it: Drill, node: str) -> Plan:
+def fence_plan(it: Drill, node: str) -> Plan:
     """The plan to fence a node, once the job has hung for long enough."""
 
-    def look() -> Plan | None:
+    def poll() -> Plan | None:
         try:
             return it.plan(runbook="fence", node=node)
         except Refused as refused:
@@ -232,4 +236,4 @@ def hangs(it: Drill, node: str) -> Plan:
                 raise
             return None
 
-    return wait_for("the job hangs", look)
+    return wait_for("the job hangs", poll)

@@ -142,13 +142,13 @@ class Handover:
         """The spares become the ranks and warm up."""
 
         def one(rank: int) -> wire.SessionReport:
-            told = self.reports[rank]
+            source_report = self.reports[rank]
             order = wire.Specialise(
                 handover=self.id,
                 launch=self.launch(rank),
-                epoch=told.epoch,
-                step=told.step,
-                buckets=told.buckets,
+                epoch=source_report.epoch,
+                step=source_report.step,
+                buckets=source_report.buckets,
             )
             value = self.op(self.targets[rank], "handover.specialise", order)
             return msgspec.convert(value, wire.SessionReport)
@@ -209,7 +209,7 @@ class Handover:
 
     # --------------------------------------------------------------------------------------- the cutover
 
-    def start_cut(self) -> "Future[wire.CutReport]":
+    def start_cutover(self) -> "Future[wire.CutReport]":
         """Ask the coordinator to start the cutover. The job stays paused until the test releases it."""
         bounds = {key: value for key, value in self.deadlines.items() if key not in ("ttl_s", "frozen_s")}
         order = wire.HandoverCut(handover=self.id, lead_steps=self.lead_steps, **bounds)
@@ -225,9 +225,9 @@ class Handover:
         """Run the cutover and return its report. The job is released once all members are armed."""
         agent = self.run.ranks[self.chair].agent
         after = agent.client().status().stream_seq
-        pending = self.start_cut()
+        pending = self.start_cutover()
         self.wait_phase(agent, after, "chair", ("go", "decided", "aborted"), pending)
-        self.go_on()
+        self.release_job()
         self.report = pending.result(DEADLINE_S)
         if self.report.outcome == "commit":
             self.moved()
@@ -235,7 +235,7 @@ class Handover:
             self.run.epoch = self.report.epoch
         return self.report
 
-    def go_on(self) -> None:
+    def release_job(self) -> None:
         """Release the paused job."""
         if self.then is None:
             self.run.let_run()
@@ -265,7 +265,7 @@ class Handover:
         """
         found: list[str] = []
 
-        def look() -> bool:
+        def poll() -> bool:
             with agent.client().stream(after) as records:
                 for record in records:
                     value = record["v"]
@@ -280,7 +280,7 @@ class Handover:
                         return True
             return False
 
-        wait_for(f"{party} reaches {phases}", look)
+        wait_for(f"{party} reaches {phases}", poll)
         return found[-1] if found else ""
 
     # -------------------------------------------------------------------------------------------- the end

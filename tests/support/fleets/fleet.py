@@ -110,12 +110,12 @@ class Run:
             if holder.session:
                 continue
 
-            def look(rank: int = rank, agent: Agent = holder.agent) -> str:
+            def poll(rank: int = rank, agent: Agent = holder.agent) -> str:
                 self.alive()
                 found = [r for r in agent.client().status().ranks if (r.job, r.rank) == (self.name, rank)]
                 return found[0].session if found else ""
 
-            holder.session = wait_for(f"the agent knows rank {rank} of {self.name}", look)
+            holder.session = wait_for(f"the agent knows rank {rank} of {self.name}", poll)
 
     def discard(self, spare: Holder) -> None:
         """Kill a spare that was not used."""
@@ -204,12 +204,12 @@ class TrainingFleet(Fleet):
         process = start(run, f"spare-{len(run.left) + self._next()}", argv, environment)
         spare = Holder(agent, process)
 
-        def look() -> str:
+        def poll() -> str:
             assert process.poll() is None, run.logs()
             return next((s.session for s in agent.client().status().spares if s.pid == process.pid), "")
 
         try:
-            spare.session = wait_for("the spare is parked", look)
+            spare.session = wait_for("the spare is parked", poll)
         except AssertionError:
             print(run.logs(), agent.log, agent.client().status(), process.pid)
             raise

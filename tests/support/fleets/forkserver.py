@@ -196,7 +196,7 @@ def main() -> int:
                 os.close(fd)
                 pid = children.pop(fd)
                 status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-                say(ended=pid, status=status)
+                emit(ended=pid, status=status)
                 continue
             line = stdin.readline()
             if not line:
@@ -206,7 +206,7 @@ def main() -> int:
                 return become(order)
             children[ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)] = pid
             poll.register(next(reversed(children)), select.POLLIN)
-            say(started=pid)
+            emit(started=pid)
 
 
 def become(order: dict[str, Any]) -> int:
@@ -253,7 +253,7 @@ def run_here(_program: str, argv: list[str], environment: dict[str, str]) -> Non
     sys.exit(0)
 
 
-def say(**event: int) -> None:
+def emit(**event: int) -> None:
     os.write(1, json.dumps(event).encode() + b"\n")
 
 

@@ -106,7 +106,7 @@ def _spares_environment(modules: tuple[str, ...]) -> dict[str, str]:
 def kill_rank(it: Drill, rank: int) -> None:
     """kill -9 of the training process alone, before a step. Its launcher is still expected to end well."""
     it.hold()
-    (pid,) = [its.pid for its in it.fleet.ranks(it.run.name) if its.rank == rank and its.connected]
+    (pid,) = [item.pid for item in it.fleet.ranks(it.run.name) if item.rank == rank and item.connected]
     os.kill(pid, signal.SIGKILL)
     holder = it.run.ranks.pop(rank)
     (it.run.left if isinstance(holder.process, subprocess.Popen) else it.dead).append(holder)
@@ -116,7 +116,7 @@ def kill_rank(it: Drill, rank: int) -> None:
 def power_off(it: Drill, node: int) -> None:
     """Kill the node's launcher and supervisors, which takes their ranks along; the agent stays."""
     agent = it.fleet.node(node)
-    holders = [its for its in (*it.run.left, *it.run.ranks.values()) if its.agent is agent]
+    holders = [item for item in (*it.run.left, *it.run.ranks.values()) if item.agent is agent]
     holders[0].process.kill()
     holders[0].process.wait(DEADLINE_S)
     for supervisor in agent.client().status().supervisors:
@@ -124,16 +124,16 @@ def power_off(it: Drill, node: int) -> None:
     wait_for(
         "no rank outlives its supervisor", lambda: not any(r.connected for r in agent.client().status().ranks)
     )
-    it.run.left = [its for its in it.run.left if its.agent is not agent]
-    it.run.ranks = {rank: its for rank, its in it.run.ranks.items() if its.agent is not agent}
+    it.run.left = [item for item in it.run.left if item.agent is not agent]
+    it.run.ranks = {rank: item for rank, item in it.run.ranks.items() if item.agent is not agent}
     it.dead += holders
 
 
 def ends_well(it: Drill) -> None:
     """Check that all launchers still wait for workers, the job ends bit-identical, and they exit with 0."""
-    launchers = [its for its in it.run.processes() if isinstance(its, subprocess.Popen)]
-    assert [its.poll() for its in launchers] == [None] * len(launchers)
-    nodes = {its.agent for its in (*it.run.left, *it.run.ranks.values()) if its.process in launchers}
+    launchers = [item for item in it.run.processes() if isinstance(item, subprocess.Popen)]
+    assert [item.poll() for item in launchers] == [None] * len(launchers)
+    nodes = {item.agent for item in (*it.run.left, *it.run.ranks.values()) if item.process in launchers}
     assert all(agent.client().status().supervisors for agent in nodes), "one is in its exit barrier"
     assert it.finish() == 0
-    assert [its.wait(DEADLINE_S) for its in launchers] == [0] * len(launchers)
+    assert [item.wait(DEADLINE_S) for item in launchers] == [0] * len(launchers)

@@ -67,22 +67,24 @@ class Site:
     def until(self, name: str, state: str) -> dict[str, str]:
         """Each node's phase, once the maintenance is in that state."""
         wait_for(f"{name} is {state}", lambda: self.show(name).state in (state, "done", "ended"))
-        its = self.show(name)
-        assert its.state == state, its
-        return {visit.node: visit.phase for visit in its.visits}
+        item = self.show(name)
+        assert item.state == state, item
+        return {visit.node: visit.phase for visit in item.visits}
 
     def says(self, name: str, node: str, part: str) -> None:
         """Wait until `part` occurs in the node's maintenance phase or in its reason for waiting."""
         wait_for(
             f"{node}: {part}",
-            lambda: any(its.node == node and part in its.phase + its.why for its in self.show(name).visits),
+            lambda: any(
+                item.node == node and part in item.phase + item.why for item in self.show(name).visits
+            ),
         )
 
     def called(self, what: str) -> list[str]:
         """Return the nodes for which that command was called, in order."""
         path = self.root / "called"
         lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
-        return [node for its, node in lines if its == what]
+        return [node for item, node in lines if item == what]
 
     @contextmanager
     def holding(self, what: str) -> Iterator[None]:
@@ -114,7 +116,7 @@ class Site:
         )
         self.client.stop()
         self.client.close()
-        for process in (its for run in self.fleet.runs for its in run.processes()):
+        for process in (item for run in self.fleet.runs for item in run.processes()):
             process.kill()
             process.wait(60)
         self.fleet.close()

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from support.fleets.agents import DEADLINE_S, Agent
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.drill import drill, hangs
+from support.fleets.drill import drill, fence_plan
 from support.fleets.fleet import Job, Run
 from support.fleets.forkserver import Process
 from support.fleets.swap_fleet import wait_for
@@ -62,7 +62,7 @@ def main(who: str, pid: int) -> None:
                 if who == "standby":
                     it.goes_on()
                 else:
-                    assert it.apply(hangs(it, "n2")).state == "done"
+                    assert it.apply(fence_plan(it, "n2")).state == "done"
                     it.stands()
                     it.do(runbook="recover-node", node="n2", assume_dead=True)
             finally:

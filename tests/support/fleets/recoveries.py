@@ -28,10 +28,10 @@ def watched(crashing: CrashFleet, job: Job, fault: str, policy: str = "") -> Ite
         yield client, run
         assert verify(home.journal).ok
     except BaseException:
-        told = [
+        messages = [
             (record.kind, record.data.get("text") or record.data.get("why")) for record in read(home.journal)
         ]
-        print(*told, home.log.read_text(errors="replace")[-2000:], sep="\n")
+        print(*messages, home.log.read_text(errors="replace")[-2000:], sep="\n")
         left = next((r.id for r in client.view("runs", OperatorRun) if r.state not in ENDS), "")
         raise
     finally:
@@ -43,16 +43,16 @@ def watched(crashing: CrashFleet, job: Job, fault: str, policy: str = "") -> Ite
         crashing.check_and_clear()
 
 
-def stands(client: Client, run: Run) -> list[int]:
+def wait_stalled(client: Client, run: Run) -> list[int]:
     """Wait until the controller reports the job as stalled; return the stalled ranks."""
 
-    def look() -> list[int]:
+    def poll() -> list[int]:
         jobs = [job for job in client.view("jobs", model.Job) if job.name == run.name]
         if not jobs or jobs[0].state != "standing":
             return []
         return [rank.rank for rank in jobs[0].ranks if rank.state == "standing"]
 
-    return wait_for("the job stalls", look)
+    return wait_for("the job stalls", poll)
 
 
 def apply(client: Client, run: Run, node: str) -> Plan:

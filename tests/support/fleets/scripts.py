@@ -111,14 +111,14 @@ class ScriptDrill(Drill):
         """Wait until all ranks wait at one boundary, `step` or later, and return it."""
         self.run.limit(step or self.run.held)
 
-        def look() -> int:
+        def poll() -> int:
             self.run.alive()
             steps = [int(path.name.rpartition("-")[2]) for path in self.run.folder.glob("at-*")]
             last = max(steps, default=0)
             waits = steps.count(last) == self.job.world and not (self.run.folder / f"wanted-{last}").exists()
             return last if waits and last >= self.run.held else 0
 
-        return wait_for("the ranks wait", look)
+        return wait_for("the ranks wait", poll)
 
     def node_of(self, rank: int) -> str:
         return self.run.ranks[rank].agent.name
@@ -128,11 +128,11 @@ class ScriptDrill(Drill):
         self.run.wait_sessions()
         return self.park(node)
 
-    def swap(self, rank: int, phase: int = 3, node: int = 0, **wish) -> OperatorRun:
+    def swap(self, rank: int, phase: int = 3, node: int = 0, **request_fields) -> OperatorRun:
         """Move a rank `phase` steps into an epoch; 0 is the end of one."""
         self.spare(node)
         self.run.write("cutover", f"{phase} {EPOCH_STEPS}")
-        plan = self.plan(node=self.node_of(rank), **wish)
+        plan = self.plan(node=self.node_of(rank), **request_fields)
         assert plan.bit_identical, (plan.blockers, plan.unverified)
         found = self.apply(plan)
         assert found.state == "done", found.text

@@ -34,13 +34,13 @@ class Peer:
         threading.Thread(target=self.read_socket, daemon=True).start()
         while (item := self.inbox.get()) is not None:
             if isinstance(item, wire.Command):
-                say(event="command", kind=item.kind, args=item.args)
+                emit(event="command", kind=item.kind, args=item.args)
                 if item.kind in self.held:
                     self.held[item.kind].append(item)
                 else:
                     self.reply(item)
             elif isinstance(item, wire.Answer):
-                say(event="answer", ok=item.ok, value=item.value, error=item.error)
+                emit(event="answer", ok=item.ok, value=item.value, error=item.error)
             elif isinstance(item, dict):
                 self.obey(item)
 
@@ -80,7 +80,7 @@ class Peer:
                 sock.connect(self.path)
                 sock.sendall(framing.frame(msgspec.convert({**self.hello, "pid": os.getpid()}, wire.Hello)))
                 self.sock = sock
-                say(event="connected")
+                emit(event="connected")
                 unframer = framing.Unframer(at_agent=False)
                 while data := sock.recv(65536):
                     for message in unframer.feed(data):
@@ -92,7 +92,7 @@ class Peer:
             time.sleep(0.05)
 
 
-def say(**event: object) -> None:
+def emit(**event: object) -> None:
     print(json.dumps(event, default=lambda raw: raw.hex()), flush=True)
 
 

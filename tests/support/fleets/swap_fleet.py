@@ -30,11 +30,11 @@ T = TypeVar("T")
 PATIENCE_S = 240.0
 
 
-def wait_for(what: str, look: Callable[[], T | None]) -> T:
+def wait_for(what: str, poll: Callable[[], T | None]) -> T:
     """Poll until the result is true, and return it."""
     end_s = time.monotonic() + PATIENCE_S
     while (began_s := time.monotonic()) < end_s:
-        if found := look():
+        if found := poll():
             return found
         time.sleep(pause_s(began_s))
     raise AssertionError(f"not within {PATIENCE_S:.0f} s: {what}")
@@ -189,19 +189,19 @@ def swap_fleet(*, execute: bool = False) -> Iterator[SwapFleet]:
 def training(client: Client, step: int = 5) -> Job:
     """The job, once all its ranks train and have done so many steps."""
 
-    def look() -> Job | None:
+    def poll() -> Job | None:
         jobs = [job for job in client.view("jobs", Job) if job.state == "training"]
         return jobs[0] if jobs and min(rank.step for rank in jobs[0].ranks) >= step else None
 
-    return wait_for("the job trains", look)
+    return wait_for("the job trains", poll)
 
 
 def parked(client: Client, count: int = 1) -> list[Spare]:
-    def look() -> list[Spare]:
+    def poll() -> list[Spare]:
         found = [spare for spare in client.view("spares", Spare) if spare.state == "parked"]
         return found if len(found) >= count else []
 
-    return wait_for("spares are parked", look)
+    return wait_for("spares are parked", poll)
 
 
 def gate(plan: Plan, reason: str = "a test") -> Gate:

@@ -47,7 +47,7 @@ from itertools import chain
 
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.protocol import Coordinator, Member
-from support.protocol.moves import Ending, check, ending, fault_moves, free_moves, patient_moves
+from support.protocol.moves import Ending, check, ending, fault_moves, free_moves, hard_deadline_moves
 from support.protocol.world import Model, Violation, World
 
 
@@ -120,7 +120,7 @@ class Explorer:
             steps = free_moves(self.model, world)
             first = next(steps, None)
             if first is None:
-                steps = patient_moves(self.model, world)
+                steps = hard_deadline_moves(self.model, world)
                 first = next(steps, None)
             if first is None:
                 self.endings[ending(self.model, world)] += 1
@@ -138,7 +138,7 @@ class Explorer:
 
     def _traced(self, violation: Violation, world: World) -> Violation:
         """Attach the moves that lead to `world`, and the move in progress there."""
-        trace = [_words(self.model.doing)]
+        trace = [_format_label(self.model.doing)]
         parent = self.came_from[world]
         while parent is not None:
             trace.append(self._between(parent, world))
@@ -147,14 +147,14 @@ class Explorer:
         return violation
 
     def _between(self, before: World, after: World) -> str:
-        for moves in (free_moves, fault_moves, patient_moves):
+        for moves in (free_moves, fault_moves, hard_deadline_moves):
             for step in moves(self.model, before):
                 if step.world() == after:
-                    return _words(step.label)
+                    return _format_label(step.label)
         return "?"
 
 
-def _words(label: tuple[object, ...]) -> str:
+def _format_label(label: tuple[object, ...]) -> str:
     return " ".join(map(str, label))
 
 

@@ -11,12 +11,12 @@ from support.protocol.world import (
     BROKEN,
     CAPTURED,
     CAPTURING,
-    CHAIR_TOLD,
+    COORDINATOR_NOTIFIED,
     DEAD,
     GATHERED,
     GATHERING,
     GOOD,
-    MEMBER_TOLD,
+    MEMBER_NOTIFIED,
     RESTORING,
     STOP,
     Model,
@@ -30,19 +30,19 @@ Ending = tuple[str, tuple[str, ...]]  # the recorded outcome, then the phases of
 
 def free_moves(model: Model, world: World) -> Iterator[Step]:
     """Yield every possible next move that is not a fault."""
-    chair = world[0]
-    if chair != DEAD:
-        machine = model.machines.values[chair]
+    coordinator = world[0]
+    if coordinator != DEAD:
+        machine = model.machines.values[coordinator]
         if machine.phase == Phase.IDLE:
-            yield Step(model, world, "start").to_chair(ev.Start(0))
+            yield Step(model, world, "start").to_coordinator(ev.Start(0))
         if machine.deadline() is not None:
-            yield Step(model, world, "deadline of the coordinator").to_chair(ev.Tick())
+            yield Step(model, world, "deadline of the coordinator").to_coordinator(ev.Tick())
         if machine._writing is not None:
             step = Step(model, world, machine._writing.kind, "is durable").append(machine._writing)
-            yield step.to_chair(ev.Recorded(machine._writing))
-    over = model.lean and (chair == DEAD or model.final[chair])
+            yield step.to_coordinator(ev.Recorded(machine._writing))
+    over = model.lean and (coordinator == DEAD or model.final[coordinator])
     for i in range(len(model.parties)):
-        moves = [*_deliveries(model, world, i), *_again(model, world, i), *_work(model, world, i)]
+        moves = [*_deliveries(model, world, i), *_redeliveries(model, world, i), *_work(model, world, i)]
         yield from moves
         if over and moves:
             return  # members no longer interact, so one order covers all orders
@@ -55,13 +55,13 @@ def _deliveries(model: Model, world: World, i: int) -> Iterator[Step]:
         if queue:
             step = Step(model, world, "from" if up else "to", name, model.messages.values[queue[0]])
             yield step.deliver(i, step.pop(i, up), up)
-    if channel & BROKEN and not channel & CHAIR_TOLD:
-        yield Step(model, world, "coordinator loses the channel to", name).told(i, CHAIR_TOLD)
-    if channel & BROKEN and not channel & MEMBER_TOLD and mid != DEAD:
-        yield Step(model, world, name, "loses the channel to the coordinator").told(i, MEMBER_TOLD)
+    if channel & BROKEN and not channel & COORDINATOR_NOTIFIED:
+        yield Step(model, world, "coordinator loses the channel to", name).told(i, COORDINATOR_NOTIFIED)
+    if channel & BROKEN and not channel & MEMBER_NOTIFIED and mid != DEAD:
+        yield Step(model, world, name, "loses the channel to the coordinator").told(i, MEMBER_NOTIFIED)
 
 
-def _again(model: Model, world: World, i: int) -> Iterator[Step]:
+def _redeliveries(model: Model, world: World, i: int) -> Iterator[Step]:
     """Yield second deliveries of messages that a fault duplicated."""
     bag = model.stales.values[world[3]]
     for number, (party, up, message) in enumerate(bag):
@@ -105,7 +105,7 @@ def _hard(machine: Member) -> bool:
     return machine.phase >= (Phase.COMMITTED if machine.me.role == TARGET else Phase.PREPARED)
 
 
-def patient_moves(model: Model, world: World) -> Iterator[Step]:
+def hard_deadline_moves(model: Model, world: World) -> Iterator[Step]:
     """Hard deadlines, in a world where nothing else can happen."""
     for i, party in enumerate(model.parties):
         mid = model.processes.values[world[4 + i]][0]
@@ -115,9 +115,9 @@ def patient_moves(model: Model, world: World) -> Iterator[Step]:
 
 def fault_moves(model: Model, world: World) -> Iterator[Step]:
     """Everything that costs one fault."""
-    chair = world[0]
-    if chair != DEAD and not model.final[chair]:
-        yield Step(model, world, "operator cancels").to_chair(ev.Cancel("-"))
+    coordinator = world[0]
+    if coordinator != DEAD and not model.final[coordinator]:
+        yield Step(model, world, "operator cancels").to_coordinator(ev.Cancel("-"))
     for i in range(len(model.parties)):
         yield from _deaths(model, world, i)
         yield from _copies(model, world, i)
@@ -173,7 +173,7 @@ def _failures(model: Model, world: World, i: int) -> Iterator[Step]:
 
 def check(model: Model, world: World) -> None:
     """Check the invariants that must hold in every state."""
-    told = model.fold(world[1]).epoch
+    recorded_generation = model.fold(world[1]).epoch
     begun: set[int] = set()
     owned: list[int] = []
     for i, party in enumerate(model.parties):
@@ -182,12 +182,16 @@ def check(model: Model, world: World) -> None:
             begun.add(epoch)
         if mid != DEAD and model.free_to_train(i, flags, epoch):
             owned.append(party.rank)
-            if epoch != told:
-                raise Violation(f"{party.id} may train in e+{epoch}, the records say generation {told}")
+            if epoch != recorded_generation:
+                raise Violation(
+                    f"{party.id} may train in e+{epoch}, the records say generation {recorded_generation}"
+                )
     if len(begun) > 1:
         raise Violation(f"step S was begun in generations {sorted(begun)}")
-    if begun and begun != {told}:
-        raise Violation(f"step S was begun in e+{begun.pop()}, the records say generation {told}")
+    if begun and begun != {recorded_generation}:
+        raise Violation(
+            f"step S was begun in e+{begun.pop()}, the records say generation {recorded_generation}"
+        )
     if len(set(owned)) != len(owned):
         raise Violation(f"two processes may train one rank: {owned}")
 

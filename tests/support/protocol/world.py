@@ -15,7 +15,7 @@ from gridagent.train.handover.messages import SOURCE, SURVIVOR, TARGET, Party, P
 from gridagent.train.handover.protocol import Coordinator, Member
 
 STOP, BEGUN, CAPTURING, CAPTURED, RESTORING, GOOD, GATHERING, GATHERED = (1 << bit for bit in range(8))
-BROKEN, CHAIR_TOLD, MEMBER_TOLD = 1, 2, 4  # state of a channel
+BROKEN, COORDINATOR_NOTIFIED, MEMBER_NOTIFIED = 1, 2, 4  # state of a channel
 DEAD = -1  # in place of a machine: its process is gone
 BOUNDARY = 1
 ANNOUNCED = {ms.Abort: "abort", ms.Commit: "commit", ms.Run: "run", ms.Return: "return", ms.Dead: "dead"}
@@ -88,7 +88,7 @@ class Model:
         survivors: int,
         pairs: int,
         lean: bool = True,
-        chair: type[Coordinator] = Coordinator,
+        coordinator: type[Coordinator] = Coordinator,
         member: type[Member] = Member,
     ) -> None:
         self.lean = lean
@@ -112,7 +112,7 @@ class Model:
         self.doing: tuple[object, ...] = ()
         members = [self._machine(member(self.plan, party)) for party in self.parties]
         self.start: World = (
-            self._machine(chair(self.plan)),
+            self._machine(coordinator(self.plan)),
             self.disks.number((), ()),
             0,
             self.stales.number((), ()),
@@ -148,7 +148,7 @@ class Model:
         """May the training thread of process `i` begin its next step?"""
         return not flags & STOP and (epoch > 0 or self.parties[i].role != TARGET)
 
-    def is_still(self, i: int, number: int) -> bool:
+    def is_settled(self, i: int, number: int) -> bool:
         """Return whether process `i` has no move that lean exploration makes immediately."""
         if number not in self.still:
             mid, down, up, _, flags, epoch = self.processes.values[number]
@@ -160,19 +160,19 @@ class Model:
             )
         return self.still[number]
 
-    def trim(self, number: int, deaf: bool) -> int:
+    def trim(self, number: int, coordinator_done: bool) -> int:
         """Return the process without the messages that their recipient will never read."""
-        if (number, deaf) not in self.trimmed:
+        if (number, coordinator_done) not in self.trimmed:
             mid, down, up, channel, flags, epoch = self.processes.values[number]
-            if deaf or channel & CHAIR_TOLD:
-                up, channel = (), channel | (CHAIR_TOLD if channel & BROKEN else 0)
-            if mid == DEAD or self.final[mid] or channel & MEMBER_TOLD:
-                down, channel = (), channel | (MEMBER_TOLD if channel & BROKEN else 0)
-            if deaf and self.lean:
+            if coordinator_done or channel & COORDINATOR_NOTIFIED:
+                up, channel = (), channel | (COORDINATOR_NOTIFIED if channel & BROKEN else 0)
+            if mid == DEAD or self.final[mid] or channel & MEMBER_NOTIFIED:
+                down, channel = (), channel | (MEMBER_NOTIFIED if channel & BROKEN else 0)
+            if coordinator_done and self.lean:
                 flags &= STOP | BEGUN | GOOD
             lean = (mid, down, up, channel, flags, epoch)
-            self.trimmed[number, deaf] = self.processes.number(lean, lean)
-        return self.trimmed[number, deaf]
+            self.trimmed[number, coordinator_done] = self.processes.number(lean, lean)
+        return self.trimmed[number, coordinator_done]
 
     def fold(self, disk: int) -> ms.Report:
         """Return the outcome according to the record file."""
@@ -188,26 +188,26 @@ class Step:
         self.model = model
         model.doing = label  # names the move should it violate something before it is complete
         self.label = label
-        self.chair, self.disk, self.excused, self.stale = world[:4]
+        self.coordinator, self.disk, self.excused, self.stale = world[:4]
         self.ids = list(world[4:])
         self.touched: set[int] = set()
 
     def world(self) -> World:
         """The world after this step."""
         model = self.model
-        writing = model.machines.values[self.chair]._writing if self.chair != DEAD else None
+        writing = model.machines.values[self.coordinator]._writing if self.coordinator != DEAD else None
         if model.lean and writing is not None and writing.kind == "abort":
-            self.append(writing).to_chair(ev.Recorded(writing))
+            self.append(writing).to_coordinator(ev.Recorded(writing))
         while model.lean and any(self._settle(i) for i in tuple(self.touched)):
             pass  # until nobody has such a move left
-        deaf = self.chair == DEAD or model.final[self.chair]
-        for i in range(len(self.ids)) if deaf else self.touched:
-            self.ids[i] = model.trim(self.ids[i], deaf)
-        return (self.chair, self.disk, self.excused, self.stale, *self.ids)
+        coordinator_done = self.coordinator == DEAD or model.final[self.coordinator]
+        for i in range(len(self.ids)) if coordinator_done else self.touched:
+            self.ids[i] = model.trim(self.ids[i], coordinator_done)
+        return (self.coordinator, self.disk, self.excused, self.stale, *self.ids)
 
     def _settle(self, i: int) -> bool:
         """Makes one move of process `i` that lean exploration makes at once."""
-        if self.model.is_still(i, self.ids[i]):
+        if self.model.is_settled(i, self.ids[i]):
             return False
         mid, down, up, _, flags, _ = self.process(i)
         machine = self.model.machines.values[mid]
@@ -223,7 +223,7 @@ class Step:
         """Deliver a dequeued message: up to the coordinator or down to member `i`."""
         msg = self.model.messages.values[message]
         if up:
-            return self.to_chair(ev.Received(msg, self.model.parties[i].id))
+            return self.to_coordinator(ev.Received(msg, self.model.parties[i].id))
         flags = self.process(i)[4]
         return self.to_member(i, ev.Received(msg, begun=BOUNDARY if flags & BEGUN else BOUNDARY - 1))
 
@@ -258,7 +258,11 @@ class Step:
         mid, down, ups, channel, flags, epoch = self.process(i)
         self.put(i, (mid, down, ups, channel | who, flags, epoch))
         name = self.model.parties[i].id
-        return self.to_chair(ev.Lost(name)) if who == CHAIR_TOLD else self.to_member(i, ev.Lost())
+        return (
+            self.to_coordinator(ev.Lost(name))
+            if who == COORDINATOR_NOTIFIED
+            else self.to_member(i, ev.Lost())
+        )
 
     def process(self, i: int) -> Process:
         value: Process = self.model.processes.values[self.ids[i]]
@@ -268,10 +272,10 @@ class Step:
         self.ids[i] = self.model.processes.number(process, process)
         self.touched.add(i)
 
-    def to_chair(self, event: Any) -> "Step":
-        if self.chair == DEAD:
+    def to_coordinator(self, event: Any) -> "Step":
+        if self.coordinator == DEAD:
             return self
-        self.chair, effects = self.model.take(self.chair, event)
+        self.coordinator, effects = self.model.take(self.coordinator, event)
         for effect in effects:
             match effect:
                 case ev.Send(msg, party):
@@ -322,11 +326,11 @@ class Step:
                             f"{self.model.parties[i].id} dies without a kill, break or stall: {why}"
                         )
                 case _:
-                    flags, epoch = self._act(i, effect, flags, epoch)
+                    flags, epoch = self._apply_effect(i, effect, flags, epoch)
         self.put(i, (mid, down, up, channel, flags, epoch))
         return self.kill(i) if die else self
 
-    def _act(self, i: int, effect: ev.Effect, flags: int, epoch: int) -> tuple[int, int]:
+    def _apply_effect(self, i: int, effect: ev.Effect, flags: int, epoch: int) -> tuple[int, int]:
         """Apply an effect as the driver would: it changes what the training thread may do."""
         target = self.model.parties[i].role == TARGET
         held = bool(flags & STOP) and not flags & BEGUN
@@ -361,7 +365,7 @@ class Step:
     def kill(self, i: int) -> "Step":
         """End the process; what it sent may still arrive. Process 0 hosts the coordinator."""
         if i == 0:
-            self.chair = DEAD
+            self.coordinator = DEAD
             for other in range(1, len(self.ids)):
                 self.break_channel(other)
         _, _, up, channel, flags, epoch = self.process(i)

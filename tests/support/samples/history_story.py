@@ -12,31 +12,31 @@ from gridctl.model.policy import Policy
 #: A midnight in UTC.
 T0 = 1_699_920_000.0
 HOUR = 3600.0
-Told = tuple[float, str, dict[str, Any]]  #: seconds after T0, kind, data
+Event = tuple[float, str, dict[str, Any]]  #: seconds after T0, kind, data
 
 
-def written(folder: Path, told: Sequence[Told]) -> History:
+def written(folder: Path, events: Sequence[Event]) -> History:
     """Write these records in order and return a History over them."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "00000001.jsonl").open("w", encoding="utf-8") as file:
-        for seq, (t, kind, data) in enumerate(told, 1):
+        for seq, (t, kind, data) in enumerate(events, 1):
             record = {"seq": seq, "t_unix_s": T0 + t, "kind": kind, "actor": "c", "data": data}
             file.write(json.dumps({**record, "prev": "", "hash": ""}) + "\n")
     return History(folder)
 
 
-def answer(history: History, name: str, policy: Policy | None = None, **asked: Any) -> list[dict[str, Any]]:
+def answer(history: History, name: str, policy: Policy | None = None, **options: Any) -> list[dict[str, Any]]:
     """Return the rows of a saved question; times are hours after T0."""
     times = {
-        f"{word}_unix_s": T0 + asked.pop(f"{word}_h") * HOUR
+        f"{word}_unix_s": T0 + options.pop(f"{word}_h") * HOUR
         for word in ("since", "until")
-        if f"{word}_h" in asked
+        if f"{word}_h" in options
     }
     question = questions(Path("nowhere"))[name]
     sql = compose(
         history,
         question,
-        QueryOptions(**{"until_unix_s": T0 + 100 * HOUR, **times}, **asked),
+        QueryOptions(**{"until_unix_s": T0 + 100 * HOUR, **times}, **options),
         policy or Policy(),
     )
     columns, rows = history.query(sql)
@@ -44,8 +44,8 @@ def answer(history: History, name: str, policy: Policy | None = None, **asked: A
     return [dict(zip(columns, row, strict=True)) for row in rows]
 
 
-def facts(t: float, node: str, rack: str, driver: str = "550", **more: Any) -> Told:
-    its = {
+def facts(t: float, node: str, rack: str, driver: str = "550", **more: Any) -> Event:
+    fields = {
         "node": node,
         "rack": rack,
         "node_class": "H100 x 8",
@@ -54,10 +54,10 @@ def facts(t: float, node: str, rack: str, driver: str = "550", **more: Any) -> T
         "gpus": 8,
     }
     rest = {"serial": f"S-{node}", "boot_id": "b", "spare": False, "jobs": {}, "devices": {}}
-    return t, "facts", {**its, **rest, **more}
+    return t, "facts", {**fields, **rest, **more}
 
 
-def opened(t: float, incident: str, node: str, kind: str = "ecc_uncorrectable_dram") -> Told:
+def opened(t: float, incident: str, node: str, kind: str = "ecc_uncorrectable_dram") -> Event:
     return (
         t,
         "incident",
@@ -65,7 +65,7 @@ def opened(t: float, incident: str, node: str, kind: str = "ecc_uncorrectable_dr
     )
 
 
-def closed(t: float, incident: str, node: str, **more: Any) -> Told:
+def closed(t: float, incident: str, node: str, **more: Any) -> Event:
     return (
         t,
         "incident",
@@ -73,31 +73,44 @@ def closed(t: float, incident: str, node: str, **more: Any) -> Told:
     )
 
 
-def finding(t: float, incident: str, node: str, kind: str, device: str = "gpu:0", **more: Any) -> Told:
-    its = {"incident": incident, "type": "finding", "node": node, "device": device, "kind": kind, "job": "lm"}
+def finding(t: float, incident: str, node: str, kind: str, device: str = "gpu:0", **more: Any) -> Event:
+    fields = {
+        "incident": incident,
+        "type": "finding",
+        "node": node,
+        "device": device,
+        "kind": kind,
+        "job": "lm",
+    }
     return (
         t,
         "finding",
-        {**its, "severity": "critical", "action": "evacuate_and_reset_gpu", "why": ["w"], **more},
+        {**fields, "severity": "critical", "action": "evacuate_and_reset_gpu", "why": ["w"], **more},
     )
 
 
-def decision(t: float, incident: str, node: str, **more: Any) -> Told:
-    its = {"incident": incident, "type": "decision", "node": node, "device": "gpu:0", "decision": "swap_now"}
+def decision(t: float, incident: str, node: str, **more: Any) -> Event:
+    fields = {
+        "incident": incident,
+        "type": "decision",
+        "node": node,
+        "device": "gpu:0",
+        "decision": "swap_now",
+    }
     return (
         t,
         "decision",
-        {**its, "kind": "ecc_uncorrectable_dram", "action": "evacuate_and_reset_gpu", **more},
+        {**fields, "kind": "ecc_uncorrectable_dram", "action": "evacuate_and_reset_gpu", **more},
     )
 
 
-def uncordon(t: float, node: str) -> Told:
+def uncordon(t: float, node: str) -> Event:
     return t, "audit", {"what": "uncordon", "node": node, "who": "ann", "reason": "repaired"}
 
 
-def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any) -> list[Told]:
+def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any) -> list[Event]:
     """Build a 120 s run from t that moves one of 4 ranks of 8 GPUs. Its cutover ends 50 s after t."""
-    of = {
+    options = {
         "pause_ms": 1000.0,
         "outcome": "commit",
         "state": "done",
@@ -117,16 +130,20 @@ def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any)
         "notes": [],
         "relied_on": {f"attestation of {target}": "not_attested", f"freeze on {target}": "no"},
     }
-    plan |= {"standing": of["standing"], "handover": f"h-{run}", "cost": {"deferred_gpu_h": of["deferred"]}}
+    plan |= {
+        "standing": options["standing"],
+        "handover": f"h-{run}",
+        "cost": {"deferred_gpu_h": options["deferred"]},
+    }
     about = {"incident": incident, "run": run}
     resumed = {
-        "t_resume_unix_s": T0 + t + of.get("resumed_s", 50.0),
+        "t_resume_unix_s": T0 + t + options.get("resumed_s", 50.0),
         "digests": {"1": {"rng": "aa", "optimizer": "bb"}},
         "key_ids": {"1": f"k-{run}"},
     }
     cut = {
-        "cut_ms": of["pause_ms"],
-        "outcome": of["outcome"],
+        "cut_ms": options["pause_ms"],
+        "outcome": options["outcome"],
         "state_bytes": 4096,
         "handover": f"h-{run}",
         **resumed,
@@ -140,11 +157,11 @@ def swap(t: float, incident: str, node: str, run: str, target: str, **more: Any)
         ),
         (t + 40, "step", {**about, "step": "cut", "index": 7, "state": "started"}),
         (t + 50, "step", {**about, "step": "cut", "index": 7, "state": "done", "values": [cut]}),
-        (t + 120, "run", {**about, "plan": f"p-{run}", "node": node, "job": "lm", "state": of["state"]}),
+        (t + 120, "run", {**about, "plan": f"p-{run}", "node": node, "job": "lm", "state": options["state"]}),
     ]
 
 
-def story() -> list[Told]:
+def story() -> list[Event]:
     """Build 100 hours of three nodes, of which n1 fails repeatedly; n4 appears only in one finding."""
     dead = {"device": "node", "action": "recover_rank"}
     watch = [{"action": "watch", "cost": {"gpu_h": 36.0}}, {"action": "swap_now", "cost": {"gpu_h": 0.1}}]

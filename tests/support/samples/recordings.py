@@ -17,7 +17,7 @@ def facts() -> list[WatchedNode]:
     return [WatchedNode(name=n, rack=n[0], nvlink_domain=f"d-{n[0]}", gpus=2, spare=n == "w4") for n in NAMES]
 
 
-def sound() -> Iterator[Line]:
+def healthy() -> Iterator[Line]:
     """Yield a heartbeat every 5 s, probes of two peers and samples every 10 s, and a step every 4 s."""
     for second in range(END_S):
         for index, name in enumerate(NAMES):
@@ -42,7 +42,7 @@ def kmsg(at_s: float, node: str, text: str) -> Line:
 
 
 def records(change: Change, extra: list[Line]) -> Iterator[StreamRecord]:
-    lines = [changed for line in sound() for changed in change(line)] + extra
+    lines = [changed for line in healthy() for changed in change(line)] + extra
     boots: dict[str, str] = {}
     for seq, (at_s, node, kind, v) in enumerate(sorted(lines, key=lambda line: line[:2])):
         if kind == "beat":
@@ -73,8 +73,8 @@ def gone(nodes: set[str], begin_s: float, end_s: float = END_S, boot: str = "") 
 
 def dead(name: str, begin_s: float) -> Change:
     """Take the node down and stall its job."""
-    away, stands = gone({name}, begin_s), without({"progress"}, set(JOBS), begin_s)
-    return lambda line: (left for heard in away(line) for left in stands(heard))
+    away, stalled = gone({name}, begin_s), without({"progress"}, set(JOBS), begin_s)
+    return lambda line: (left for heard in away(line) for left in stalled(heard))
 
 
 def ahead(name: str, by_s: float) -> Change:

@@ -15,15 +15,15 @@ def incident(*evidence: dict[str, Any]) -> Incident:
 
 
 def idle(**more: Any) -> Node:
-    told: dict[str, Any] = {"cordoned": True, "cordon_owner": "gridctl", "resets": ["gpu", "reboot"]}
-    return node(status("n5", **{**told, **more}))
+    defaults: dict[str, Any] = {"cordoned": True, "cordon_owner": "gridctl", "resets": ["gpu", "reboot"]}
+    return node(status("n5", **{**defaults, **more}))
 
 
-WHICH = {"uuid": "GPU-1", "pci": "0000:2a:00.0"}
+GPU_IDENTITY = {"uuid": "GPU-1", "pci": "0000:2a:00.0"}
 
 
 def samples(**values: Any) -> dict[str, Sample]:
-    return {"gpu:1": Sample(NOW, {"temp_c": 40.0, "recovery_action": 1.0, "lost": 0, **values}, WHICH)}
+    return {"gpu:1": Sample(NOW, {"temp_c": 40.0, "recovery_action": 1.0, "lost": 0, **values}, GPU_IDENTITY)}
 
 
 def plan(

@@ -146,7 +146,7 @@ def entries(count: int, loss: float | None = 2.0, grad_norm: float | None = 1.0)
 
 
 @dataclass
-class World:
+class FakeFleet:
     """Answer effects from a script and track the state that a real fleet would have.
 
     `script` maps an operation ID to its agent's behaviour: "ok", "fail" (the effect failed), "refuse"
@@ -285,7 +285,7 @@ class World:
             kind == "step" and data["step"] == step and data["state"] == state for kind, data in self.journal
         ), op
 
-    def to_the_end(self) -> str:
+    def drive_to_end(self) -> str:
         """Drive the run to its end; an operator resumes or rolls back a crashed or held run."""
         for _ in range(8):
             if self.progress().ended:

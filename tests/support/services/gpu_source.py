@@ -17,7 +17,7 @@ BRISK = Timing(
 )
 
 
-class Heard:
+class Readings:
     """The readings of a source, in order."""
 
     def __init__(self, source: Gpus) -> None:
@@ -57,16 +57,16 @@ class Heard:
             await asyncio.sleep(0.01)
 
 
-def listen(make: Callable[[], Gpus], test: Callable[[Heard], Awaitable[None]]) -> None:
+def listen(make: Callable[[], Gpus], test: Callable[[Readings], Awaitable[None]]) -> None:
     """Runs a test with a source, and ends the source and all its processes."""
 
     async def run() -> None:
-        heard = Heard(make())
+        readings = Readings(make())
         try:
             async with asyncio.timeout(DEADLINE_S):
-                await test(heard)
+                await test(readings)
         finally:
             async with asyncio.timeout(DEADLINE_S):
-                await heard.end()
+                await readings.end()
 
     asyncio.run(run())

@@ -21,7 +21,7 @@ from support.fleets.agents import free_port
 PATIENCE_S = 60.0
 
 
-class World:
+class NotifierHarness:
     """A controller's home and journal, without its nodes."""
 
     def __init__(self, home: Path, config: str) -> None:
@@ -37,18 +37,24 @@ class World:
         self.state.append("incident", {**about, "state": state, "title": title, **more})
 
     def finding(self, severity: str) -> None:
-        said = {"type": "finding", "device": "gpu:1", "kind": "ecc", "severity": severity, "why": ["Xid 48"]}
-        self.state.append("finding", {"incident": "i-1", "node": "n1", **said})
+        details = {
+            "type": "finding",
+            "device": "gpu:1",
+            "kind": "ecc",
+            "severity": severity,
+            "why": ["Xid 48"],
+        }
+        self.state.append("finding", {"incident": "i-1", "node": "n1", **details})
 
     async def until(self, done: Callable[[], bool]) -> None:
         """Tick the notifier until `done` returns true."""
         end_s = time.monotonic() + PATIENCE_S
         while not done():
-            assert time.monotonic() < end_s, (self.notifier.retries, self.told())
+            assert time.monotonic() < end_s, (self.notifier.retries, self.deliveries())
             await self.notifier.tick()
             await asyncio.sleep(0.02)
 
-    def told(self) -> list[tuple[str, str, str]]:
+    def deliveries(self) -> list[tuple[str, str, str]]:
         records = journal.read(self.home.journal)
         return [(r.data["receiver"], r.data["event"], r.data["state"]) for r in records if r.kind == "notice"]
 
@@ -61,7 +67,7 @@ class Web:
     """A server that records requests, after first replying with the statuses in `answers`."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[str, Any, dict[str, str], bytes]] = []
+        self.received: list[tuple[str, Any, dict[str, str], bytes]] = []
         self.answers: list[int] = []
         self.port = free_port()
         self._runner: web.AppRunner | None = None
@@ -74,7 +80,7 @@ class Web:
         status = self.answers.pop(0) if self.answers else 202
         body = await request.read()
         if status < 300:
-            self.taken.append((request.path, json.loads(body), dict(request.headers), body))
+            self.received.append((request.path, json.loads(body), dict(request.headers), body))
         return web.Response(status=status, text="\x1b[31mno", headers={"Retry-After": "0"})
 
     async def start(self, context: ssl.SSLContext | None = None) -> None:
@@ -124,11 +130,11 @@ async def floods(writer: asyncio.StreamWriter, first: bytes) -> None:
             await writer.drain()
 
 
-Evil = Callable[[asyncio.StreamWriter, bytes], Coroutine[Any, Any, None]]
+Misbehaviour = Callable[[asyncio.StreamWriter, bytes], Coroutine[Any, Any, None]]
 
 
 @contextlib.asynccontextmanager
-async def evil(how: Evil, first: bytes) -> AsyncIterator[int]:
+async def misbehaving_server(how: Misbehaviour, first: bytes) -> AsyncIterator[int]:
     """Yield the port of a server that treats every connection with `how`."""
     busy: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 

@@ -12,33 +12,33 @@ from gridctl.model.runs import Incident, Run, StepRun, TimelineEntry
 from gridctl.tui.views.detail import Page
 from gridctl.tui.views.incident import TIMELINE_MAX, incident_lines
 from gridctl.tui.widgets.text import short
-from support.console.asked_world import NOBODY, AskedWorld
+from support.console.asked_world import NO_RESPONSE, FakeClientHarness
 from support.console.console_world import (
     FINDING,
+    FULL_UPDATE,
     HEALTH,
     HOSTILE,
     INCIDENT,
     NODES,
     T0,
-    WHOLE,
     play,
 )
 
 RUN = Run(id="r-1", plan="p-1", incident="i-1", node="n2", job="llm", who="ann", state="held", text="stuck",
           steps=[StepRun(name="cut", text="", state="failed", error="no answer")])  # fmt: skip
 ROW = IncidentRow(id="i-1", state="open", kind="ecc", node="n2", job="llm", title="ecc on n2")
-ASKS = "incident/i-1"
+QUERY_PATH = "incident/i-1"
 
 
-def opened(**known: object) -> AskedWorld:
-    world = AskedWorld(WHOLE, Live(t_unix_s=T0, runs=[RUN], incidents=[ROW]))
-    world.answers.known[ASKS] = known.get("incident", INCIDENT)
+def opened(**known: object) -> FakeClientHarness:
+    world = FakeClientHarness(FULL_UPDATE, Live(t_unix_s=T0, runs=[RUN], incidents=[ROW]))
+    world.answers.known[QUERY_PATH] = known.get("incident", INCIDENT)
     return world
 
 
 def test_all_sections_are_shown_in_order() -> None:
     text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0, runs=[RUN])))
-    said = (
+    expected = (
         "state:       OPEN", "severity:    FATAL", "acked by:    ann", "assigned to: bob", "90 s ago",
         "Recommended action", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
         "a close call", "  watch              3.1 GPU-h, 7.75 USD", "REFUSED: no spare for one GPU",
@@ -50,7 +50,7 @@ def test_all_sections_are_shown_in_order() -> None:
         "Timeline", "-- 1970-01-12 UTC --", "moment 0", "moment 1", "moment 2",
     )  # fmt: skip
     at = 0
-    for words in said:
+    for words in expected:
         at = text.find(words, at)
         assert at >= 0, (words, text)
 
@@ -142,14 +142,14 @@ def test_the_incident_is_queried_only_when_its_row_changes() -> None:
         for second in range(1, 5):
             world.lines.put(Live(t_unix_s=T0 + second, health=HEALTH, nodes=NODES))
             await world.until(pilot, lambda second=second: world.app.picture.t_unix_s == T0 + second)
-        assert world.answers.asked == [ASKS]
-        world.answers.known[ASKS] = Refused("unknown-incident", "there is no incident i-1")
+        assert world.answers.asked == [QUERY_PATH]
+        world.answers.known[QUERY_PATH] = Refused("unknown-incident", "there is no incident i-1")
         world.lines.put(Live(t_unix_s=T0 + 5, incidents=[replace(ROW, state="closed")]))
         await world.until(pilot, lambda: "STALE: there is no incident i-1" in world.page("incident"))
         assert "moment 2" in world.page("incident"), "the last answer stays"
         assert world.app.current_view.has_class("old")
-        assert world.answers.asked == [ASKS] * 2
-        world.answers.known[ASKS] = INCIDENT
+        assert world.answers.asked == [QUERY_PATH] * 2
+        world.answers.known[QUERY_PATH] = INCIDENT
         world.lines.put(Live(t_unix_s=T0 + 20))
         await world.until(pilot, lambda: "STALE" not in world.page("incident"))
         assert not world.app.current_view.has_class("old")
@@ -169,13 +169,13 @@ def test_without_a_controller_the_last_response_stays_and_shows_its_age() -> Non
         assert "moment 2" in world.page("incident")
         world.lines.put(Live(t_unix_s=T0 + 9, whole=True, health=HEALTH, nodes=NODES))
         await world.until(pilot, lambda: "STALE" not in world.page("incident"))
-        await world.until(pilot, lambda: world.answers.asked == [ASKS] * 2)
+        await world.until(pilot, lambda: world.answers.asked == [QUERY_PATH] * 2)
 
     play(world, test)
 
 
 def test_the_list_row_is_shown_while_the_controller_does_not_respond() -> None:
-    world = opened(incident=NOBODY)
+    world = opened(incident=NO_RESPONSE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("4", "enter")
@@ -186,7 +186,7 @@ def test_the_list_row_is_shown_while_the_controller_does_not_respond() -> None:
 
 
 def test_a_very_long_name_does_not_break_the_layout() -> None:
-    world = AskedWorld(WHOLE, Live(t_unix_s=T0, incidents=[
+    world = FakeClientHarness(FULL_UPDATE, Live(t_unix_s=T0, incidents=[
         IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)]))  # fmt: skip
 
     async def test(pilot: Pilot[None]) -> None:

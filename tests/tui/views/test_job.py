@@ -15,8 +15,8 @@ from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.job import merged_points
 from gridctl.tui.views.lists import ListView
-from support.console.asked_world import AskedWorld
-from support.console.console_world import HEALTH, HOSTILE, NODES, T0, WHOLE, play
+from support.console.asked_world import FakeClientHarness
+from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, play
 
 ROW = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, loss=2.5, step_s=0.25,
              nodes=["n1", "n2"])  # fmt: skip
@@ -30,8 +30,8 @@ STEP = StepRun(name="cut", text="", state="done", values=["no", CUT, {"cut_ms": 
 RUN = Run(id="r-1", plan="p-1", incident="i-1", node="n2", job="llm", who="ann", state="done", steps=[STEP])
 
 
-def world_with(row: JobRow = ROW) -> AskedWorld:
-    world = AskedWorld(replace(WHOLE, jobs=[row], runs=[RUN]))
+def world_with(row: JobRow = ROW) -> FakeClientHarness:
+    world = FakeClientHarness(replace(FULL_UPDATE, jobs=[row], runs=[RUN]))
     world.answers.known |= {"jobs": [JOB], "steps/llm": STEPS}
     return world
 
@@ -139,7 +139,7 @@ def test_ranks_are_queried_periodically_and_stay_when_the_query_fails() -> None:
 def test_a_job_name_is_escaped_in_the_node_filter() -> None:
     name = 'a"b.c/(d'
     nodes = [replace(NODES[0], ranks=[f"{name}/0"]), NODES[1]]
-    world = AskedWorld(
+    world = FakeClientHarness(
         Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=nodes, jobs=[replace(ROW, name=name)])
     )
 
@@ -155,7 +155,9 @@ def test_untrusted_text_does_not_break_the_job_page(size: tuple[int, int]) -> No
     row = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE],
                  missing=[HOSTILE])  # fmt: skip
     rank = replace(RANK, node=HOSTILE, state=HOSTILE)
-    world = AskedWorld(replace(WHOLE, jobs=[row], runs=[replace(RUN, id=HOSTILE, job=HOSTILE, text=HOSTILE)]))
+    world = FakeClientHarness(
+        replace(FULL_UPDATE, jobs=[row], runs=[replace(RUN, id=HOSTILE, job=HOSTILE, text=HOSTILE)])
+    )
     world.answers.known |= {"jobs": [replace(JOB, name=HOSTILE, ranks=[rank])], f"steps/{HOSTILE}": []}
 
     async def test(pilot: Pilot[None]) -> None:
@@ -180,7 +182,7 @@ def test_related_items_get_keys_until_the_keys_run_out() -> None:
     nodes = [replace(NODES[0], name=f"m{at:02}") for at in range(40)]
     nodes[33] = replace(nodes[33], verdict="faulty")
     row = replace(ROW, nodes=[node.name for node in nodes])
-    world = AskedWorld(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=nodes, jobs=[row]))
+    world = FakeClientHarness(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=nodes, jobs=[row]))
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("3", "enter", "o")

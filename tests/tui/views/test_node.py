@@ -12,7 +12,7 @@ from gridctl.assess.risk import Index, Part
 from gridctl.errors import Refused
 from gridctl.model.live import IncidentRow, Live, NodeRow
 from gridctl.tui.views.decision import ReportedFinding
-from support.console.asked_world import AskedWorld
+from support.console.asked_world import FakeClientHarness
 from support.console.console_world import CHOICE, FINDING, HEALTH, HOSTILE, INCIDENT, NODES, T0, play
 
 ROW = replace(NODES[1], power_w=[600, None], util_pct=[99, 0])
@@ -40,8 +40,8 @@ WHOLE = Live(
 )  # fmt: skip
 
 
-def asked(whole: Live = WHOLE) -> AskedWorld:
-    world = AskedWorld(whole)
+def asked(whole: Live = WHOLE) -> FakeClientHarness:
+    world = FakeClientHarness(whole)
     world.answers.known |= {"incident/i-1": INCIDENT, "risk/n2": RISK, "findings/n2": FOUND}
     return world
 

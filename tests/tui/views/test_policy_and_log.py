@@ -8,14 +8,14 @@ from gridctl.errors import ConfigError
 from gridctl.model.policy import Policy, XidOverride
 from gridctl.tui.views.log import LINES_MAX, LogView, Written, line_of
 from gridctl.tui.views.policy import SITE, rows
-from support.console.console_world import HOSTILE, WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, HOSTILE, ConsoleHarness, play
 
 
 def record(seq: int, kind: str = "audit", **data: object) -> Record:
     return Record(seq=seq, t_unix_s=1_000_000.0 + seq, kind=kind, actor="", data=dict(data), prev="", hash="")
 
 
-def log(world: World) -> LogView:
+def log(world: ConsoleHarness) -> LogView:
     view = world.app.views["log"]
     assert isinstance(view, LogView)
     return view
@@ -35,7 +35,7 @@ def test_site_overrides_come_first_and_are_marked() -> None:
 
 
 def test_the_policy_can_be_filtered_and_a_broken_file_is_reported() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("7", "slash")
@@ -58,7 +58,7 @@ def test_the_policy_can_be_filtered_and_a_broken_file_is_reported() -> None:
 
 
 def test_the_log_follows_new_records_and_reports_gaps() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("8")
@@ -90,7 +90,7 @@ def test_records_of_any_kind_and_version_can_be_shown() -> None:
 
 
 def test_untrusted_records_are_escaped() -> None:
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("8")

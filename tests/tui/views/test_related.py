@@ -12,8 +12,8 @@ def incident(name: str, node: str, state: str = "closed", **more: object) -> Inc
     return IncidentRow(id=name, state=state, kind="ecc", node=node, title="", **more)  # type: ignore[arg-type]
 
 
-def run(name: str, node: str, job: str, its: str) -> Run:
-    return Run(id=name, plan=f"p{name}", incident=its, node=node, job=job, who="ann", state="done")
+def run(name: str, node: str, job: str, item: str) -> Run:
+    return Run(id=name, plan=f"p{name}", incident=item, node=node, job=job, who="ann", state="done")
 
 
 PICTURE = Picture(
@@ -61,12 +61,12 @@ PICTURE = Picture(
 )
 def test_related(kind: str, name: str, expected: str) -> None:
     found = related(PICTURE, Subject(kind, name))
-    assert ", ".join(f"{its.kind} {its.name}" for its in found) == expected
+    assert ", ".join(f"{item.kind} {item.name}" for item in found) == expected
 
 
 def test_related_items_are_unique_and_exclude_the_subject() -> None:
-    for its in ("node n1", "node n2", "job c", "incident i1", "incident i2", "run r1"):
-        subject = Subject(*its.split())
+    for item in ("node n1", "node n2", "job c", "incident i1", "incident i2", "run r1"):
+        subject = Subject(*item.split())
         found = related(PICTURE, subject)
         assert subject not in found
         assert len(set(found)) == len(found)

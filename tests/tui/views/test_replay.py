@@ -20,7 +20,7 @@ from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback
 from gridctl.replay.player import SeekableReplay
 from gridctl.tui.data.replay import END_S, Player, parse_offset
-from support.console.console_world import WHOLE, World, play
+from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 ECC = Path(__file__).parents[3] / "recordings/ecc-storm.jsonl.gz"
 POLICY = detect_policy(Policy())
@@ -36,7 +36,7 @@ def _closed() -> Iterator[None]:
 OPEN: list[SeekableReplay] = []
 
 
-def story(path: Path = ECC) -> SeekableReplay:
+def open_replay(path: Path = ECC) -> SeekableReplay:
     OPEN.append(SeekableReplay(path, POLICY))
     return OPEN[-1]
 
@@ -62,10 +62,10 @@ def test_the_final_state_matches_the_replay_command() -> None:
     playback = Playback(POLICY, header.nodes, job_members(header.jobs))
     lines = [line for record in recording.records() for line in playback.feed(record)]
     recording.close()
-    told = story()
-    told.seek(END_S)
-    assert told.ended
-    found = told.picture()
+    replay = open_replay()
+    replay.seek(END_S)
+    assert replay.ended
+    found = replay.picture()
     verdicts = {line["node"]: line["kind"] for line in lines if line["type"] == "verdict"}
     assert {name: row.verdict for name, row in found.nodes.items()} == verdicts
     incidents = [(line["node"], line["kind"]) for line in lines if line["type"] == "incident"]
@@ -80,7 +80,7 @@ def test_the_final_state_matches_the_replay_command() -> None:
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.sampled_from([0.0, 1.0, 3.5, 8.4, 12.1, 20.0, 39.0, END_S]), min_size=1, max_size=5))
 def test_seeking_back_and_forth_equals_seeking_directly(moments: list[float]) -> None:
-    jumping, straight = story(), story()
+    jumping, straight = open_replay(), open_replay()
     for to_s in moments:
         jumping.seek(to_s)
     straight.seek(moments[-1])
@@ -89,13 +89,13 @@ def test_seeking_back_and_forth_equals_seeking_directly(moments: list[float]) ->
 
 
 def test_from_event_to_event() -> None:
-    told = story()
+    replay = open_replay()
     seen = []
-    while not told.ended:
-        told.seek_next_event()
-        seen.append(round(told.t_s, 1))
+    while not replay.ended:
+        replay.seek_next_event()
+        seen.append(round(replay.t_s, 1))
     assert seen[:3] == [3.3, 8.3, 10.3]
-    assert told.previous_event_s() == pytest.approx(12.3)
+    assert replay.previous_event_s() == pytest.approx(12.3)
 
 
 def damaged(tmp_path: Path, content: bytes) -> Path:
@@ -107,7 +107,7 @@ def damaged(tmp_path: Path, content: bytes) -> Path:
 @pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"{}\n", b'{"recording": "x"}\n', b"\x1f\x8bxx"])
 def test_an_invalid_recording_is_refused(tmp_path: Path, content: bytes) -> None:
     with pytest.raises(ConfigError, match=r"damaged\.jsonl is not a recording"):
-        story(damaged(tmp_path, content))
+        open_replay(damaged(tmp_path, content))
 
 
 def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
@@ -128,16 +128,16 @@ def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
         {"t": 1.0, "node": "n1", "kind": "new"},
     ]
     lines = [head, *(json.dumps(each).encode() for each in odd), *rest, rest[-1][:20]]
-    told = story(damaged(tmp_path, b"\n".join(lines)))
-    told.seek(END_S)
-    assert told.picture().nodes["n9"].state == "unreachable", "it has been silent for too long"
-    assert told.picture().nodes["n2"].verdict == "faulty"
+    replay = open_replay(damaged(tmp_path, b"\n".join(lines)))
+    replay.seek(END_S)
+    assert replay.picture().nodes["n9"].state == "unreachable", "it has been silent for too long"
+    assert replay.picture().nodes["n2"].verdict == "faulty"
 
 
 def test_playback_is_deterministic() -> None:
     def lines() -> list[object]:
         now_s = [0.0]
-        player = Player(story(), "x", clock=lambda: now_s[0])
+        player = Player(open_replay(), "x", clock=lambda: now_s[0])
         player.speed = 600
         found: list[object] = []
         for line in player.listen():
@@ -160,9 +160,9 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         orders.put(what)
         if what == "none":
             raise ConfigError("none is no recording")
-        return Player(story(), "ecc-storm")
+        return Player(open_replay(), "ecc-storm")
 
-    world = World(WHOLE)
+    world = ConsoleHarness(FULL_UPDATE)
     object.__setattr__(world.app.seat, "play", player)
 
     async def types(pilot: Pilot[None], text: str) -> None:
@@ -202,7 +202,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         assert "x10" in world.text("top")
         await types(pilot, ":live")
         for _ in range(2):  # the previous listener thread may consume one
-            world.lines.put(WHOLE)
+            world.lines.put(FULL_UPDATE)
         await world.until(pilot, lambda: "prod" in world.text("top"))
         assert set(world.app.picture.nodes) == {"n1", "n2", "n3"}
         assert world.app.picture.nodes["n3"].verdict == "blind", "nothing of the replay is left"

@@ -31,10 +31,10 @@ class Counted(Heat):
 
 class HeatApp(BareApp):
     def on_heat_moved(self, message: Heat.Moved) -> None:
-        self.told.append(("moved", message.node))
+        self.received.append(("moved", message.node))
 
     def on_heat_opened(self, message: Heat.Opened) -> None:
-        self.told.append(("opened", message.node))
+        self.received.append(("opened", message.node))
 
 
 Drive = Callable[[HeatApp, Counted, Pilot[None]], Awaitable[None]]
@@ -127,7 +127,7 @@ def test_hostile_names_and_every_size() -> None:
                 assert line.isprintable()
         show(heat, [])
         await pilot.pause()
-        assert app.told[-1] == ("moved", "")
+        assert app.received[-1] == ("moved", "")
         await pilot.press("G", "j", "h", "enter", "pageup")
         assert heat.lines(80, 5) == []
 
@@ -164,7 +164,7 @@ def test_the_cursor_goes_from_node_to_node() -> None:
             assert any(f">{node}" in line for line in screen(heat))
         await pilot.press("enter")
         await pilot.pause()
-        assert app.told[-1] == ("opened", "r2n01")
+        assert app.received[-1] == ("opened", "r2n01")
         await pilot.press("g")
         await pilot.pause()
         await pilot.click(heat, offset=(16, 2))

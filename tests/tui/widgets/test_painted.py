@@ -23,7 +23,7 @@ def painted(app: BareApp) -> list[Strip]:
     return app.screen._compositor.render_strips()
 
 
-async def same_when_painted_anew(app: BareApp, pilot: Pilot[None], act: str) -> None:
+async def assert_matches_repaint(app: BareApp, pilot: Pilot[None], act: str) -> None:
     await pilot.pause()
     kept = painted(app)
     app.widget.notify_style_update()
@@ -93,7 +93,7 @@ def run(widget: Any, act: Callable[[random.Random], Any], chance: random.Random)
                     await pilot.press(done)
                 else:
                     done = act(chance)
-                await same_when_painted_anew(app, pilot, done)
+                await assert_matches_repaint(app, pilot, done)
 
     asyncio.run(play())
 

@@ -25,7 +25,7 @@ def is_high(row: Row) -> bool:
     return row.risk is not None and row.risk >= HIGH
 
 
-def twin(rows: list[Row], by_risk: bool, descending: bool, only_high: bool) -> list[str]:
+def reference_order(rows: list[Row], by_risk: bool, descending: bool, only_high: bool) -> list[str]:
     rows = [row for row in rows if not only_high or is_high(row)]
     if not by_risk:
         return [row.name for row in rows]
@@ -46,17 +46,17 @@ def test_matches_sorting_from_scratch(
     order: Order[Row] = Order(lambda row: row.name)
     order.keep, order.descending = (is_high if only_high else None), descending
     order.value = (lambda row: row.risk) if by_risk else None
-    told: Order[Row] = Order(lambda row: row.name)
-    told.keep, told.value, told.descending = order.keep, order.value, order.descending
+    incremental: Order[Row] = Order(lambda row: row.name)
+    incremental.keep, incremental.value, incremental.descending = order.keep, order.value, order.descending
     before: list[Row] = []
     for rows in ticks:
         order.take(rows, None, held=False)
-        assert order.keys == twin(rows, by_risk, descending, only_high)
+        assert order.keys == reference_order(rows, by_risk, descending, only_high)
         assert order.at == {key: at for at, key in enumerate(order.keys)}
         # Passing the changed keys gives the same result, if the input order is stable.
         rows = sorted(rows, key=lambda row: row.name)
-        touched = told.take(rows, changes(before, rows), held=False)
-        assert told.keys == twin(rows, by_risk, descending, only_high)
+        touched = incremental.take(rows, changes(before, rows), held=False)
+        assert incremental.keys == reference_order(rows, by_risk, descending, only_high)
         assert touched >= changes(before, rows)
         before = rows
 
@@ -75,7 +75,7 @@ def test_held_rows_never_move(start: list[Row], ticks: list[list[Row]]) -> None:
         assert all(order.row(key).name == key for key in order.keys)
         keys = order.keys
     order.settle(held=False)
-    assert order.keys == twin(ticks[-1], True, False, False)
+    assert order.keys == reference_order(ticks[-1], True, False, False)
     assert not order.gone
 
 

@@ -32,13 +32,13 @@ class Counted(Table[Row]):
 
 class TableApp(BareApp):
     def on_table_moved(self, message: Table.Moved) -> None:
-        self.told.append(("moved", message.key))
+        self.received.append(("moved", message.key))
 
     def on_table_opened(self, message: Table.Opened) -> None:
-        self.told.append(("opened", message.key))
+        self.received.append(("opened", message.key))
 
     def on_table_marked(self, message: Table.Marked) -> None:
-        self.told.append(("marked", message.key))
+        self.received.append(("marked", message.key))
 
 
 def run(
@@ -176,8 +176,8 @@ def test_keys_move_the_cursor_and_it_stays_in_sight() -> None:
             assert sum(line.startswith(f"> {table.cursor}") for line in screen(table)) == 1
         await pilot.press("enter")
         await pilot.pause()
-        assert app.told[:2] == [("moved", "n000"), ("moved", "n001")]
-        assert app.told[-1] == ("opened", "n000")
+        assert app.received[:2] == [("moved", "n000"), ("moved", "n001")]
+        assert app.received[-1] == ("opened", "n000")
         await pilot.click(table, offset=(5, 3))
         assert table.cursor == "n002"
         with pytest.raises(KeyError):
@@ -196,7 +196,7 @@ def test_the_cursor_follows_its_row_and_survives_its_removal() -> None:
         assert table.cursor == table.order[0] == "n004"
         table.show([], ())
         await pilot.pause()
-        assert (table.cursor, app.told[-1]) == ("", ("moved", ""))
+        assert (table.cursor, app.received[-1]) == ("", ("moved", ""))
         await pilot.press("j", "k", "G", "space", "enter", "pagedown", "ctrl+@")
         assert table.counts == (0, 0)
 
@@ -213,7 +213,7 @@ def test_marks_and_ranges() -> None:
         table.unmark()
         await pilot.pause()
         assert not table.marked
-        assert app.told[-1][0] == "marked"
+        assert app.received[-1][0] == "marked"
         assert not any("*" in line for line in screen(table))
 
     run(drive, fleet(20))
@@ -256,7 +256,7 @@ def test_a_marked_row_that_is_gone_is_marked_no_longer() -> None:
         assert table.marked == set()
         assert table.order == ["n001", "n002", "n003", "n004"]
         await pilot.pause()
-        assert ("marked", "n000") in app.told
+        assert ("marked", "n000") in app.received
 
     run(drive, fleet(5))
 

@@ -9,7 +9,7 @@ import pytest
 
 from gridagent.environment import ALL, DIGESTS_MAX, carried_variables, count_withheld, variable_digests
 
-OWN = {
+HOST_SPECIFIC = {
     "HOSTNAME": "a", "HOME": "/root", "PWD": "/x", "SSH_AUTH_SOCK": "/s", "XDG_RUNTIME_DIR": "/r",
     "LANG": "C", "SLURM_JOB_ID": "7", "KUBERNETES_SERVICE_HOST": "10.0.0.1",
     "DB_PORT_5432_TCP_ADDR": "10.0.0.2", "PATH": "/b", "VIRTUAL_ENV": "/v", "CUDA_VISIBLE_DEVICES": "3",
@@ -18,7 +18,7 @@ OWN = {
     "https_proxy": "http://p", "INVOCATION_ID": "9", "_": "/usr/bin/env", "BASH_FUNC_module%%": "() { :; }",
 }  # fmt: skip
 #: Variables that may change a result, including ones easily mistaken for host-specific.
-WEIGHS = (
+RELEVANT = (
     "LOSS_SCALE", "OMP_NUM_THREADS", "MKL_CBWR", "NCCL_ALGO", "TORCH_LOGS", "CUBLAS_WORKSPACE_CONFIG",
     "PYTORCH_CUDA_ALLOC_CONF", "NVIDIA_TF32_OVERRIDE", "PYTHONHASHSEED", "LD_PRELOAD", "TEMP", "USE_CACHE",
     "DATA_DIRECTORY", "PROMPT_LENGTH", "HISTORY", "MASTER_WEIGHTS", "SLURM_ARRAY_TASK_ID", "WANDB_SWEEP_ID",
@@ -26,9 +26,12 @@ WEIGHS = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("name", WEIGHS)
+@pytest.mark.parametrize("name", RELEVANT)
 def test_a_relevant_variable_is_digested_and_a_changed_value_is_detected(name: str) -> None:
-    here, there = variable_digests({**OWN, name: "1"}), variable_digests({**OWN, name: "2"})
+    here, there = (
+        variable_digests({**HOST_SPECIFIC, name: "1"}),
+        variable_digests({**HOST_SPECIFIC, name: "2"}),
+    )
     assert here is not None
     assert there is not None
     assert here.keys() == there.keys() == {name}
@@ -36,16 +39,16 @@ def test_a_relevant_variable_is_digested_and_a_changed_value_is_detected(name: s
     assert variable_digests({name: "1", "HOME": "/y"}) == here
 
 
-@pytest.mark.parametrize("name", OWN)
+@pytest.mark.parametrize("name", HOST_SPECIFIC)
 def test_a_host_specific_variable_is_not_digested(name: str) -> None:
-    assert variable_digests({name: OWN[name]}) == {}
+    assert variable_digests({name: HOST_SPECIFIC[name]}) == {}
 
 
 SECRETS = {"MY_API_KEY": "hush-1", "HF_TOKEN": "hush-2", "DATABASE_URL": "postgres://u:hush-3@db/x"}
 
 
 def test_secrets_are_counted_but_not_digested() -> None:
-    environ = {**OWN, **SECRETS, "LOSS_SCALE": "0.7"}
+    environ = {**HOST_SPECIFIC, **SECRETS, "LOSS_SCALE": "0.7"}
     assert (variable_digests(environ) or {}).keys() == {"LOSS_SCALE"}
     assert count_withheld(environ) == len(SECRETS)
     assert count_withheld({"XAUTHORITY": "/x", "SSH_AUTH_SOCK": "/s"}) == 0, (

@@ -147,12 +147,12 @@ def test_a_rank_has_its_stacks_and_its_flight_recorder(tmp_path: Path, order: Ca
         asked = order(ranks=[rank, gone])
         outcome = gather(asked)
         process.communicate(b"")
-    found, told = unpacked(asked, outcome), notes(outcome)
+    found, reported = unpacked(asked, outcome), notes(outcome)
     stack = found[f"stacks/j-3-{process.pid}.txt"].decode()
     assert f"-- thread {process.pid}" in stack
     assert "wchan" in stack
-    assert "py-spy is not installed" in told[f"stacks/j-3-{process.pid}.txt"]
-    assert "No such" in told[f"stacks/j-4-{gone.pid}.txt"]
+    assert "py-spy is not installed" in reported[f"stacks/j-3-{process.pid}.txt"]
+    assert "No such" in reported[f"stacks/j-4-{gone.pid}.txt"]
     assert found[f"flight-recorder/j-3-{process.pid}-torch_fr_dump_temp_file"] == dump.read_bytes()
     assert f"flight-recorder/j-3-{process.pid}-torch_nccl_debug_info_temp_file" not in found, (
         "links are not followed"
@@ -197,10 +197,10 @@ def test_a_program_that_hangs_or_floods_is_killed_and_reported(
     program(tmp_path, "nvidia-bug-report.sh", "exec yes > $3")
     asked = order()
     outcome = gather(asked)
-    found, told = unpacked(asked, outcome), notes(outcome)
+    found, reported = unpacked(asked, outcome), notes(outcome)
     assert found["bmc-events.txt"] == b"begun\n"
-    assert "timed out after" in told["bmc-events.txt"]
-    assert "wrote more than 100000 bytes" in told["nvidia-bug-report.log"]
+    assert "timed out after" in reported["bmc-events.txt"]
+    assert "wrote more than 100000 bytes" in reported["nvidia-bug-report.log"]
     assert len(found["nvidia-bug-report.log"]) == 100_000
 
 
@@ -328,9 +328,9 @@ def test_the_readable_part_of_a_truncated_bug_report_is_kept(
     ],
 )
 def test_a_secret_is_redacted(text: str) -> None:
-    told = redacted_text(text.format(HIDDEN))
-    assert HIDDEN not in told
-    assert REDACTED in told
+    reported = redacted_text(text.format(HIDDEN))
+    assert HIDDEN not in reported
+    assert REDACTED in reported
 
 
 @pytest.mark.parametrize(

@@ -151,9 +151,9 @@ def test_an_unusable_home_is_an_error_and_not_a_crash(
     )
     more = {"join": [token.encode()], "exec": ["--job", "j", "--", "true"]}.get(command, [])
     assert cli.main([command, "--home", home, *more]) == cli.EXIT_FAILED
-    said = capsys.readouterr().err
-    assert said.startswith("gridagent: ")
-    assert "/dev/null" in said
+    stderr = capsys.readouterr().err
+    assert stderr.startswith("gridagent: ")
+    assert "/dev/null" in stderr
 
 
 def test_a_spare_without_an_agent_says_what_it_waits_for(tmp_path: Path) -> None:
@@ -161,10 +161,10 @@ def test_a_spare_without_an_agent_says_what_it_waits_for(tmp_path: Path) -> None
     command = [sys.executable, "-m", "gridagent", "park", "--home", str(tmp_path)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env={**os.environ}) as spare:
         assert spare.stderr is not None
-        said = spare.stderr.readline()
+        stderr = spare.stderr.readline()
         spare.kill()
-    assert "spare on node n1" in said
-    assert f"gridagent serve --home {tmp_path}" in said
+    assert "spare on node n1" in stderr
+    assert f"gridagent serve --home {tmp_path}" in stderr
 
 
 def test_a_relative_home_is_measured_as_sessions_see_it(

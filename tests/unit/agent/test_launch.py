@@ -148,9 +148,9 @@ def test_a_rank_of_a_dead_node_gets_its_own_place_from_another_ranks_launch(vari
             place = {"rank": rank, "local_rank": rank % per_node, "world_size": per_node * nodes}
             return {**place, "env": {name: str(value) for name, value in env.items()}}
 
-        dead, deputy = draw.sample(range(per_node * nodes), 2)
+        dead, donor = draw.sample(range(per_node * nodes), 2)
         reference = {"$launch": {"sha256": "x", "as": {"rank": dead, "local_rank": 0}}}
-        assert resolve(reference, {}, {"x": launch(deputy)}) == launch(dead)
+        assert resolve(reference, {}, {"x": launch(donor)}) == launch(dead)
 
 
 def dead_rank(*, recoverable=True):

@@ -32,15 +32,15 @@ def copies(step: int, kind: str = "plain", tier: str = "disk") -> list[Copy]:
     loss, flaw = "nan" if kind == "nan" else "1.0", "it is missing" * (kind == "damaged")
     shards = [Shard("j", ORDER, 0, step, rank, 2, float(step), loss=loss, step_s=1.0) for rank in (0, 1)]
     return [
-        Copy(its, f"{step}{its.rank}", tier, f"n{its.rank}", flaw)
-        for its in shards[: 1 if kind == "half" else 2]
+        Copy(item, f"{step}{item.rank}", tier, f"n{item.rank}", flaw)
+        for item in shards[: 1 if kind == "half" else 2]
     ]
 
 
 def left(found: list[Copy], marks: Marks, keep: int, *blind: str) -> list[Copy]:
     gone = {
-        (its.checkpoint, its.tier)
-        for its in removals(Catalog(assemble(found, marks), blind=list(blind)), keep)
+        (item.checkpoint, item.tier)
+        for item in removals(Catalog(assemble(found, marks), blind=list(blind)), keep)
     }
     return [copy for copy in found if (copy.shard.checkpoint, copy.tier) not in gone]
 
@@ -84,21 +84,21 @@ def test_retention_is_per_tier_and_removes_nothing_while_a_node_is_unreachable()
 
 
 def test_a_revoked_nodes_shard_is_trusted_only_if_seen_before_the_revocation() -> None:
-    marks, (its,) = Marks(), assemble(copies(1), Marks())
-    marks.take("checkpoint", {"path": its.id, "state": "written", "sha256": its.sha256})
+    marks, (item,) = Marks(), assemble(copies(1), Marks())
+    marks.take("checkpoint", {"path": item.id, "state": "written", "sha256": item.sha256})
     revoked = [replace(copy, revoked=copy.holder == "n1") for copy in (*copies(1), *copies(2))]
     assert [one.state for one in assemble(revoked, marks)] == ["written", "untrusted"]
     forged = replace(revoked[1], sha256="other")
     assert assemble([revoked[0], forged], marks)[0].state == "untrusted"
     assert assemble([*copies(1), forged], marks)[0].state == "written"
-    marks.tried[its.id] = ("rejected", "NaN")
+    marks.tried[item.id] = ("rejected", "NaN")
     assert may_retry(assemble(copies(1), marks)[0], marks)
     assert not may_retry(assemble([revoked[0], forged], marks)[0], marks)
 
 
 def test_a_name_means_one_checkpoint() -> None:
     catalog = Catalog(assemble([*copies(1), *copies(10)], Marks()))
-    assert [[its.step for its in named(catalog, name)] for name in ("j", "j@1", "j@10.0")] == [
+    assert [[item.step for item in named(catalog, name)] for name in ("j", "j@1", "j@10.0")] == [
         [10, 1],
         [1],
         [10],
@@ -112,7 +112,7 @@ def test_an_erasure_stripe_spans_the_racks() -> None:
     for name, order in node_settings(
         nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))
     ).items():
-        assert len({nodes[its.node].rack for its in order.stripe if its.node != name}) == 3
+        assert len({nodes[item.node].rack for item in order.stripe if item.node != name}) == 3
 
 
 @pytest.mark.parametrize(
@@ -132,14 +132,14 @@ def test_formulas_and_simulation_agree_with_the_oracles(
     assert (young_s(mtti, stall), daly_s(mtti, stall)) == pytest.approx((young, daly), abs=1e-3)
     found = advise(Conditions(mtti_s=mtti, stall_s=stall, restart_s=2), 4 * daly, random.Random(0).random)
     assert found[2].interval_s == pytest.approx(daly, rel=0.1)
-    for its in found:  # Daly's exact expectation
-        wall_s = mtti * math.exp(2 / mtti) * math.expm1((its.interval_s + stall) / mtti)
-        assert its.lost_share == pytest.approx(1 - its.interval_s / wall_s, rel=0.01)
+    for item in found:  # Daly's exact expectation
+        wall_s = mtti * math.exp(2 / mtti) * math.expm1((item.interval_s + stall) / mtti)
+        assert item.lost_share == pytest.approx(1 - item.interval_s / wall_s, rel=0.01)
 
 
 def test_no_interval_is_advised_that_the_disk_cannot_follow() -> None:
-    its = Conditions(mtti_s=3600, stall_s=0.01, write_s=60, spread=4, gpus=8, usd_per_gpu_h=2)
-    _, daly, best = advise(its, 0, random.Random(0).random)
+    item = Conditions(mtti_s=3600, stall_s=0.01, write_s=60, spread=4, gpus=8, usd_per_gpu_h=2)
+    _, daly, best = advise(item, 0, random.Random(0).random)
     assert (best.interval_s, best.usd_per_day) == (60, pytest.approx(best.lost_share * 24 * 16))
     assert daly.lost_share > 0.8
 
@@ -151,9 +151,9 @@ def test_no_interval_is_advised_that_the_disk_cannot_follow() -> None:
 def test_statistics(value: float, why: str) -> None:
     tensors = {"w": torch.full((3,), value), "bias": torch.zeros(1)}
     mask = Entry("m/mask", "buffers", torch.tensor(-math.inf))
-    found = vitals([mask, *(Entry(f"m/{name}", "parameters", its) for name, its in tensors.items())])
-    said = sanity_problem([found], 1.0, 1e-30, (1e-3, 1e3))
-    assert why in said if why else not said
+    found = vitals([mask, *(Entry(f"m/{name}", "parameters", item) for name, item in tensors.items())])
+    problem = sanity_problem([found], 1.0, 1e-30, (1e-3, 1e3))
+    assert why in problem if why else not problem
 
 
 @pytest.mark.parametrize("written", ["parameter", "moment"])

@@ -336,7 +336,7 @@ def entry(t_h: float, record: str, **data: Any) -> Entry:
     return Entry(t_unix_s=t_h * 3600, kind=record, data={**data, "t_unix_s": t_h * 3600})
 
 
-def told(t_h: float, node: str, kind: str) -> Entry:
+def finding_entry(t_h: float, node: str, kind: str) -> Entry:
     its = msgspec.to_builtins(finding(kind, node=node))
     return entry(t_h, "finding", **{**its, "key": ["x"], "incident": ""})
 
@@ -345,13 +345,13 @@ def test_the_record_counts_faults_repairs_and_what_followed_a_signal() -> None:
     journal = [
         entry(0, "finding", type="verdict", node="n1", kind="healthy"),
         entry(0, "finding", type="verdict", node="n2", kind="healthy"),
-        told(10, "n1", "row_remap_pending"),
-        told(12, "n1", "row_remap_pending"),  # the same signal still
+        finding_entry(10, "n1", "row_remap_pending"),
+        finding_entry(12, "n1", "row_remap_pending"),  # the same signal still
         entry(20, "decision", type="decision", node="n1", kind="row_remap_failure"),
         entry(20.5, "decision", type="decision", node="n1", kind="gpu_lost"),  # of the same fault
         entry(22, "decision", type="suppressed", node="n2", kind="gpu_lost"),
         entry(40, "audit", what="uncordon", node="n1"),
-        told(50, "n2", "row_remap_pending"),
+        finding_entry(50, "n2", "row_remap_pending"),
         entry(60, "decision", type="decision", node="n1", kind="gpu_lost"),
         entry(61, "finding", node=7, type="finding"),
         entry(62, "finding", node="n2", type="finding", severity=3),
@@ -405,7 +405,7 @@ def test_malformed_journal_records_are_tolerated(said: list[tuple[str, dict[str,
         record.live(name)
 
 
-def lives(seed: int, nodes: int, days: int) -> Iterator[Entry]:
+def synthetic_journal(seed: int, nodes: int, days: int) -> Iterator[Entry]:
     """A journal of a fleet that fails 30 times as often as published ones, its nodes unlike each other. A
     quarter of the memory faults is announced by a pending remap; nothing announces a lost GPU."""
     chance = random.Random(seed)
@@ -418,18 +418,18 @@ def lives(seed: int, nodes: int, days: int) -> Iterator[Entry]:
                     continue
                 t_h = 24 * day + chance.uniform(0, 22)
                 if kind == "row_remap_failure" and chance.random() < 0.25:
-                    yield told(t_h - chance.uniform(1, 23), f"n{i}", "row_remap_pending")
+                    yield finding_entry(t_h - chance.uniform(1, 23), f"n{i}", "row_remap_pending")
                 yield entry(t_h, "decision", type="decision", node=f"n{i}", kind=kind)
                 yield entry(t_h + 1, "audit", what="uncordon", node=f"n{i}")
             if chance.random() < 0.002:
-                yield told(24 * day + 1, f"n{i}", "row_remap_pending")
+                yield finding_entry(24 * day + 1, f"n{i}", "row_remap_pending")
                 yield entry(24 * day + 23, "finding", type="verdict", node=f"n{i}", kind="healthy")
     yield entry(24 * days, "finding", type="verdict", node="n0", kind="suspect")
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_forecasts_on_a_synthetic_fleet_have_skill_where_precursors_exist(seed: int) -> None:
-    outcomes = list(hindcast(lives(seed, 60, 90), KNOWN, {}))
+    outcomes = list(hindcast(synthetic_journal(seed, 60, 90), KNOWN, {}))
     found = {its.name: its for its in skills(outcomes)}
     assert found["gpu_memory"].events > 50
     assert found["gpu_memory"].verdict == "better than the base rate"
@@ -443,7 +443,7 @@ def test_forecasts_on_a_synthetic_fleet_have_skill_where_precursors_exist(seed: 
 
 def test_a_hindcast_knows_no_future_and_scores_each_class() -> None:
     journal = [entry(0, "finding", type="verdict", node=f"n{i}", kind="healthy") for i in range(20)]
-    journal += [told(30, "n3", "row_remap_pending")]
+    journal += [finding_entry(30, "n3", "row_remap_pending")]
     journal += [entry(55, "decision", type="decision", node="n3", kind="ecc_uncorrectable_dram")]
     journal += [entry(24 * 10, "finding", type="verdict", node="n1", kind="suspect")]
     outcomes = list(hindcast(journal, KNOWN, {}))

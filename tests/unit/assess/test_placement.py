@@ -22,9 +22,9 @@ from support.samples.runbook_world import fleet, node, plan_for, spare, status
 from support.samples.runbook_world import rank as rank_status
 
 
-def candidate(name: str, **told: Any) -> Candidate:
-    place = {"rack": "r1", **{key: told.pop(key) for key in Place.__struct_fields__ if key in told}}
-    return Candidate(place=Place(node=name, **place), **{"driver": "580", **told})
+def candidate(name: str, **fields: Any) -> Candidate:
+    place = {"rack": "r1", **{key: fields.pop(key) for key in Place.__struct_fields__ if key in fields}}
+    return Candidate(place=Place(node=name, **place), **{"driver": "580", **fields})
 
 
 SOURCE = candidate("n0", cooling_zone="z1", power_w=5000.0)
@@ -42,7 +42,7 @@ CANDIDATES = st.lists(
         p_24h=st.sampled_from([0.004, 0.04]),
         processes=st.integers(1, 3),
     ),
-    unique_by=lambda its: its.place.node,
+    unique_by=lambda item: item.place.node,
 )
 
 
@@ -61,7 +61,7 @@ def test_spares_are_ranked_best_first_each_with_its_drawback() -> None:
             candidate("n8", **known),
         ],
     )
-    assert [(its.node, its.behind) for its in ranked] == [
+    assert [(item.node, item.behind) for item in ranked] == [
         ("n8", ""),
         ("n7", "spare surplus +3"),
         ("n6", "repaired within 7 days"),
@@ -73,7 +73,7 @@ def test_spares_are_ranked_best_first_each_with_its_drawback() -> None:
     ]
 
 
-def slowly(one: Candidate, other: Candidate) -> int:
+def reference_order(one: Candidate, other: Candidate) -> int:
     """Compare two candidates criterion by criterion, as docs/placement.md describes."""
     for better in (
         lambda c: c.verdict == "healthy",
@@ -100,7 +100,9 @@ def test_the_ranking_matches_a_reference_for_any_input_order(
 ) -> None:
     ranked = rank(SOURCE, found)
     assert rank(SOURCE, chance.sample(found, len(found))) == ranked
-    assert [its.node for its in ranked] == [its.place.node for its in sorted(found, key=cmp_to_key(slowly))]
+    assert [item.node for item in ranked] == [
+        its.place.node for its in sorted(found, key=cmp_to_key(reference_order))
+    ]
 
 
 @given(st.lists(st.sampled_from(["r1", "r2", "r3"]), min_size=1, max_size=6), st.data())
@@ -164,5 +166,5 @@ def test_headroom_and_uplinks_worked_example() -> None:
 def test_every_node_is_measured_by_few_probes(racks: list[str]) -> None:
     nodes = [node(status(f"n{number}", rack=rack)) for number, rack in enumerate(racks)]
     found = [(one.name, other.name) for one, other in pairs(nodes)]
-    assert {one for one, _ in found} == {other for _, other in found} == {its.name for its in nodes}
+    assert {one for one, _ in found} == {other for _, other in found} == {item.name for item in nodes}
     assert len(found) <= len(nodes) + len(set(racks))

@@ -181,7 +181,7 @@ def test_a_new_node_gets_the_base_rate_labelled_as_such() -> None:
     assert found.p_1h == pytest.approx(found.p_24h / 24, rel=0.01)
     assert found.remaining_h == pytest.approx(24 / 0.0039, rel=0.02)
     assert found.p_24h_range[0] < found.p_24h < found.p_24h_range[1]
-    assert all(its.basis == BASE_RATE for its in found.classes)
+    assert all(item.basis == BASE_RATE for item in found.classes)
 
 
 def test_after_a_repair_the_public_repeat_rates_come_out() -> None:
@@ -223,9 +223,9 @@ def test_a_lemon_is_worse_than_its_fleet_and_a_long_quiet_node_better() -> None:
 def test_bus_loss_is_a_base_rate_whatever_is_seen(findings: list[Finding], fleet: FleetHistory) -> None:
     base = base_of(KNOWN, fleet)
     for name in ("gpu_lost", "silent_corruption", "software"):
-        its = next(c for c in forecast(base, findings).classes if c.name == name)
-        assert its.basis == BASE_RATE
-        assert its.p_24h == pytest.approx(its.base_24h, rel=1e-12)
+        item = next(c for c in forecast(base, findings).classes if c.name == name)
+        assert item.basis == BASE_RATE
+        assert item.p_24h == pytest.approx(item.base_24h, rel=1e-12)
 
 
 @given(st.sampled_from(sorted(KNOWN.signals)), st.integers(1, 8))
@@ -235,10 +235,10 @@ def test_a_signal_against_bayes_by_counting(kind: str, gpus: int) -> None:
     row = KNOWN.classes[signal.class_name]
     faults = 1e6 * -math.expm1(-BASE.per_node_h(row.name, gpus) * 24)
     with_both, with_signal = faults * row.coverage, (1e6 - faults) * signal.false_per_node_day
-    its = next(c for c in forecast(BASE, [finding(kind)], gpus=gpus).classes if c.name == row.name)
-    assert its.p_24h == pytest.approx(with_both / (with_both + with_signal), rel=1e-9)
-    assert kind in its.basis
-    assert ("guess" in its.basis) == ("guess" in (signal.basis, row.coverage_basis))
+    item = next(c for c in forecast(BASE, [finding(kind)], gpus=gpus).classes if c.name == row.name)
+    assert item.p_24h == pytest.approx(with_both / (with_both + with_signal), rel=1e-9)
+    assert kind in item.basis
+    assert ("guess" in item.basis) == ("guess" in (signal.basis, row.coverage_basis))
 
 
 def test_the_fleets_own_signal_history_replaces_the_default_figures() -> None:
@@ -264,7 +264,7 @@ def test_invariants_of_every_forecast(
         f.preempt_job and f.fault not in ("app", "config", "monitor") for f in findings
     )
     assert found.present == (found.remaining_h == 0) == found.basis.startswith(PRESENT)
-    survive = math.prod(1 - its.p_24h for its in found.classes)
+    survive = math.prod(1 - item.p_24h for item in found.classes)
     assert found.hazard.p(24) == pytest.approx(1 - survive, abs=1e-9)
     assert msgspec.json.decode(msgspec.json.encode(found), type=Forecast) == found
 
@@ -297,7 +297,7 @@ def test_index_worked_example() -> None:
         Known(faults_30d=2, repaired_h_ago=30.0),
         WEIGHTS,
     )
-    assert [(its.device, its.index) for its in found] == [
+    assert [(item.device, item.index) for item in found] == [
         ("node", round(100 * (1 - 0.5 * 0.85 * 0.85**2 * 0.75))),
         ("gpu:3", 50),
         ("nic:a/1", 15),
@@ -313,16 +313,16 @@ def test_index_worked_example() -> None:
 def test_invariants_of_every_index(
     some: list[Finding], more: list[Finding], known: Known, chance: Any
 ) -> None:
-    fewer = {its.device: its for its in indices(some, known, WEIGHTS)}
-    found = {its.device: its for its in indices([*some, *more], known, WEIGHTS)}
-    for device, its in found.items():
-        assert 0 <= its.index <= 100
-        assert its.index <= found["node"].index
-        assert its.index >= (fewer[device].index if device in fewer else 0)
-        assert its.index == round(100 * (1 - math.exp(math.fsum(math.log1p(-p.weight) for p in its.parts))))
+    fewer = {item.device: item for item in indices(some, known, WEIGHTS)}
+    found = {item.device: item for item in indices([*some, *more], known, WEIGHTS)}
+    for device, item in found.items():
+        assert 0 <= item.index <= 100
+        assert item.index <= found["node"].index
+        assert item.index >= (fewer[device].index if device in fewer else 0)
+        assert item.index == round(100 * (1 - math.exp(math.fsum(math.log1p(-p.weight) for p in item.parts))))
     shuffled = [*some, *more]
     chance.shuffle(shuffled)
-    assert {its.device: its for its in indices(shuffled, known, WEIGHTS)} == found
+    assert {item.device: item for item in indices(shuffled, known, WEIGHTS)} == found
 
 
 def test_a_finding_that_is_not_a_node_fault_is_listed_with_zero_weight() -> None:

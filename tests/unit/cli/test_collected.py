@@ -27,7 +27,7 @@ def packed(name: str = "kernel.log", content: bytes = CONTENT) -> bytes:
     return raw.getvalue()
 
 
-def told(data: bytes, content: bytes = CONTENT) -> Evidence:
+def declared(data: bytes, content: bytes = CONTENT) -> Evidence:
     item = EvidenceItem(name="kernel.log", bytes=len(content), sha256=hashlib.sha256(content).hexdigest())
     lacking = EvidenceItem(name="bmc-events.txt", note="ipmitool is not installed on this node")
     digest = hashlib.sha256(data).hexdigest()
@@ -46,7 +46,7 @@ def take(path: Path, about: Evidence, data: bytes) -> None:
 
 def test_a_matching_archive_is_stored(tmp_path: Path) -> None:
     data = packed()
-    take(tmp_path / "new" / "a.tar.gz", told(data), data)
+    take(tmp_path / "new" / "a.tar.gz", declared(data), data)
     assert (tmp_path / "new" / "a.tar.gz").read_bytes() == data
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["a.tar.gz"]
 
@@ -54,12 +54,12 @@ def test_a_matching_archive_is_stored(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("about", "data", "why"),
     [
-        (told(packed()), packed()[:-1], "but the node declared"),
-        (told(packed()), packed() + b"x", "more than the"),
-        (told(packed()), packed()[:-9] + b"123456789", "with digest"),
-        (told(packed(), b"other"), packed(), "differs from what the node declared"),
-        (told(packed("x")), packed("x"), "missing from the archive: kernel.log"),
-        (told(b"no archive"), b"no archive", "invalid archive"),
+        (declared(packed()), packed()[:-1], "but the node declared"),
+        (declared(packed()), packed() + b"x", "more than the"),
+        (declared(packed()), packed()[:-9] + b"123456789", "with digest"),
+        (declared(packed(), b"other"), packed(), "differs from what the node declared"),
+        (declared(packed("x")), packed("x"), "missing from the archive: kernel.log"),
+        (declared(b"no archive"), b"no archive", "invalid archive"),
     ],
 )
 def test_a_mismatching_archive_leaves_no_file(tmp_path: Path, about: Evidence, data: bytes, why: str) -> None:
@@ -74,7 +74,7 @@ def test_a_full_disk_leaves_no_partial_file(tmp_path: Path) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (len(data) - 1, limits[1]))
     try:
         with pytest.raises(OSError, match="File too large"):
-            take(tmp_path / "a.tar.gz", told(data), data)
+            take(tmp_path / "a.tar.gz", declared(data), data)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert list(tmp_path.iterdir()) == []
@@ -82,7 +82,7 @@ def test_a_full_disk_leaves_no_partial_file(tmp_path: Path) -> None:
 
 def test_two_may_fetch_one_archive_at_once(tmp_path: Path) -> None:
     data = packed()
-    both = [ArchiveFile(tmp_path / "a.tar.gz", told(data)) for _ in range(2)]
+    both = [ArchiveFile(tmp_path / "a.tar.gz", declared(data)) for _ in range(2)]
     for archive in both:
         archive.write(data)
     for archive in both:

@@ -20,8 +20,8 @@ def shown(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], nodes: Mapping[str, Node]
 ) -> dict[str, tuple[str, str]]:
     """Return the RANKS and WHY cells of each node."""
-    told: dict[Any, list[Any]] = {Node: list(nodes.values()), Job: jobs(nodes.values())}
-    controller = SimpleNamespace(view=lambda _, what: told[what])
+    by_type: dict[Any, list[Any]] = {Node: list(nodes.values()), Job: jobs(nodes.values())}
+    controller = SimpleNamespace(view=lambda _, what: by_type[what])
     monkeypatch.setattr(Console, "of", lambda _: SimpleNamespace(controller=controller))
     views.nodes(None, output=Format.csv)  # type: ignore[arg-type]
     return {
@@ -61,9 +61,9 @@ def test_a_process_presumed_dead_that_returns_is_marked(
 def test_a_dead_rank_is_shown_while_its_job_is_stalled(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stands = {"n1": {"ranks": [rank(0, state="standing")]}, "n3": {"ranks": [rank(2, state="standing")]}}
+    blocked = {"n1": {"ranks": [rank(0, state="standing")]}, "n3": {"ranks": [rank(2, state="standing")]}}
     lost = {"ranks": [rank(1, state="lost")], "cordoned": True, "cordon_reason": "dimm"}
-    found = shown(monkeypatch, capsys, fleet(**stands, n2=lost))
+    found = shown(monkeypatch, capsys, fleet(**blocked, n2=lost))
     assert found["n2"] == ("lm/1:died", "rank 1 of lm died; the job is stalled; dimm")
     assert found["n1"] == ("lm/0", "")
     assert shown(monkeypatch, capsys, fleet(n2=lost))["n2"] == ("", "dimm"), "no longer stalled"

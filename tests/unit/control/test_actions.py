@@ -21,7 +21,7 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.runbook.engine.events import Started
-from support.samples.runbook_world import World, fleet, plan_for
+from support.samples.runbook_world import FakeFleet, fleet, plan_for
 
 HOSTILE = "\x1b[2J\r\nok </script><img src=x onerror=1> [/red] | `x` \u202e\x00"
 
@@ -72,10 +72,10 @@ def refused(
     ledger: JournalState, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
 ) -> Refused:
     seq = ledger.seq
-    with pytest.raises(Refused) as told:
+    with pytest.raises(Refused) as result:
         apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value))
     assert ledger.seq == seq, "nothing was written"
-    return told.value
+    return result.value
 
 
 def test_every_verb_is_in_the_journal_and_in_the_incident(ledger: JournalState, tmp_path: Path) -> None:
@@ -111,8 +111,8 @@ def test_two_people_at_once_are_both_written(ledger: JournalState) -> None:
     found = do(ledger, "i1", "note", who="bob", reason="same words")
     assert found.acked_by == "bob"
     assert [note["who"] for note in found.notes] == ["ann", "bob"]
-    told = [moment.what for moment in found.timeline]
-    assert {"ann acknowledged it: why", "bob acknowledged it: why"} <= set(told)
+    result = [moment.what for moment in found.timeline]
+    assert {"ann acknowledged it: why", "bob acknowledged it: why"} <= set(result)
 
 
 def test_a_later_verdict_keeps_the_closing_time_of_an_automatically_closed_incident(
@@ -237,7 +237,7 @@ def test_an_incident_whose_run_has_not_ended_is_neither_closed_nor_merged(tmp_pa
     opened(ledger, plan.incident, plan.node)
     opened(ledger, "i2")
     ledger.append("plan", {"incident": plan.incident, "plan": msgspec.to_builtins(plan)})
-    world = World(plan)
+    world = FakeFleet(plan)
     world.drive(Started("ann"))
     for kind, data in world.journal[:4]:
         ledger.append(kind, data)

@@ -55,8 +55,8 @@ def test_a_truncated_response_is_no_response(tmp_path: Path) -> None:
 
 
 def test_events_stream_line_by_line_and_a_truncated_stream_raises(tmp_path: Path) -> None:
-    told = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in (LINE + LINE[:9], LINE[9:]))
-    with answering(Home.at(tmp_path), CHUNKED + told) as client:
+    chunks = b"".join(b"%x\r\n%s\r\n" % (len(part), part) for part in (LINE + LINE[:9], LINE[9:]))
+    with answering(Home.at(tmp_path), CHUNKED + chunks) as client:
         events = client.events()
         assert [next(events).seq, next(events).seq] == [1, 1]
         with pytest.raises(NoResponse, match="was cut off"):

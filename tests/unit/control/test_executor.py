@@ -15,7 +15,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine.events import Started
-from support.samples.runbook_world import JOB, NOW, World, fleet, plan_for, rank
+from support.samples.runbook_world import JOB, NOW, FakeFleet, fleet, plan_for, rank
 
 STEPS = Policy().watch_steps
 
@@ -37,9 +37,9 @@ def watched_for(bound_s: float) -> Plan:
     return msgspec.structs.replace(plan, steps=steps)
 
 
-def up_to_the_watch(plan: Plan) -> World:
+def up_to_the_watch(plan: Plan) -> FakeFleet:
     """Return a fake fleet whose journal ends just after the ranks have moved."""
-    world = World(plan)
+    world = FakeFleet(plan)
     world.drive(Started("ann"))
     watch = next(
         index for index, (_, data) in enumerate(world.journal) if data.get("step") == "watch"
@@ -54,26 +54,26 @@ def step(number: int, index: int) -> StreamRecord:
     return StreamRecord(seq=index + 1, boot="b", t_unix_s=NOW, node="n", kind="progress", v=v)
 
 
-def driven(plan: Plan, log: StepLog, look: Callable[[], Mapping[str, Node]]) -> list[dict[str, Any]]:
+def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> list[dict[str, Any]]:
     """The records of a watch, up to the first step after it."""
-    told: list[dict[str, Any]] = []
+    records: list[dict[str, Any]] = []
     before = up_to_the_watch(plan)
 
-    async def looked(names: set[str]) -> Mapping[str, Node]:
-        return look()
+    async def poll_now(names: set[str]) -> Mapping[str, Node]:
+        return poll()
 
     async def drive() -> None:
         stopped = asyncio.Event()
 
         def append(kind: str, data: dict[str, Any]) -> None:
-            told.append(data)
+            records.append(data)
             if data.get("state") in ("done", "held"):
                 stopped.set()
 
         ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append)
         lease = SimpleNamespace(fence=1, holder="h")
         world: Any = SimpleNamespace(
-            state=ledger, lease=lease, steps=log, policy=Policy(), poll_now=looked, agents=None
+            state=ledger, lease=lease, steps=log, policy=Policy(), poll_now=poll_now, agents=None
         )
         task = asyncio.create_task(Driver(world, "r1", plan, "ann").drive(Started("ann")))
         await stopped.wait()
@@ -81,7 +81,7 @@ def driven(plan: Plan, log: StepLog, look: Callable[[], Mapping[str, Node]]) -> 
         await asyncio.gather(task, return_exceptions=True)
 
     asyncio.run(drive())
-    return told
+    return records
 
 
 def test_a_watch_timeout_names_the_ranks_and_what_their_agents_report() -> None:
@@ -90,22 +90,22 @@ def test_a_watch_timeout_names_the_ranks_and_what_their_agents_report() -> None:
         for index in range(60, 60 + (STEPS if number == 0 else 2)):
             log.feed(step(number, index))
     n4 = {"spares": [], "ranks": [rank(1, session="spare", epoch=1, step=240)]}
-    told = driven(plan, log, lambda: fleet(n4=n4, n3={"ranks": []}))
-    failed = next(data for data in told if data.get("state") == "failed")
+    records = driven(plan, log, lambda: fleet(n4=n4, n3={"ranks": []}))
+    failed = next(data for data in records if data.get("state") == "failed")
     assert failed["code"] == "rank-silent"
     assert failed["text"] == (
         f"step watch: timed out after 1.5 s: rank 1 on n4: received 2 of {STEPS} steps,"
         f" its agent reports training, generation 1, step 240;"
         f" rank 2 on n3: received 0 of {STEPS} steps, its agent reports nothing about it"
     )
-    assert told[-1]["state"] == "held"
+    assert records[-1]["state"] == "held"
 
 
 def test_a_controller_paused_past_the_deadline_first_reads_pending_steps() -> None:
     plan, log = watched_for(0.2), Busy()
     slept: list[bool] = []
 
-    def look() -> Mapping[str, Node]:
+    def poll() -> Mapping[str, Node]:
         if not slept:
             slept.append(True)
             threading.Event().wait(1.5)  # blocks the process, like a stalled disk, a stopped machine
@@ -114,8 +114,8 @@ def test_a_controller_paused_past_the_deadline_first_reads_pending_steps() -> No
                     asyncio.get_running_loop().call_later(0.05, log.feed, step(number, index))
         return fleet()
 
-    told = driven(plan, log, look)
-    assert [(data["step"], data["state"]) for data in told if "step" in data][:2] == [
+    records = driven(plan, log, poll)
+    assert [(data["step"], data["state"]) for data in records if "step" in data][:2] == [
         ("watch", "started"),
         ("watch", "done"),
     ]

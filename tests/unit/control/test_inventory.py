@@ -22,8 +22,8 @@ def home(tmp_path: Path) -> Home:
 
 
 def node(**more: Any) -> Node:
-    its = status("n1", gpus=8, gpu_model="H100", **more)
-    return Node(name="n1", url=its.url, rack="r1", reachable=True, status=its)
+    item = status("n1", gpus=8, gpu_model="H100", **more)
+    return Node(name="n1", url=item.url, rack="r1", reachable=True, status=item)
 
 
 def facts(home: Home) -> list[dict[str, Any]]:
@@ -63,7 +63,7 @@ def test_facts_are_written_once_and_when_they_change(home: Home) -> None:
     ]
     journal_facts(ledger, devices, [node(spares=[spare()], driver="560")])
     journal_facts(ledger, devices, [node(spares=[spare(state="taken")], driver="560", now_unix_s=5.0)])
-    assert [(its["driver"], its["spare"], its["jobs"]) for its in facts(home)[1:]] == [
+    assert [(item["driver"], item["spare"], item["jobs"]) for item in facts(home)[1:]] == [
         ("560", True, {}),
         ("560", False, {}),
     ]
@@ -82,7 +82,7 @@ def test_a_large_fleet_takes_several_ticks(home: Home) -> None:
     journal_facts(ledger, devices, nodes)
     assert len(facts(home)) == WRITES_PER_TICK
     journal_facts(ledger, devices, nodes)
-    assert {its["node"] for its in facts(home)} == {its.name for its in nodes}
+    assert {item["node"] for item in facts(home)} == {its.name for its in nodes}
 
 
 def test_device_identity_is_kept_between_reports(home: Home) -> None:

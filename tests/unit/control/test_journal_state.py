@@ -18,7 +18,7 @@ from gridctl.model.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.fleet import Sample
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine.events import Started
-from support.samples.runbook_world import World, fleet, plan_for
+from support.samples.runbook_world import FakeFleet, fleet, plan_for
 
 PLAN = plan_for(fleet())
 
@@ -34,7 +34,7 @@ def filled(home: Home, records: int = 10**9) -> JournalState:
     about = {"incident": "i1", "state": "open", "kind": "manual", "node": "n2", "job": "lm", "title": "t"}
     ledger.append("incident", about)
     ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(PLAN)})
-    world = World(PLAN)
+    world = FakeFleet(PLAN)
     world.drive(Started("ann"))
     for kind, data in world.journal[:records]:
         ledger.append(kind, data)
@@ -185,7 +185,7 @@ def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything
 
 
 def test_events_stream_from_any_position_and_follow_new_records(home: Home) -> None:
-    async def told() -> list[int]:
+    async def streamed() -> list[int]:
         ledger = filled(home, 3)
         seen: list[int] = []
 
@@ -202,7 +202,7 @@ def test_events_stream_from_any_position_and_follow_new_records(home: Home) -> N
         ledger.close()
         return seen
 
-    assert asyncio.run(told()) == [3, 4, 5, 6]
+    assert asyncio.run(streamed()) == [3, 4, 5, 6]
 
 
 def test_the_newest_steps_are_kept_per_generation() -> None:
@@ -257,15 +257,15 @@ def test_a_home_follows_the_environment(tmp_path: Path) -> None:
 def test_the_newest_sample_of_each_device_is_kept_and_a_node_cannot_fill_the_memory() -> None:
     log = DeviceLog()
 
-    def tell(t_unix_s: float, device: object, values: object, kind: str = "sample") -> None:
+    def feed(t_unix_s: float, device: object, values: object, kind: str = "sample") -> None:
         v = {"device": device, "v": values}
         log.feed(StreamRecord(seq=1, boot="b", t_unix_s=t_unix_s, node="n1", kind=kind, v=v))
 
-    tell(1.0, "gpu:0", {"lost": 0})
-    tell(2.0, "gpu:0", {"lost": 1})
-    tell(3.0, "gpu:0", {"lost": 2}, kind="log")
-    tell(3.0, ["gpu:0"], {})
-    tell(3.0, "gpu:1", None)
+    feed(1.0, "gpu:0", {"lost": 0})
+    feed(2.0, "gpu:0", {"lost": 1})
+    feed(3.0, "gpu:0", {"lost": 2}, kind="log")
+    feed(3.0, ["gpu:0"], {})
+    feed(3.0, "gpu:1", None)
     assert log.samples_for("n1") == {"gpu:0": Sample(2.0, {"lost": 1})}
     assert log.samples_for("n2") == {}
     card = {"device": "gpu:0", "pci": "0000:1a:00.0", "v": {}}
@@ -278,6 +278,6 @@ def test_the_newest_sample_of_each_device_is_kept_and_a_node_cannot_fill_the_mem
         log.feed(StreamRecord(seq=1, boot="b", t_unix_s=3.0, node="n1", kind="sample", v=v))
         assert log.samples_for("n1")["gpu:0"].about == {"pci": "0000:1a:00.0", **about}
     for number in range(2 * DEVICES_MAX):
-        tell(4.0, f"x:{number}", {})
-    tell(5.0, "gpu:0", {"lost": 0})
+        feed(4.0, f"x:{number}", {})
+    feed(5.0, "gpu:0", {"lost": 0})
     assert (len(log.samples_for("n1")), log.samples_for("n1")["gpu:0"].t_unix_s) == (DEVICES_MAX, 5.0)

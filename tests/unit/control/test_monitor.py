@@ -59,17 +59,17 @@ def test_setting_the_clock_neither_causes_nor_hides_a_silent_node(
             )
             watching.tick()
 
-    def told() -> list[str]:
+    def reported() -> list[str]:
         return [str(record.data["kind"]) for record in read(tmp_path / "journal")]
 
     beats(30)
     clock.wall_s += set_by_s
     watching.tick()
     beats(30)
-    assert "blind" not in told()
+    assert "blind" not in reported()
     clock.pass_(60.0)
     watching.tick()
-    assert "blind" in told()
+    assert "blind" in reported()
     ledger.close()
 
 
@@ -87,13 +87,13 @@ def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs(
         nonlocal seen
         clock.pass_(1.0)
         seen += 1
-        told: list[tuple[str, dict[str, object]]] = [
+        reported: list[tuple[str, dict[str, object]]] = [
             ("beat", {"boot": "b", "seq": seen}),
             ("sample", {"device": "gpu:0", "v": {"util_pct": 100, "temp_c": 60}}),
         ]
         if step:
-            told.append(("progress", {"job": "lm", "rank": 0, "step": step, "loss": 2.0, "step_s": 1.0}))
-        for kind, v in told:
+            reported.append(("progress", {"job": "lm", "rank": 0, "step": step, "loss": 2.0, "step_s": 1.0}))
+        for kind, v in reported:
             watching.feed(StreamRecord(seq=seen, boot="b", t_unix_s=clock.wall_s, node="n1", kind=kind, v=v))
         watching.tick()
 
@@ -139,15 +139,15 @@ class Watching:
 
     def see(self, *ranks: list[RankStatus], silent: str = "", unreachable: str = "") -> None:
         """Give n1 the first ranks, n2 the next, and so on. The `silent` node has not reported yet."""
-        told = [
-            node(status(name, ranks=its), reachable=name != unreachable)
-            for name, its in ((f"n{i}", its) for i, its in enumerate(ranks, 1))
+        reported = [
+            node(status(name, ranks=item), reachable=name != unreachable)
+            for name, item in ((f"n{i}", its) for i, its in enumerate(ranks, 1))
         ]
 
         async def change() -> None:
             self.monitor.nodes_changed(
-                msgspec.structs.replace(its, status=None, reachable=False) if its.name == silent else its
-                for its in told
+                msgspec.structs.replace(item, status=None, reachable=False) if item.name == silent else item
+                for item in reported
             )
             await asyncio.sleep(0)
 
@@ -162,7 +162,7 @@ class Watching:
         self.ledger.close()
 
 
-def stood(job: str, number: int, **more: Any) -> RankStatus:
+def stalled_rank(job: str, number: int, **more: Any) -> RankStatus:
     return rank(number, job=job, world_size=2, session=f"{job}{number}", **{"state": "standing", **more})
 
 
@@ -174,13 +174,13 @@ def watching(tmp_path: Path) -> Iterator[Watching]:
 
 
 def test_a_death_in_another_job_is_an_incident_of_its_own(watching: Watching) -> None:
-    a, b = stood("a", 1, state="lost"), stood("b", 1, state="lost")
-    watching.see([stood("a", 0)], [a, stood("b", 0)])
-    watching.see([stood("a", 0), stood("b", 0)], [a, b])
+    a, b = stalled_rank("a", 1, state="lost"), stalled_rank("b", 1, state="lost")
+    watching.see([stalled_rank("a", 0)], [a, stalled_rank("b", 0)])
+    watching.see([stalled_rank("a", 0), stalled_rank("b", 0)], [a, b])
     assert watching.incidents() == [("n2", "a", "open"), ("n2", "b", "open")]
     assert [decision.job for decision in watching.proposed] == ["a", "b"]
     first, second = watching.ledger.incidents.all()
-    assert [[found["job"] for found in its.findings] for its in (first, second)] == [["a"], ["b"]]
+    assert [[found["job"] for found in item.findings] for item in (first, second)] == [["a"], ["b"]]
 
 
 def test_two_ranks_that_die_on_one_node_are_both_reported(watching: Watching) -> None:
@@ -198,8 +198,8 @@ def test_two_ranks_that_die_on_one_node_are_both_reported(watching: Watching) ->
 @pytest.mark.parametrize(
     ("later", "why"),
     [
-        ([stood("a", 0, epoch=1, state="training"), rank(1, job="a", world_size=2, epoch=1)], RESUMED),
-        ([stood("a", 0, state="lost"), stood("a", 1, state="lost")], ENDED),
+        ([stalled_rank("a", 0, epoch=1, state="training"), rank(1, job="a", world_size=2, epoch=1)], RESUMED),
+        ([stalled_rank("a", 0, state="lost"), stalled_rank("a", 1, state="lost")], ENDED),
         ([], ENDED),
     ],
 )
@@ -208,7 +208,7 @@ def test_the_incident_of_a_death_closes_with_its_reason(
     tmp_path: Path, later: list[RankStatus], why: str, *, restarted: bool
 ) -> None:
     watching = Watching(tmp_path)
-    watching.see([stood("a", 0)], [stood("a", 1, state="lost")])
+    watching.see([stalled_rank("a", 0)], [stalled_rank("a", 1, state="lost")])
     if restarted:
         watching.close()
         watching = Watching(tmp_path)
@@ -221,13 +221,13 @@ def test_the_incident_of_a_death_closes_with_its_reason(
 
 
 def test_a_run_that_has_not_ended_closes_its_own_incident(watching: Watching) -> None:
-    watching.see([stood("lm", 0)], [stood("lm", 1, state="lost")])
+    watching.see([stalled_rank("lm", 0)], [stalled_rank("lm", 1, state="lost")])
     (incident,) = watching.ledger.incidents.all()
     plan = msgspec.structs.replace(plan_for(fleet()), incident=incident.id)
     watching.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
     run = {"incident": incident.id, "run": "r1", "plan": "p1", "node": "n2", "job": "lm"}
     watching.ledger.append("run", {**run, "state": "running"})
-    on = [stood("lm", 0, epoch=1, state="training"), rank(1, world_size=2, epoch=1)]
+    on = [stalled_rank("lm", 0, epoch=1, state="training"), rank(1, world_size=2, epoch=1)]
     watching.see(on[:1], on[1:])
     assert watching.incidents() == [("n2", "lm", "open")]
     watching.ledger.append("run", {**run, "state": "failed"})
@@ -240,7 +240,7 @@ def test_a_second_death_at_the_same_step_needs_an_operator_even_after_a_restart(
     tmp_path: Path, *, restarted: bool
 ) -> None:
     watching = Watching(tmp_path)
-    watching.see([stood("a", 0)], [stood("a", 1, state="lost")])
+    watching.see([stalled_rank("a", 0)], [stalled_rank("a", 1, state="lost")])
     assert len(watching.proposed) == 1
     if restarted:
         watching.close()
@@ -248,10 +248,10 @@ def test_a_second_death_at_the_same_step_needs_an_operator_even_after_a_restart(
         watching.see([], [], silent="n1")
 
     def new(state: str) -> RankStatus:
-        return msgspec.structs.replace(stood("a", 1, epoch=1, state=state), session="a1.new")
+        return msgspec.structs.replace(stalled_rank("a", 1, epoch=1, state=state), session="a1.new")
 
-    watching.see([stood("a", 0, epoch=1, state="training")], [new("training")])
-    watching.see([stood("a", 0, epoch=1)], [new("lost")])
+    watching.see([stalled_rank("a", 0, epoch=1, state="training")], [new("training")])
+    watching.see([stalled_rank("a", 0, epoch=1)], [new("lost")])
     assert len(watching.proposed) == (0 if restarted else 1), "nothing is decided about it"
     incident = watching.ledger.incidents.all()[-1]
     assert incident.state == "open"
@@ -262,7 +262,7 @@ def test_a_second_death_at_the_same_step_needs_an_operator_even_after_a_restart(
 def test_an_unhandled_death_is_decided_by_the_next_controller(tmp_path: Path) -> None:
     for _ in range(2):
         watching = Watching(tmp_path)
-        watching.see([stood("a", 0)], [stood("a", 1, state="lost")])
+        watching.see([stalled_rank("a", 0)], [stalled_rank("a", 1, state="lost")])
         assert len(watching.proposed) == 1
         assert watching.incidents() == [("n2", "a", "open")]
         assert [moment.kind for moment in watching.ledger.incidents.all()[0].timeline] == [
@@ -275,8 +275,8 @@ def test_an_unhandled_death_is_decided_by_the_next_controller(tmp_path: Path) ->
 
 def moved(node_of_rank_1: str, state: str, epoch: int) -> list[list[RankStatus]]:
     """Job a has two ranks; the second one moves to another node in generation 1."""
-    new = msgspec.structs.replace(stood("a", 1, epoch=epoch, state=state), session=f"a1.{epoch}")
-    first = stood("a", 0, epoch=epoch, state="standing" if state == "lost" else state)
+    new = msgspec.structs.replace(stalled_rank("a", 1, epoch=epoch, state=state), session=f"a1.{epoch}")
+    first = stalled_rank("a", 0, epoch=epoch, state="standing" if state == "lost" else state)
     return [[first], [], [new]] if node_of_rank_1 == "n3" else [[first], [new], []]
 
 
@@ -293,13 +293,13 @@ def test_the_incident_of_a_death_closes_once_its_rank_has_a_new_process_which_di
 
 
 def test_a_silent_rank_incident_becomes_rank_died_once_the_death_is_known(watching: Watching) -> None:
-    ranks = [[stood("a", 0)], [stood("a", 1)]]
+    ranks = [[stalled_rank("a", 0)], [stalled_rank("a", 1)]]
     watching.see(*ranks)
     watching.see(*ranks, unreachable="n2")
     assert [(i.kind, i.title) for i in watching.ledger.incidents.all()] == [
         ("rank_silent", "rank_silent on n2")
     ]
-    watching.see([stood("a", 0)], [stood("a", 1, state="lost")])
+    watching.see([stalled_rank("a", 0)], [stalled_rank("a", 1, state="lost")])
     (incident,) = watching.ledger.incidents.all()
     assert (incident.kind, incident.title, incident.state) == ("rank_died", "rank_died on n2", "open")
     assert "incident open: rank_died on n2" in [moment.what for moment in incident.timeline]

@@ -23,7 +23,7 @@ from gridctl.model.runs import Run
 from gridctl.runbook.engine.gates import with_digest
 from support.samples.runbook_world import fleet, plan_for, rank
 
-STANDS = {
+STALLED = {
     "n1": {"ranks": [rank(0, state="standing", ward=2)]},
     "n2": {"ranks": [rank(1, state="lost", mark="50 aa"), rank(0, job="other", world_size=1, session="o")]},
     "n3": {"ranks": [rank(2, state="standing", ward=1)]},
@@ -32,7 +32,7 @@ OPENED = {"incident": "i1", "state": "open", "kind": "rank_died", "title": "t", 
 RUN = {"incident": "i1", "run": "r1", "plan": "p1", "node": "n2", "job": "lm"}
 
 
-class Seat:
+class FakeController:
     """A fake controller that journals real plans and records what is applied or resumed."""
 
     def __init__(self, folder: Path) -> None:
@@ -55,7 +55,7 @@ class Seat:
 
     async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
         self.asked.append(request)
-        made = plan_for(fleet(**STANDS), self.policy, job=request.job)
+        made = plan_for(fleet(**STALLED), self.policy, job=request.job)
         name = f"p{len(self.state.plans) + 1}"
         changes = {"blockers": self.blockers, "standing": self.stands}
         made = with_digest(msgspec.structs.replace(made, who=PROPOSER, id=name, **changes))
@@ -79,7 +79,7 @@ class Seat:
     def propose(self) -> bool:
         (decision,) = [
             out
-            for out in StalledJobs().update(jobs(fleet(**STANDS).values()), 1.0)
+            for out in StalledJobs().update(jobs(fleet(**STALLED).values()), 1.0)
             if isinstance(out, Decision)
         ]
         return asyncio.run(self.autopilot.propose(self.state.incident("i1"), decision))
@@ -95,25 +95,25 @@ class Seat:
         self.state.append("step", {**RUN, "step": "engage", "index": 1, "state": "started"})
         self.autopilot = Autopilot(self, self.assessor, self)
 
-    def take_up(self) -> None:
+    def resume_interrupted(self) -> None:
         asyncio.run(self.autopilot.resume_interrupted())
 
 
 @pytest.fixture
-def seat(tmp_path: Path) -> Iterator[Seat]:
-    made = Seat(tmp_path)
+def seat(tmp_path: Path) -> Iterator[FakeController]:
+    made = FakeController(tmp_path)
     yield made
     made.state.close()
 
 
-def test_the_plan_is_for_the_stalled_job_even_if_another_shares_the_node(seat: Seat) -> None:
+def test_the_plan_is_for_the_stalled_job_even_if_another_shares_the_node(seat: FakeController) -> None:
     assert seat.propose()
     assert [(request.node, request.job) for request in seat.asked] == [("n2", "lm")]
     assert seat.applied == ["p1"]
     assert seat.notes() == []
 
 
-def test_a_non_automatic_action_is_planned_and_reported_once(seat: Seat) -> None:
+def test_a_non_automatic_action_is_planned_and_reported_once(seat: FakeController) -> None:
     seat.automatic = False
     assert seat.propose()
     assert (len(seat.asked), seat.applied) == (1, [])
@@ -125,7 +125,7 @@ def test_a_non_automatic_action_is_planned_and_reported_once(seat: Seat) -> None
     assert len(seat.notes()) == 1
 
 
-def test_without_auto_only_a_plan_is_made(seat: Seat) -> None:
+def test_without_auto_only_a_plan_is_made(seat: FakeController) -> None:
     seat.policy, seat.automatic = Policy(plan_expiry_s=1e12), False
     assert seat.propose()
     assert (len(seat.asked), seat.applied, seat.notes()) == (1, [], [])
@@ -144,7 +144,7 @@ def test_without_auto_only_a_plan_is_made(seat: Seat) -> None:
     ],
 )
 def test_only_proven_bit_identical_plans_are_applied_automatically(
-    seat: Seat, code: str, *, stands: bool, acts: bool
+    seat: FakeController, code: str, *, stands: bool, acts: bool
 ) -> None:
     seat.blockers = [Blocker(code=code, text="this and that", fatal=False)]
     seat.stands = stands
@@ -157,7 +157,7 @@ def test_only_proven_bit_identical_plans_are_applied_automatically(
 
 @pytest.mark.parametrize(("codes", "asked", "applied"), [(["busy"], 1, "p1"), (["stale-plan"], 2, "p2")])
 def test_a_refused_plan_is_retried_and_a_stale_one_is_replaced(
-    seat: Seat, codes: list[str], asked: int, applied: str
+    seat: FakeController, codes: list[str], asked: int, applied: str
 ) -> None:
     seat.refuse = codes
     assert not seat.propose()
@@ -165,20 +165,20 @@ def test_a_refused_plan_is_retried_and_a_stale_one_is_replaced(
     assert (len(seat.asked), seat.applied) == (asked, [applied])
 
 
-def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(seat: Seat) -> None:
+def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(seat: FakeController) -> None:
     seat.interrupted(POLICY)
-    seat.take_up()
+    seat.resume_interrupted()
     ((run, gate),) = seat.resumed
     assert (run, gate.who, gate.reason) == ("r1", POLICY, "the controller that was executing run r1 exited")
     seat.state.driven.clear()  # interrupted again, for example by a lost lease
-    seat.take_up()
+    seat.resume_interrupted()
     assert len(seat.resumed) == 1
 
 
-def test_a_run_that_a_person_began_waits_and_says_so_once(seat: Seat) -> None:
+def test_a_run_that_a_person_began_waits_and_says_so_once(seat: FakeController) -> None:
     seat.interrupted("ann")
     for _ in range(2):
-        seat.take_up()
+        seat.resume_interrupted()
         seat.autopilot = Autopilot(seat, seat.assessor, seat)
     assert seat.resumed == []
     (note,) = seat.notes()
@@ -190,28 +190,28 @@ def test_a_run_that_a_person_began_waits_and_says_so_once(seat: Seat) -> None:
 def test_a_run_in_which_an_operator_intervened_is_not_resumed_automatically(
     tmp_path: Path, what: str
 ) -> None:
-    seat = Seat(tmp_path)
+    seat = FakeController(tmp_path)
     seat.interrupted(POLICY)
     seat.state.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
     seat.state.close()
-    seat = Seat(tmp_path)
-    seat.take_up()
+    seat = FakeController(tmp_path)
+    seat.resume_interrupted()
     assert seat.resumed == []
     assert "an operator started it or intervened" in seat.notes()[0]
     seat.state.close()
 
 
-def test_a_held_run_is_left_to_a_person(seat: Seat) -> None:
+def test_a_held_run_is_left_to_a_person(seat: FakeController) -> None:
     seat.interrupted(POLICY)
     seat.state.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
-    seat.take_up()
+    seat.resume_interrupted()
     assert (seat.resumed, seat.notes()) == ([], [])
 
 
 @pytest.mark.parametrize(
     "hindrance", ["disarmed", "read-only", "frozen", "frozen there", "silent", "refused"]
 )
-def test_a_blocked_resume_waits_and_reports_the_reason_once(seat: Seat, hindrance: str) -> None:
+def test_a_blocked_resume_waits_and_reports_the_reason_once(seat: FakeController, hindrance: str) -> None:
     seat.interrupted(POLICY)
     policy, nodes = seat.policy, seat.nodes
     freeze = {"what": "freeze", "scope": "lm", "who": "ann", "reason": "look"}
@@ -231,12 +231,12 @@ def test_a_blocked_resume_waits_and_reports_the_reason_once(seat: Seat, hindranc
         case _:
             seat.refuse, words = ["no-lease", "no-lease"], "not now"
     for _ in range(2):
-        seat.take_up()
+        seat.resume_interrupted()
     assert seat.resumed == []
     (note,) = seat.notes()
     assert words in note
     seat.policy, seat.read_only, seat.nodes = policy, "", nodes
     if hindrance == "frozen":
         seat.state.append("audit", {**freeze, "what": "thaw"})
-    seat.take_up()
+    seat.resume_interrupted()
     assert [run for run, _ in seat.resumed] == ["r1"]

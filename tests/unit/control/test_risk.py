@@ -35,7 +35,7 @@ from support.samples.runbook_world import report as session_report
 ONE_GPU = {"gpus": 1, "ranks": [rank(1, gpus=[0])]}
 
 
-class World:
+class FakeController:
     """A controller's state: a real journal and monitor, and nodes as a poll would find them."""
 
     def __init__(self, folder: Path, nodes: dict[str, Node]) -> None:
@@ -51,7 +51,9 @@ class World:
         self.assessor = Assessor(self, self.monitor)
         self.monitor.nodes_changed(nodes.values())
 
-    def say(self, node: str, metrics: dict[str, float], t_unix_s: float = NOW, device: str = "gpu:0") -> None:
+    def feed_sample(
+        self, node: str, metrics: dict[str, float], t_unix_s: float = NOW, device: str = "gpu:0"
+    ) -> None:
         v = {"device": device, "v": metrics}
         record = StreamRecord(seq=1, boot="b", t_unix_s=t_unix_s, node=node, kind="sample", v=v)
 
@@ -67,21 +69,21 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeController]:
     monkeypatch.setattr(assessor_module, "time", SimpleNamespace(time=lambda: NOW + 60))
-    made = World(tmp_path, fleet(n2=ONE_GPU, n4={"gpus": 1, "spares": [spare(gpus=[0])]}))
+    made = FakeController(tmp_path, fleet(n2=ONE_GPU, n4={"gpus": 1, "spares": [spare(gpus=[0])]}))
     yield made
     made.close()
 
 
-def test_a_quiet_node_has_the_base_rate_and_needs_no_action(world: World) -> None:
-    world.say("n2", {"temp_c": 40.0})
-    found = {its.node: its for its in world.assessor.all_risks()}
+def test_a_quiet_node_has_the_base_rate_and_needs_no_action(world: FakeController) -> None:
+    world.feed_sample("n2", {"temp_c": 40.0})
+    found = {risk.node: risk for risk in world.assessor.all_risks()}
     glanced = world.assessor.summaries(found)
     assert {name: index for name, (index, _, _) in glanced.items()} == {
-        name: its.indices[0].index for name, its in found.items()
+        name: risk.indices[0].index for name, risk in found.items()
     }
-    assert all(glanced[n][2] == its.forecast.basis for n, its in found.items())
+    assert all(glanced[n][2] == risk.forecast.basis for n, risk in found.items())
     assert set(found) == {"n1", "n2", "n3", "n4"}
     quiet = found["n2"]
     assert (quiet.verdict, quiet.indices[0].index, quiet.choice.action) == ("healthy", 0, "none")
@@ -95,8 +97,8 @@ def test_a_quiet_node_has_the_base_rate_and_needs_no_action(world: World) -> Non
     assert not world.state.incidents.all()
 
 
-def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: World) -> None:
-    world.say("n2", {"remap_pending": 1.0})
+def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: FakeController) -> None:
+    world.feed_sample("n2", {"remap_pending": 1.0})
     seq = world.state.seq
     world.assessor.tick()
     world.assessor.tick()
@@ -108,7 +110,7 @@ def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: Worl
     assert [a["action"] for a in incident.choice["alternatives"]] == [
         "watch", "reset_after_job", "swap_in_window", "swap_now",
     ]  # fmt: skip
-    world.say("n2", {"remap_failed": 1.0}, NOW + 1)
+    world.feed_sample("n2", {"remap_failed": 1.0}, NOW + 1)
     world.assessor.tick()
     (incident,) = world.state.incidents.all()
     assert (incident.choice["wanted"], incident.choice["action"]) == ("swap_now", "swap_now")
@@ -123,12 +125,12 @@ def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: Worl
 
 
 @pytest.fixture
-def _failed(world: World) -> None:
-    world.say("n2", {"remap_failed": 1.0})
+def _failed(world: FakeController) -> None:
+    world.feed_sample("n2", {"remap_failed": 1.0})
 
 
 @pytest.mark.usefixtures("_failed")
-def test_automatic_action_requires_auto_and_respects_the_caps(world: World) -> None:
+def test_automatic_action_requires_auto_and_respects_the_caps(world: FakeController) -> None:
     (incident,) = world.state.incidents.all()
     assert not world.assessor.choice_for(incident).automatic
     world.policy = Policy(auto=True)
@@ -140,7 +142,9 @@ def test_automatic_action_requires_auto_and_respects_the_caps(world: World) -> N
 
 
 @pytest.mark.usefixtures("_failed")
-def test_a_reset_does_not_count_against_the_caps(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reset_does_not_count_against_the_caps(
+    world: FakeController, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(assessor_module, "time", time)  # that of the journal's records
     (incident,) = world.state.incidents.all()
     world.policy = Policy(auto=True)
@@ -174,7 +178,7 @@ def test_a_reset_does_not_count_against_the_caps(world: World, monkeypatch: pyte
     ],
 )
 def test_a_cordon_or_freeze_by_others_blocks_the_swap(
-    world: World, status: dict[str, Any], action: str, why: str
+    world: FakeController, status: dict[str, Any], action: str, why: str
 ) -> None:
     world.policy = Policy(auto=True)
     before = world.nodes["n2"]
@@ -187,7 +191,7 @@ def test_a_cordon_or_freeze_by_others_blocks_the_swap(
 
 
 @pytest.mark.usefixtures("_failed")
-def test_without_a_spare_a_person_is_asked(world: World) -> None:
+def test_without_a_spare_a_person_is_asked(world: FakeController) -> None:
     world.nodes.update(fleet(n4={"spares": []}, n2=ONE_GPU))
     found = world.assessor.risk_for("n2").choice
     assert found.action == "ask"
@@ -195,13 +199,13 @@ def test_without_a_spare_a_person_is_asked(world: World) -> None:
 
 
 @pytest.mark.usefixtures("_failed")
-def test_a_node_without_ranks_is_quarantined(world: World) -> None:
+def test_a_node_without_ranks_is_quarantined(world: FakeController) -> None:
     world.nodes.update(fleet(n2={"ranks": []}))
     assert world.assessor.risk_for("n2").choice.action == "quarantine"
 
 
-def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
-    world.say("n2", {"remap_failed": 1.0}, NOW - 7200)
+def test_history_outlives_the_controller(world: FakeController, tmp_path: Path) -> None:
+    world.feed_sample("n2", {"remap_failed": 1.0}, NOW - 7200)
     world.state.append("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"})
     world.state.close()
     again = JournalState(Home.at(tmp_path), "ann-1")
@@ -212,11 +216,11 @@ def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
     world.state = JournalState(Home.at(tmp_path), "ann-1")
 
 
-def test_every_answer_goes_through_json(world: World) -> None:
-    world.say("n2", {"remap_failed": 1.0})
+def test_every_answer_goes_through_json(world: FakeController) -> None:
+    world.feed_sample("n2", {"remap_failed": 1.0})
     found = world.assessor.all_risks()
     assert msgspec.json.decode(msgspec.json.encode(found), type=list[NodeRisk]) == found
-    page = risk_page(next(its for its in found if its.node == "n2"))
+    page = risk_page(next(risk for risk in found if risk.node == "n2"))
     shown = page.text(None, False)
     for word in ("risk index: ", "By class", "gpu_memory", "row_remap_failure (fatal, decisive)", "swap_now"):
         assert word in shown
@@ -243,12 +247,12 @@ def test_a_plan_weighs_the_forecast_of_both_nodes() -> None:
     assert bare.defer_h == 24.0
 
 
-STANDS = {"n1": {"ranks": [rank(0, state="standing")]}, "n3": {"ranks": [rank(2, state="standing", ward=1)]}}
+STALLED = {"n1": {"ranks": [rank(0, state="standing")]}, "n3": {"ranks": [rank(2, state="standing", ward=1)]}}
 
 
-def stand(world: World, **more: Any) -> None:
+def stall(world: FakeController, **more: Any) -> None:
     """Rank 1 on n2 has died and the other ranks are stalled."""
-    world.nodes.update(fleet(**{**STANDS, "n2": {"ranks": [rank(1, state="lost")], **more}}))
+    world.nodes.update(fleet(**{**STALLED, "n2": {"ranks": [rank(1, state="lost")], **more}}))
 
     async def told() -> None:
         world.monitor.nodes_changed(world.nodes.values())
@@ -256,9 +260,9 @@ def stand(world: World, **more: Any) -> None:
     world._loop.run_until_complete(told())
 
 
-def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: World) -> None:
+def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: FakeController) -> None:
     world.policy = Policy(auto=True, caps=Caps(node_day=0, fleet_hour_min=0))
-    stand(world)
+    stall(world)
     world.assessor.tick()
     (incident,) = world.state.incidents.all()
     assert (incident.kind, incident.job) == ("rank_died", "lm")
@@ -271,7 +275,7 @@ def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: World
     assert "GRIDAGENT_HOLD_S" in told
     assert "gridctl swap plan n2" in told
     assert world.assessor.risk_for("n2").verdict == "blind"
-    world.nodes.update(fleet(n4={"spares": []}, **STANDS, n2={"ranks": [rank(1, state="lost")]}))
+    world.nodes.update(fleet(n4={"spares": []}, **STALLED, n2={"ranks": [rank(1, state="lost")]}))
     held = world.assessor.risk_for("n2").choice
     assert (held.action, held.automatic) == ("ask", False)
     assert "park one" in held.why[0]
@@ -281,15 +285,15 @@ def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: World
     assert world.state.incidents.all()[0].state == "closed"
 
 
-def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: World) -> None:
+def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: FakeController) -> None:
     world.policy = Policy(auto=True)
-    stand(world)
+    stall(world)
     (incident,) = world.state.incidents.all()
     world.assessor.tick()
     assert world.state.incident(incident.id).choice["automatic"]
     unproven = Blocker(code="not-proven", text="rank 1 died too early", fatal=False)
     spoken = {"who": PROPOSER, "blockers": [unproven], "standing": True}
-    nodes = fleet(**STANDS, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
+    nodes = fleet(**STALLED, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
     plan = msgspec.structs.replace(plan_for(nodes), incident=incident.id, **spoken)
     world.state.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
     world.assessor.tick()
@@ -302,9 +306,9 @@ def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: World) -
     assert not world.assessor.risk_for("n2").choice.automatic
 
 
-def test_a_person_s_cordon_holds_a_recovery_as_well(world: World) -> None:
+def test_a_person_s_cordon_holds_a_recovery_as_well(world: FakeController) -> None:
     world.policy = Policy(auto=True)
-    stand(world, cordoned=True, cordon_owner="bob", cordon_reason="dimm")
+    stall(world, cordoned=True, cordon_owner="bob", cordon_reason="dimm")
     found = world.assessor.risk_for("n2").choice
     assert (found.action, found.automatic) == ("watch", False)
     assert "cordoned by bob: dimm" in found.why[0]

@@ -55,7 +55,7 @@ class Fleet:
         for name in names:
             self.feed(name, "sample", device=f"nic:{port}", v={"state": state})
 
-    def told(self, prefix: str) -> list[tuple[str, str, str]]:
+    def reported(self, prefix: str) -> list[tuple[str, str, str]]:
         assert not any(isinstance(out, Decision) or out.preempt_job for out in self.outputs)
         findings = [out for out in self.outputs if isinstance(out, Finding) and out.rule.startswith(prefix)]
         return [(out.node, out.device, out.rule) for out in findings]
@@ -63,10 +63,10 @@ class Fleet:
 
 def test_a_single_hot_gpu_is_eventually_blamed_on_the_device() -> None:
     fleet = Fleet().run(120).run(300, {("n05", 2): HOT})
-    assert fleet.told("level.") == [("n05", "gpu:2", "level.thermal")]
-    assert fleet.told("cause.") == []
+    assert fleet.reported("level.") == [("n05", "gpu:2", "level.thermal")]
+    assert fleet.reported("cause.") == []
     fleet.run(600, {("n05", 2): HOT})
-    assert fleet.told("cause.") == [("n05", "gpu:2", "cause.device")]
+    assert fleet.reported("cause.") == [("n05", "gpu:2", "cause.device")]
     fleet.run(200)
     assert fleet.watch.findings("n05") == []
     assert fleet.watch.verdict("n05") == "healthy"
@@ -74,7 +74,7 @@ def test_a_single_hot_gpu_is_eventually_blamed_on_the_device() -> None:
 
 def test_several_hot_gpus_on_a_node_are_blamed_on_the_node() -> None:
     fleet = Fleet().run(120).run(900, {("n05", gpu): HOT for gpu in (1, 2)})
-    assert fleet.told("cause.") == [("n05", "node", "cause.node")]
+    assert fleet.reported("cause.") == [("n05", "node", "cause.node")]
     fleet.run(200)
     assert fleet.watch.findings("n05") == []
 
@@ -83,17 +83,17 @@ def test_several_hot_gpus_on_a_node_are_blamed_on_the_node() -> None:
 def test_nodes_throttled_together_are_blamed_on_their_location(values: dict[str, int], kind: str) -> None:
     names = ("n04", "n05", "n06", "n07") if kind == "thermal_throttle" else ("n04", "n05")
     fleet = Fleet().run(120).run(900, {(name, 2): values for name in names})
-    told = [out for out in fleet.outputs if isinstance(out, Finding) and out.rule == "cause.place"]
+    reported = [out for out in fleet.outputs if isinstance(out, Finding) and out.rule == "cause.place"]
     if kind == "hw_power_brake":
-        assert told == [], "a rack has two nodes only"
+        assert reported == [], "a rack has two nodes only"
     else:
-        assert [(out.node, out.kind, out.fault) for out in told] == [("", kind, "environment")]
+        assert [(out.node, out.kind, out.fault) for out in reported] == [("", kind, "environment")]
     assert not any(out.rule == "cause.device" for out in fleet.outputs)
 
 
 def test_scattered_hot_gpus_have_no_common_cause() -> None:
     fleet = Fleet().run(120).run(900, {(name, 2): HOT for name in ("n00", "n04", "n08")})
-    assert fleet.told("cause.") == [(name, "gpu:2", "cause.device") for name in ("n00", "n04", "n08")]
+    assert fleet.reported("cause.") == [(name, "gpu:2", "cause.device") for name in ("n00", "n04", "n08")]
 
 
 def test_the_same_port_down_on_several_nodes_is_blamed_on_the_switch() -> None:
@@ -102,13 +102,13 @@ def test_the_same_port_down_on_several_nodes_is_blamed_on_the_switch() -> None:
     for _ in range(4):
         fleet.at_s += 1.0
         fleet.ports(["n00", "n04", "n08"], 0)
-    assert fleet.told("shared-fate.rail") == [("", "nic:mlx5_3", "shared-fate.rail")]
+    assert fleet.reported("shared-fate.rail") == [("", "nic:mlx5_3", "shared-fate.rail")]
     for name in ("n00", "n04"):
         fleet.feed(name, "sample", device="node", v={"edac_ue_total": 0})
         fleet.feed(name, "sample", device="node", v={"edac_ue_total": 1})
     held = [out for out in fleet.outputs if isinstance(out, Suppressed) and out.rule == "shared-fate"]
     assert {out.node for out in held} == {"n00", "n04"}, "a second layer does not shift the blame to the node"
-    assert fleet.told("nothing") == []
+    assert fleet.reported("nothing") == []
 
 
 def test_different_ports_down_are_not_blamed_on_a_switch() -> None:
@@ -118,7 +118,7 @@ def test_different_ports_down_are_not_blamed_on_a_switch() -> None:
         for _ in range(4):
             fleet.at_s += 1.0
             fleet.ports([name], 0, port)
-    assert fleet.told("shared-fate.rail") == []
+    assert fleet.reported("shared-fate.rail") == []
 
 
 def log_of(fleet: Fleet, names: list[str], xid: int) -> list[Output]:
@@ -132,8 +132,8 @@ def test_an_error_on_only_one_driver_version_is_blamed_on_the_driver() -> None:
     fleet = Fleet(("570.1", "570.1", "580.2"))
     newer = [f"n{number:02d}" for number in (2, 5, 8, 11)]
     assert log_of(fleet, newer[:3], 120) == []
-    (told,) = log_of(fleet, newer, 120)
-    assert (told.node, told.kind, told.action) == ("", "gsp_error", "rollback_driver")
+    (reported,) = log_of(fleet, newer, 120)
+    assert (reported.node, reported.kind, reported.action) == ("", "gsp_error", "rollback_driver")
     assert len(log_of(fleet, newer, 120)) == 1
 
 
@@ -190,7 +190,7 @@ def test_a_new_oom_kill_is_reported_but_the_total_since_boot_is_not() -> None:
 def test_a_full_gpu_is_normal() -> None:
     full = {"mem_used_mib": 81_500, "mem_total_mib": 81_559}
     fleet = Fleet().run(600, {(name, gpu): full for name in ("n00", "n01") for gpu in range(GPUS)})
-    assert fleet.told("") == []
+    assert fleet.reported("") == []
 
 
 @settings(max_examples=25, deadline=None)
@@ -201,10 +201,10 @@ def test_the_order_of_nodes_changes_nothing(order: list[str], data: st.DataObjec
     usual, other = Fleet(), Fleet()
     other.order = order
 
-    def told(fleet: Fleet) -> list[Any]:
+    def reported(fleet: Fleet) -> list[Any]:
         return sorted((out.t_unix_s, out.node, out.device, out.rule, *out.why) for out in fleet.outputs)
 
     for fleet in (usual, other):
         fleet.run(120).run(800, changes).run(300)
         assert all(fleet.watch.verdict(name) == "healthy" for name in order), "all findings clear"
-    assert told(usual) == told(other)
+    assert reported(usual) == reported(other)

@@ -18,27 +18,27 @@ def test_each_rank_death_is_reported_once() -> None:
         name: {"ranks": [rank(i, state="standing", ward=(i - 1) % 3)]} for name, i in (("n1", 0), ("n3", 2))
     }
     dead = fleet(**standing, n2={"ranks": [rank(1, state="lost")]})
-    look = StalledJobs().update
-    found, decided = look(jobs(dead.values()), 1.0)
+    update = StalledJobs().update
+    found, decided = update(jobs(dead.values()), 1.0)
     assert (decided.node, decided.decision) == ("n2", "swap_now")
     assert (found.node, found.kind, found.severity) == ("n2", "rank_died", "critical")
     assert "stalled at step 50: ranks 0, 2" in found.why[0]
     assert "gridctl swap plan n2" in found.why[1]
-    assert not list(look(jobs(dead.values()), 2.0))
+    assert not list(update(jobs(dead.values()), 2.0))
     later = {name: {"ranks": [rank(i, state="standing", step=70)]} for name, i in (("n1", 0), ("n3", 2))}
     new = {"ranks": [rank(1, state="lost", session="new")]}
-    assert len(list(look(jobs(fleet(**later, n2=new).values()), 3.0))) == 2
+    assert len(list(update(jobs(fleet(**later, n2=new).values()), 3.0))) == 2
 
 
 def test_a_second_death_at_the_same_step_is_blamed_on_the_application() -> None:
-    look = StalledJobs().update
-    for epoch, told in ((0, 2), (1, 1)):
+    update = StalledJobs().update
+    for epoch, reported in ((0, 2), (1, 1)):
         others = {
             name: {"ranks": [rank(i, state="standing", epoch=epoch)]} for name, i in (("n1", 0), ("n3", 2))
         }
         dead = fleet(**others, n2={"ranks": [rank(1, state="lost", epoch=epoch, session=f"s1.{epoch}")]})
-        outputs = list(look(jobs(dead.values()), 1.0 + epoch))
-        assert len(outputs) == told
+        outputs = list(update(jobs(dead.values()), 1.0 + epoch))
+        assert len(outputs) == reported
     assert outputs[0].fault == "app"
     assert "a process already died at step" in outputs[0].why[2]
 
@@ -67,7 +67,7 @@ def job(state: str, step: int = 9, dead: Set[int] = frozenset(), run: str = "a",
     return Job(name=more.get("name", "lm"), world_size=4, epoch=epoch, step=step, ranks=ranks, state=state)
 
 
-def told(outputs: list[Finding | Decision]) -> list[tuple[str, str, str]]:
+def reported(outputs: list[Finding | Decision]) -> list[tuple[str, str, str]]:
     return [(type(out).__name__, out.node, out.job) for out in outputs]
 
 
@@ -77,20 +77,20 @@ DIED_1 = [("Finding", "n1", "lm"), ("Decision", "n1", "lm")]
 def test_a_rerun_with_the_same_name_that_dies_at_the_same_step_is_reported() -> None:
     for between in ([], [job("training", 3)], [job("training", 3, run="b")]):
         standing = StalledJobs()
-        assert told(standing.update([job("standing", dead={1})], 1.0)) == DIED_1
+        assert reported(standing.update([job("standing", dead={1})], 1.0)) == DIED_1
         standing.update([], 2.0)
         standing.update(between, 3.0)
-        assert told(standing.update([job("standing", dead={1}, run="b")], 4.0)) == DIED_1
+        assert reported(standing.update([job("standing", dead={1}, run="b")], 4.0)) == DIED_1
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
-    assert told(standing.update([job("standing", dead={1}, run="b")], 2.0)) == DIED_1
+    assert reported(standing.update([job("standing", dead={1}, run="b")], 2.0)) == DIED_1
     assert standing.outcome("lm", "n1") == ENDED, "the outcome of the previous run"
 
 
 def test_a_second_death_during_a_replacement_is_reported() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
-    assert told(standing.update([job("standing", dead={1, 3})], 2.0)) == [
+    assert reported(standing.update([job("standing", dead={1, 3})], 2.0)) == [
         ("Finding", "n3", "lm"),
         ("Decision", "n3", "lm"),
     ]
@@ -114,7 +114,7 @@ def test_further_deaths_at_a_repeatedly_fatal_step_are_left_to_the_operator() ->
     assert standing.warnings("lm") == [both[0].why[-1]]
     assert standing.warnings("other") == []
     standing.update([job("training", 12, epoch=2, moved={1: 2, 2: 2})], 5.0)
-    assert told(standing.update([job("standing", 12, {1}, epoch=2, moved={1: 2, 2: 2})], 6.0)) == DIED_1
+    assert reported(standing.update([job("standing", 12, {1}, epoch=2, moved={1: 2, 2: 2})], 6.0)) == DIED_1
     assert standing.warnings("lm") == []
 
 
@@ -131,7 +131,7 @@ def test_two_jobs_on_one_node_are_tracked_separately() -> None:
 
 
 def test_outcomes_of_a_stalled_job() -> None:
-    for now, fate in (
+    for now, outcome in (
         ([job("standing", dead={1})], ""),
         ([job("unknown", dead={1})], ""),
         ([job("training", epoch=1, moved={1: 1})], RESUMED),
@@ -143,7 +143,7 @@ def test_outcomes_of_a_stalled_job() -> None:
         standing = StalledJobs()
         standing.update([job("standing", dead={1})], 1.0)
         standing.update(now, 2.0, all_reported=False)  # an unresponsive node blocks nothing
-        assert standing.outcome("lm", "n1") == fate, now
+        assert standing.outcome("lm", "n1") == outcome, now
     for now in ([], [job("lost", dead={1})]):
         standing = StalledJobs()
         standing.update(now, 1.0, all_reported=False)
@@ -154,7 +154,7 @@ def test_a_process_that_was_presumed_dead_and_returned_can_die_again() -> None:
     standing = StalledJobs()
     standing.update([job("standing", dead={1})], 1.0)
     standing.update([job("standing")], 2.0)
-    assert told(standing.update([job("standing", dead={1})], 3.0)) == DIED_1
+    assert reported(standing.update([job("standing", dead={1})], 3.0)) == DIED_1
 
 
 @given(st.lists(st.tuples(st.sampled_from(["dies", "back", "ends"]), st.integers(0, 3)), max_size=20))
@@ -172,7 +172,7 @@ def test_no_death_is_missed_or_reported_twice(moves: list[tuple[str, int]]) -> N
             run, epoch, dead, holders = run + 1, 0, set(), {}
         now = job("standing" if dead else "training", step, dead, f"r{run}.", epoch=epoch, moved=holders)
         outputs = standing.update([now], 1.0)
-        assert told(outputs) == [(kind, f"n{r}", "lm") for kind in ("Finding", "Decision") for r in fresh]
+        assert reported(outputs) == [(kind, f"n{r}", "lm") for kind in ("Finding", "Decision") for r in fresh]
         assert {found.node for r in range(4) for found in standing.findings(f"n{r}")} == {
             f"n{r}" for r in dead
         }
@@ -194,9 +194,9 @@ def test_a_rank_on_a_silent_node_is_reported_without_a_decision() -> None:
     died = standing.update([silent("lost")], 3.0)
     assert [(type(out), out.kind) for out in died] == [(Finding, "rank_died"), (Decision, "rank_died")]
     assert standing.update([silent("unknown")], 4.0) == [], "its agent restarts"
-    assert [its.kind for its in standing.findings("n1")] == ["rank_silent"]
+    assert [item.kind for item in standing.findings("n1")] == ["rank_silent"]
     assert standing.update([silent("lost")], 5.0) == []
-    assert [its.kind for its in standing.findings("n1")] == ["rank_died"]
+    assert [item.kind for item in standing.findings("n1")] == ["rank_died"]
 
 
 @given(st.integers(0, 4), st.sampled_from(["finished", "lost"]), st.sampled_from([3, 900]))
@@ -205,9 +205,9 @@ def test_an_earlier_run_of_the_same_name_holds_no_rank(epoch: int, end: str, ste
         "n4": {"ranks": [rank(n, session=f"old{n}", state=end, epoch=epoch, step=step) for n in range(3)]}
     }
     (job,) = jobs(fleet(**earlier).values())
-    assert (job.state, [its.session for its in job.ranks]) == ("training", ["s0", "s1", "s2"])
+    assert (job.state, [item.session for item in job.ranks]) == ("training", ["s0", "s1", "s2"])
     states = enumerate(("standing", "lost", "standing"))
     (job,) = jobs(
-        fleet(**earlier, **{f"n{n + 1}": {"ranks": [rank(n, state=its)]} for n, its in states}).values()
+        fleet(**earlier, **{f"n{n + 1}": {"ranks": [rank(n, state=item)]} for n, item in states}).values()
     )
-    assert (job.state, [its.session for its in job.ranks]) == ("standing", ["s0", "s1", "s2"])
+    assert (job.state, [item.session for item in job.ranks]) == ("standing", ["s0", "s1", "s2"])

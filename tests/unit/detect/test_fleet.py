@@ -49,7 +49,7 @@ class Fleet:
                         self.feed(name, "probe", target=target, rtt_us=None if target in self.dead else 9.0)
             self.outputs += self.watch.tick(self.at_s)
 
-    def of(self, *kinds: type) -> list[Any]:
+    def outputs_of(self, *kinds: type) -> list[Any]:
         return [out for out in self.outputs if isinstance(out, kinds)]
 
     def kmsg(self, node: str, line: str = LOST) -> list[Output]:
@@ -61,7 +61,7 @@ def test_a_node_that_two_others_cannot_reach_is_gone_within_30_s() -> None:
     fleet.run(100)
     died_s, fleet.dead = fleet.at_s, {"n05"}
     fleet.run(120)
-    (decision,) = fleet.of(Decision)
+    (decision,) = fleet.outputs_of(Decision)
     assert (decision.node, decision.kind, decision.rule) == (
         "n05",
         "peer_unreachable",
@@ -81,7 +81,7 @@ def test_silence_alone_or_one_observer_alone_is_no_failure() -> None:
         fleet.feed("n04", "probe", target="n05", rtt_us=None)
         fleet.feed("n04", "probe", target="n06", rtt_us=None)
         fleet.run(10)
-    assert fleet.of(Decision, Finding) == []
+    assert fleet.outputs_of(Decision, Finding) == []
 
 
 def test_a_silent_rack_is_not_evicted_node_by_node() -> None:
@@ -89,8 +89,8 @@ def test_a_silent_rack_is_not_evicted_node_by_node() -> None:
     fleet.run(100)
     fleet.dead = {name for name in fleet.names if int(name[1:]) % 6 == 2}
     fleet.run(200)
-    assert fleet.of(Decision) == []
-    held = {out.node for out in fleet.of(Suppressed) if out.rule == "shared-fate.silent"}
+    assert fleet.outputs_of(Decision) == []
+    held = {out.node for out in fleet.outputs_of(Suppressed) if out.rule == "shared-fate.silent"}
     assert held == fleet.dead
     fleet.dead = set()
     fleet.run(20)
@@ -104,8 +104,8 @@ def test_a_rack_that_goes_down_within_seconds_is_not_evicted_node_by_node() -> N
         fleet.dead.add(name)
         fleet.run(5)
     fleet.run(60)
-    assert fleet.of(Decision) == []
-    assert {out.rule for out in fleet.of(Suppressed)} == {"shared-fate.silent"}
+    assert fleet.outputs_of(Decision) == []
+    assert {out.rule for out in fleet.outputs_of(Suppressed)} == {"shared-fate.silent"}
 
 
 def test_the_last_node_of_a_rack_to_return_gets_a_grace_period() -> None:
@@ -116,10 +116,10 @@ def test_the_last_node_of_a_rack_to_return_gets_a_grace_period() -> None:
     fleet.run(100)
     fleet.dead = {rack[-1]}
     fleet.run(200)
-    assert fleet.of(Decision) == []
-    assert any("may follow" in out.why[-1] for out in fleet.of(Suppressed))
+    assert fleet.outputs_of(Decision) == []
+    assert any("may follow" in out.why[-1] for out in fleet.outputs_of(Suppressed))
     fleet.run(200)
-    (decision,) = fleet.of(Decision)
+    (decision,) = fleet.outputs_of(Decision)
     assert (decision.node, decision.rule) == (rack[-1], "heartbeat.two-observers"), "it never came back"
 
 
@@ -131,16 +131,16 @@ def test_a_node_that_just_sent_a_record_is_not_declared_dead(beats: bool) -> Non
     fleet.run(100)
     fleet.dead = {name for name in fleet.names if int(name[1:]) % 6 == 2}
     fleet.run(100)
-    assert fleet.of(Finding)
+    assert fleet.outputs_of(Finding)
     name = sorted(fleet.dead)[0]
     fleet.feed(name, "sample", device="gpu:0", pci="0000:4e:00.0", v={"util_pct": 90, "temp_c": 60})
     fleet.feed(name, "log", source="kmsg", line="something usual")
-    assert fleet.of(Decision) == []
+    assert fleet.outputs_of(Decision) == []
     if beats:
         assert fleet.watch.verdict(name) == "blind", "no heartbeat yet"
         fleet.feed(name, "beat")
     assert fleet.watch.verdict(name) == "healthy"
-    assert fleet.of(Decision) == []
+    assert fleet.outputs_of(Decision) == []
 
 
 @pytest.mark.parametrize(("begin", "end"), [("drain", "undrain"), ("maintenance_begin", "maintenance_end")])
@@ -155,12 +155,12 @@ def test_a_node_held_by_an_operator_gets_no_decision(begin: str, end: str) -> No
     fleet.dead = set()
     fleet.feed("n05", "note", action="undrain" if end != "undrain" else "maintenance_end")
     fleet.run(10)
-    assert fleet.of(Decision) == [], "ending one kind of hold does not end another"
+    assert fleet.outputs_of(Decision) == [], "ending one kind of hold does not end another"
     fleet.feed("n05", "note", action=end)
     fleet.run(10)
-    assert (fleet.of(Decision), fleet.watch.verdict("n05")) == ([], "healthy")
+    assert (fleet.outputs_of(Decision), fleet.watch.verdict("n05")) == ([], "healthy")
     fleet.kmsg("n05")
-    assert len(fleet.of(Decision)) == 1
+    assert len(fleet.outputs_of(Decision)) == 1
 
 
 def test_a_planned_reboot_is_excused_until_it_has_settled_and_a_later_fault_is_not() -> None:
@@ -170,10 +170,10 @@ def test_a_planned_reboot_is_excused_until_it_has_settled_and_a_later_fault_is_n
     fleet.dead = {"n05"}
     fleet.run(200)
     fleet.feed("n05", "beat", boot="b2")
-    assert fleet.of(Decision) == []
+    assert fleet.outputs_of(Decision) == []
     fleet.at_s += LIMITS.boot.grace_s
     fleet.feed("n05", "log", boot="b2", source="kmsg", line=LOST)
-    assert [out.node for out in fleet.of(Decision)] == ["n05"]
+    assert [out.node for out in fleet.outputs_of(Decision)] == ["n05"]
 
 
 def test_the_hold_of_a_planned_reboot_expires() -> None:
@@ -181,13 +181,13 @@ def test_the_hold_of_a_planned_reboot_expires() -> None:
     fleet.feed("n05", "note", action="reboot", text="new kernel, tonight perhaps")
     fleet.at_s += LIMITS.boot.planned_s - 10
     fleet.kmsg("n05")
-    assert [out.rule for out in fleet.of(Decision, Suppressed)] == ["held"]
+    assert [out.rule for out in fleet.outputs_of(Decision, Suppressed)] == ["held"]
     fleet.run(20)
-    assert [out.node for out in fleet.of(Decision)] == ["n05"], "it is still lost"
+    assert [out.node for out in fleet.outputs_of(Decision)] == ["n05"], "it is still lost"
     fleet.feed("n06", "note", action="drain", text="a new board")
     fleet.at_s += 2 * LIMITS.boot.planned_s
     fleet.kmsg("n06")
-    assert len(fleet.of(Decision)) == 1, "operator holds do not expire"
+    assert len(fleet.outputs_of(Decision)) == 1, "operator holds do not expire"
 
 
 def gpu(fleet: Fleet, device: str, value: float | None) -> list[Output]:
@@ -200,7 +200,7 @@ def test_gpus_that_stop_reporting_values_are_unknown_and_cause_no_preemption() -
         fleet.at_s += 1.0
         gpu(fleet, "gpu:0", value)
         gpu(fleet, "gpu:1", value)
-    (found,) = fleet.of(Finding)
+    (found,) = fleet.outputs_of(Finding)
     assert (found.kind, found.device, found.fault, found.preempt_job) == (
         "missing_data",
         "node",
@@ -216,7 +216,7 @@ def test_one_gpu_without_values_is_named() -> None:
         gpu(fleet, "gpu:0", 50.0)
         gpu(fleet, "gpu:1", value)
         gpu(fleet, "gpu:2", None)
-    found = {found.device: found for found in fleet.of(Finding)}
+    found = {found.device: found for found in fleet.outputs_of(Finding)}
     assert {device: one.rule for device, one in found.items()} == dict.fromkeys(
         ("gpu:1", "gpu:2"), "blind.device"
     )
@@ -230,11 +230,11 @@ def test_a_mass_fault_trips_the_breaker_and_it_stays_tripped() -> None:
     for name in fleet.names[:16]:
         fleet.kmsg(name)
     limit = max(LIMITS.breaker.fleet_nodes, int(LIMITS.breaker.fleet_share * 40))
-    assert len(fleet.of(Decision)) == limit
-    assert {out.rule for out in fleet.of(Suppressed)} == {"cap.fleet"}
+    assert len(fleet.outputs_of(Decision)) == limit
+    assert {out.rule for out in fleet.outputs_of(Suppressed)} == {"cap.fleet"}
     fleet.at_s += LIMITS.breaker.fleet_window_s + 1.0
     fleet.run(20)
-    assert len(fleet.of(Decision)) == limit, "so many faults at once have a common cause"
+    assert len(fleet.outputs_of(Decision)) == limit, "so many faults at once have a common cause"
 
 
 def test_the_breaker_counts_nodes_and_frees_them_with_time() -> None:
@@ -289,11 +289,11 @@ def test_a_replayed_line_is_ignored_after_a_repair_but_a_new_one_is_not(form: st
     fleet.kmsg("n01", STAMPS[form](fleet.at_s) + "nvidia-uvm: Loaded the UVM driver")
     fleet.feed("n01", "note", action="undrain", text="done")
     fleet.kmsg("n01", old)
-    assert len(fleet.of(Decision)) == 1
-    assert "stale" in {out.rule for out in fleet.of(Suppressed)}
+    assert len(fleet.outputs_of(Decision)) == 1
+    assert "stale" in {out.rule for out in fleet.outputs_of(Suppressed)}
     fleet.at_s += 700.0
     fleet.kmsg("n01", STAMPS[form](fleet.at_s) + LOST)
-    assert len(fleet.of(Decision)) == 2
+    assert len(fleet.outputs_of(Decision)) == 2
 
 
 def test_a_line_from_an_earlier_boot_is_recognised_by_its_timestamp() -> None:
@@ -304,9 +304,9 @@ def test_a_line_from_an_earlier_boot_is_recognised_by_its_timestamp() -> None:
     fleet.at_s += 400.0
     fleet.feed("n01", "beat", boot="b2")
     fleet.feed("n01", "log", boot="b2", source="kmsg", line=old)
-    assert len(fleet.of(Decision)) == 1
+    assert len(fleet.outputs_of(Decision)) == 1
     fleet.feed("n01", "log", boot="b2", source="kmsg", line=f"[12.5] {LOST}")
-    assert len(fleet.of(Decision)) == 2, "lost again, early in the new boot"
+    assert len(fleet.outputs_of(Decision)) == 2, "lost again, early in the new boot"
 
 
 def test_lines_are_dated_by_a_clock_that_continues_across_boots() -> None:
@@ -319,6 +319,6 @@ def test_lines_are_dated_by_a_clock_that_continues_across_boots() -> None:
     fleet.feed("n01", "beat", boot="b2")
     fleet.at_s += 3000.0
     fleet.feed("n01", "log", boot="b2", source="kmsg", line=old)
-    assert len(fleet.of(Decision)) == 1, "it was printed before the boot"
+    assert len(fleet.outputs_of(Decision)) == 1, "it was printed before the boot"
     fleet.feed("n01", "log", boot="b2", source="kmsg", line=f"[{ahead_s + fleet.at_s:.6f}] {LOST}")
-    assert len(fleet.of(Decision)) == 2
+    assert len(fleet.outputs_of(Decision)) == 2

@@ -22,7 +22,7 @@ def record(t_unix_s: float, kind: str, v: dict[str, object]) -> StreamRecord:
     return StreamRecord(node="n1", boot="b", seq=0, t_unix_s=t_unix_s, kind=kind, v=v)
 
 
-def told(*lines: str, samples: tuple[tuple[str, dict[str, object]], ...] = ()) -> list[Output]:
+def outputs_for(*lines: str, samples: tuple[tuple[str, dict[str, object]], ...] = ()) -> list[Output]:
     """Feed one node's log lines, one per second, and then the samples."""
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     records: list[tuple[str, dict[str, object]]] = [("beat", {})]
@@ -54,8 +54,8 @@ def test_fabric_manager_errors_are_detected_without_a_kernel_message() -> None:
 
 def test_an_unresponsive_file_server_is_reported_until_it_recovers() -> None:
     away, back = "nfs: server filer-3 not responding, still trying", "nfs: server filer-3 OK"
-    assert [found.kind for found in findings(told(away))] == ["storage_lost"]
-    assert [out.kind for out in told(away, back) if isinstance(out, Verdict)] == [
+    assert [found.kind for found in findings(outputs_for(away))] == ["storage_lost"]
+    assert [out.kind for out in outputs_for(away, back) if isinstance(out, Verdict)] == [
         "healthy",
         "suspect",
         "healthy",
@@ -68,16 +68,16 @@ def test_a_follow_up_error_is_suppressed_also_after_a_silence() -> None:
     watch.feed(record(0.0, "beat", {}))
     assert findings(watch.tick(400.0)), "the node is reported as silent"
     watch.feed(record(500.0, "beat", {}))
-    told = [
+    outputs_for = [
         out
         for at, line in enumerate(lines)
         for out in watch.feed(record(501.0 + at, "log", {"source": "kmsg", "line": f"[{at}.0] {line}"}))
     ]
-    assert [found.kind for found in findings(told)] == ["gpu_lost"]
+    assert [found.kind for found in findings(outputs_for)] == ["gpu_lost"]
 
 
 def test_a_single_link_down_message_is_not_a_finding() -> None:
-    assert not findings(told("mlx5_core 0000:0d:00.0 ens3: Link down"))
+    assert not findings(outputs_for("mlx5_core 0000:0d:00.0 ens3: Link down"))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_single_link_down_message_is_not_a_finding() -> None:
     ],
 )
 def test_decisive_host_errors_are_decided_immediately(line: str, kind: str, action: str) -> None:
-    (made,) = decisions(told(line))
+    (made,) = decisions(outputs_for(line))
     assert (made.t_unix_s, made.kind, made.action, made.preempt_job) == (1.0, kind, action, True)
 
 
@@ -123,7 +123,7 @@ def test_decisive_host_errors_are_decided_immediately(line: str, kind: str, acti
     ],
 )
 def test_non_urgent_errors_are_reported_without_preemption(line: str, kind: str, severity: str) -> None:
-    outputs = told(line)
+    outputs = outputs_for(line)
     (found,) = findings(outputs)
     assert (found.kind, found.severity, found.preempt_job) == (kind, severity, False)
     assert not decisions(outputs)
@@ -141,7 +141,7 @@ def test_non_urgent_errors_are_reported_without_preemption(line: str, kind: str,
     ],
 )
 def test_insignificant_events_are_recorded_as_suppressed_with_their_rule(line: str) -> None:
-    (out,) = [out for out in told(line) if not isinstance(out, Verdict)]
+    (out,) = [out for out in outputs_for(line) if not isinstance(out, Verdict)]
     assert isinstance(out, Suppressed)
     assert out.rule
 
@@ -159,13 +159,15 @@ def test_insignificant_events_are_recorded_as_suppressed_with_their_rule(line: s
     ],
 )
 def test_harmless_lines_with_similar_words_are_ignored(line: str) -> None:
-    assert [out for out in told(line) if not isinstance(out, Verdict)] == []
+    assert [out for out in outputs_for(line) if not isinstance(out, Verdict)] == []
 
 
 def test_a_non_fatal_gpu_link_error_needs_a_second_message() -> None:
     line = "nvidia 0000:2a:00.0: PCIe Bus Error: severity=Uncorrected (Non-Fatal), type=Transaction Layer, x"
-    assert not decisions(told(line))
-    assert decisions(told(line, "nvidia 0000:2a:00.0: AER: can't recover (no error_detected callback)"))
+    assert not decisions(outputs_for(line))
+    assert decisions(
+        outputs_for(line, "nvidia 0000:2a:00.0: AER: can't recover (no error_detected callback)")
+    )
 
 
 @pytest.mark.parametrize(
@@ -176,31 +178,31 @@ def test_a_non_fatal_gpu_link_error_needs_a_second_message() -> None:
     ],
 )
 def test_a_line_and_a_counter_for_the_same_event_are_not_two_layers(line: str, counter: str) -> None:
-    outputs = told(line, samples=(("node", {counter: 0}), ("node", {counter: 1})))
+    outputs = outputs_for(line, samples=(("node", {counter: 0}), ("node", {counter: 1})))
     assert findings(outputs)
     assert not decisions(outputs)
 
 
 def test_corrected_errors_of_one_module_are_added_up() -> None:
     line = "EDAC MC0: 3 CE memory read error on DIMM_A1 (channel:0 slot:0)"
-    assert not findings(told(line, line, line))
-    assert [found.rule for found in findings(told(*[line] * 4))] == ["edac.corrected_many"]
+    assert not findings(outputs_for(line, line, line))
+    assert [found.rule for found in findings(outputs_for(*[line] * 4))] == ["edac.corrected_many"]
 
 
 def test_cpu_overheating_clears_when_every_core_has_recovered() -> None:
     hot = "mce: CPU{}: Core temperature above threshold, cpu clock throttled (total events = 9)"
     cool = "mce: CPU{}: Core temperature/speed normal"
-    warm = told(hot.format(1), hot.format(2), cool.format(1))
+    warm = outputs_for(hot.format(1), hot.format(2), cool.format(1))
     assert [out.kind for out in warm if isinstance(out, Verdict)] == ["healthy", "suspect"]
-    over = told(hot.format(1), hot.format(2), cool.format(1), cool.format(2))
+    over = outputs_for(hot.format(1), hot.format(2), cool.format(1), cool.format(2))
     assert [out.kind for out in over if isinstance(out, Verdict)] == ["healthy", "suspect", "healthy"]
 
 
 def test_a_link_error_is_the_cause_before_a_gpu_loss_and_a_consequence_after_it() -> None:
     link = "pcieport 0000:29:01.0: AER: Uncorrected (Fatal) error received: 0000:2a:00.0"
-    before = decisions(told(link, _LOST))[-1]
+    before = decisions(outputs_for(link, _LOST))[-1]
     assert (before.kind, before.action) == ("gpu_lost", "evacuate_and_inspect_pcie")
-    after = told(_LOST, link)
+    after = outputs_for(_LOST, link)
     assert [found.kind for found in findings(after)] == ["gpu_lost"]
     assert decisions(after)[0].action == "evacuate_and_reboot"
     assert "chain.gpu_lost" in [out.rule for out in after if isinstance(out, Suppressed)]

@@ -47,8 +47,8 @@ ODD = st.sampled_from(
 )
 
 
-def record(after_s: float, kind: str, told: dict[str, Any], boot: str = "b1") -> StreamRecord:
-    return StreamRecord(seq=1, boot=boot, t_unix_s=START_S + after_s, node="n1", kind=kind, v=told)
+def record(after_s: float, kind: str, reported: dict[str, Any], boot: str = "b1") -> StreamRecord:
+    return StreamRecord(seq=1, boot=boot, t_unix_s=START_S + after_s, node="n1", kind=kind, v=reported)
 
 
 @st.composite
@@ -136,10 +136,10 @@ def test_a_malformed_line_does_not_affect_other_lines() -> None:
     ingest = Ingest(POLICY, Watch(POLICY, [WatchedNode(name="n1")]))
     good = msgspec.json.encode(record(0.0, "log", {"source": "kmsg", "line": LOST}))
     for bad in (b"{", b"[]", b'{"seq":1}', b"\xff", b'{"a":' * 5000, good + good):
-        told = ingest.feed("n1", b"\n".join([b"", bad, good, b""]))
+        reported = ingest.feed("n1", b"\n".join([b"", bad, good, b""]))
         assert ingest.unreadable == 1, bad
         ingest.unreadable = 0
-        del told
+        del reported
     assert [out.kind for out in ingest._watch.findings("n1")] == ["gpu_lost"]
 
 
@@ -165,12 +165,12 @@ def test_equal_samples_are_skipped_but_time_advances() -> None:
 def test_skipped_samples_count_towards_the_next_rate_interval() -> None:
     """150 errors/s for 3 s and 1,500 pauses/s for 8 s only just suffice: the first interval must be 1 s."""
     ingest = Ingest(POLICY, Watch(POLICY, [WatchedNode(name="n1")]))
-    told: list[Output] = []
+    reported: list[Output] = []
     for second in range(90):
         gpu = {**GPU, "ecc_sbe_total": 150 * min(max(second - 59, 0), 3), "power_w": second}
         nic = {"state": 1, "tx_pause_total": 1500 * min(max(second - 59, 0), 8), "rx_bytes_total": second}
         for device, values in (("gpu:0", gpu), ("nic:a/1", nic)):
             one = record(float(second), "sample", {"device": device, "v": values})
-            told += ingest.feed("n1", msgspec.json.encode(one))
-    rules = {out.rule: out.t_unix_s - START_S for out in told if isinstance(out, Finding)}
+            reported += ingest.feed("n1", msgspec.json.encode(one))
+    rules = {out.rule: out.t_unix_s - START_S for out in reported if isinstance(out, Finding)}
     assert rules == {"device.ecc_corrected_rate.watch": 62.0, "level.pause-sent": 67.0}

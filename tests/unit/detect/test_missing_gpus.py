@@ -35,7 +35,7 @@ class Node:
                         self.feed("sample", device=f"gpu:{gpu}", v={"temp_c": 60, "util_pct": 98})
             self.outputs += self.watch.tick(self.at_s)
 
-    def told(self) -> list[tuple[str, str, str]]:
+    def reported(self) -> list[tuple[str, str, str]]:
         return [(out.device, out.kind, out.rule) for out in self.outputs if isinstance(out, Finding)]
 
 
@@ -44,11 +44,11 @@ def test_a_gpu_is_unknown_while_its_samples_are_missing() -> None:
     node.run(600)
     node.gpus = {0, 1, 3}
     node.run(600)
-    assert node.told() == [("gpu:2", "missing_data", "blind.absent")]
+    assert node.reported() == [("gpu:2", "missing_data", "blind.absent")]
     assert node.watch.verdict("n1") == "suspect"
     node.gpus = {0, 1, 2, 3}
     node.run(300)
-    assert (len(node.told()), node.watch.verdict("n1")) == (1, "healthy")
+    assert (len(node.reported()), node.watch.verdict("n1")) == (1, "healthy")
 
 
 def test_a_node_whose_gpus_are_all_absent_is_not_called_healthy() -> None:
@@ -56,7 +56,7 @@ def test_a_node_whose_gpus_are_all_absent_is_not_called_healthy() -> None:
     node.run(600)
     node.gpus = set()
     node.run(600)
-    assert node.told() == [("node", "missing_data", "blind.absent")]
+    assert node.reported() == [("node", "missing_data", "blind.absent")]
     assert node.watch.verdict("n1") == "suspect"
 
 
@@ -64,7 +64,7 @@ def test_a_gpu_that_was_never_sampled_is_a_count_mismatch() -> None:
     node = Node(4)
     node.gpus = {0, 1, 2}
     node.run(900)
-    assert node.told() == [("node", "gpu_count_mismatch", "blind.count")]
+    assert node.reported() == [("node", "gpu_count_mismatch", "blind.count")]
 
 
 def test_infrequent_samples_do_not_count_as_missing() -> None:
@@ -72,7 +72,7 @@ def test_infrequent_samples_do_not_count_as_missing() -> None:
     node.run(3600)
     node.every_s = 600.0
     node.run(3600)
-    assert node.told() == []
+    assert node.reported() == []
 
 
 def test_missing_samples_of_a_silent_node_are_not_reported_separately() -> None:
@@ -80,5 +80,5 @@ def test_missing_samples_of_a_silent_node_are_not_reported_separately() -> None:
     node.run(600)
     node.run(1200, beats=False)
     node.run(100)
-    assert node.told() == [("node", "missing_data", "heartbeat.unheard")], "only the silence is reported"
+    assert node.reported() == [("node", "missing_data", "heartbeat.unheard")], "only the silence is reported"
     assert [out.kind for out in node.outputs if isinstance(out, Verdict)] == ["healthy", "blind", "healthy"]

@@ -27,11 +27,13 @@ def months() -> ModuleType:
     return module
 
 
-def told(months: ModuleType, who: Fleet, hours: float, times: float, *, whole: bool) -> tuple[list[str], Any]:
+def run_month(
+    months: ModuleType, simulated_fleet: Fleet, hours: float, times: float, *, whole: bool
+) -> tuple[list[str], Any]:
     """Return the watchdog's output and its final state for every node."""
-    month = months.Month(life(who, hours, times))
+    month = months.Month(life(simulated_fleet, hours, times))
     lines = [str(line) for line in month.lines(hours, whole=whole)]
-    nodes = [month.watch.node(node.name) for node in who.nodes]
+    nodes = [month.watch.node(node.name) for node in simulated_fleet.nodes]
     return lines, [
         (
             n.verdict,
@@ -58,9 +60,9 @@ def test_skipping_records_does_not_change_the_watchdog_output(
     months: ModuleType, nodes: int, hours: float, times: float, seed: int
 ) -> None:
     """Cover many events within hours, and fewer within a day, which leaves long quiet periods."""
-    who = fleet(nodes, str(seed), gpus=2)
-    passed = told(months, who, hours, times, whole=False)
-    assert passed == told(months, who, hours, times, whole=True)
+    simulated_fleet = fleet(nodes, str(seed), gpus=2)
+    passed = run_month(months, simulated_fleet, hours, times, whole=False)
+    assert passed == run_month(months, simulated_fleet, hours, times, whole=True)
     assert times < 800.0 or any("'preempt_job': True" in line for line in passed[0])
 
 

@@ -215,7 +215,7 @@ def test_a_second_layer_never_lowers_anything(signals: list[Any], data: st.DataO
 
     def known(keep: list[bool]) -> tuple[int, int, int]:
         watch, at_s, decided = Watch(POLICY, [WatchedNode(name="n0")]), 1000.0, 0
-        told: list[Output] = []
+        reported: list[Output] = []
         holds: dict[str, dict[str, float]] = {}
         for (what, signal), take in zip(signals, keep, strict=True):
             at_s += 20.0
@@ -223,7 +223,7 @@ def test_a_second_layer_never_lowers_anything(signals: list[Any], data: st.DataO
                 continue
             if what == "log":
                 _, xid, gpu, text = signal
-                told += watch.feed(kmsg(at_s, "n0", xid, gpu, text))
+                reported += watch.feed(kmsg(at_s, "n0", xid, gpu, text))
                 continue
             device, row = signal
             values = holds.setdefault(device, {"util_pct": 99.0})
@@ -232,10 +232,10 @@ def test_a_second_layer_never_lowers_anything(signals: list[Any], data: st.DataO
             values[row.metric] = bits if row.test == "mask" else max(before, row.value)
             for turn in range(row.of):
                 v = {"device": f"{device}:0", "v": dict(values)}
-                told += watch.feed(
+                reported += watch.feed(
                     StreamRecord(seq=1, boot="b1", t_unix_s=at_s + turn, node="n0", kind="sample", v=v)
                 )
-        decided = any(isinstance(out, Decision) for out in told)
+        decided = any(isinstance(out, Decision) for out in reported)
         findings = watch.findings("n0")
         worst = max((SEVERITIES.index(f.severity) for f in findings), default=0)
         return decided, sum(f.preempt_job for f in findings) > 0, worst

@@ -16,7 +16,7 @@ ADVICE = "154, GPU recovery action changed from 0x0 (None) to 0x1 (GPU Reset Req
 LINK = f"[ 811.000000] nvidia 0000:2a:00.0: PCIe Bus Error: severity=Uncorrected (Fatal), type={DUMP}"
 
 
-def told(*lines: str, source: str = "kmsg") -> list[Finding | Suppressed]:
+def outputs_for(*lines: str, source: str = "kmsg") -> list[Finding | Suppressed]:
     """Return the watchdog's output for these lines, fed one per second."""
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     records = [("beat", {}), *(("log", {"source": source, "line": line}) for line in lines)]
@@ -42,14 +42,14 @@ def told(*lines: str, source: str = "kmsg") -> list[Finding | Suppressed]:
     ],
 )
 def test_a_finding_keeps_its_full_raw_line(line: str, source: str) -> None:
-    (found,) = told(line, source=source)
+    (found,) = outputs_for(line, source=source)
     assert found.raw == [line]
     assert all(len(reason) < len(line) for reason in found.why), "reasons are kept short"
     assert "raw" not in as_line(found), "the output of `gridctl replay` is unchanged"
 
 
 def test_an_overlong_line_ends_in_an_ellipsis() -> None:
-    (found,) = told(f"{XID}48, pid=1, name=python, Double Bit ECC Error {LONG}")
+    (found,) = outputs_for(f"{XID}48, pid=1, name=python, Double Bit ECC Error {LONG}")
     (kept,) = found.raw
     assert len(kept) == RAW_CHARS_MAX
     assert kept.endswith("z…")
@@ -59,15 +59,15 @@ def test_an_overlong_line_ends_in_an_ellipsis() -> None:
 
 def test_follow_up_messages_add_their_raw_lines() -> None:
     first, advice = f"{XID}48, pid=1, name=python, Double Bit ECC Error {DUMP}", f"{XID}{ADVICE}"
-    assert [found.raw for found in told(first, advice)] == [[first], [first, advice]]
+    assert [found.raw for found in outputs_for(first, advice)] == [[first], [first, advice]]
     lost = f"{XID}79, pid=1, name=python, GPU has fallen off the bus."
-    after = told(LINK, lost)[-1]
+    after = outputs_for(LINK, lost)[-1]
     assert after.rule.endswith("+pcie")
     assert after.raw == [LINK.partition("] ")[2], lost]
 
 
 def test_a_suppressed_event_keeps_its_raw_lines() -> None:
     cause, echo = f"{XID}48, pid=1, name=python, Double Bit ECC Error", f"{XID}63, pid=1, row {DUMP}"
-    held = [found for found in told(cause, echo) if isinstance(found, Suppressed)]
+    held = [found for found in outputs_for(cause, echo) if isinstance(found, Suppressed)]
     assert [found.raw for found in held] == [[echo]]
     assert msgspec.to_builtins(held[0])["raw"] == [echo], "as the journal gets it"

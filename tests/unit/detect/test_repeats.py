@@ -17,17 +17,17 @@ class Node:
         self.watch = Watch(builtin(), [WatchedNode(name="a", gpus=1)], {"a": {"job"}})
         self._seq = 0
 
-    def tell(self, t_s: float, kind: str, **v: Any) -> list[Output]:
+    def feed(self, t_s: float, kind: str, **v: Any) -> list[Output]:
         self._seq += 1
         return self.watch.feed(StreamRecord(self._seq, "b1", t_s, "a", kind, v))
 
     def beat(self, t_s: float) -> None:
-        self.tell(t_s, "beat", boot="b1", seq=int(t_s))
+        self.feed(t_s, "beat", boot="b1", seq=int(t_s))
 
 
 def contained(node: Node, t_s: float) -> list[Finding]:
-    said = node.tell(t_s, "log", source="kmsg", line=f"[{1000 + t_s:.6f}] {CONTAINED}")
-    return [out for out in said if isinstance(out, Finding)]
+    outputs = node.feed(t_s, "log", source="kmsg", line=f"[{1000 + t_s:.6f}] {CONTAINED}")
+    return [out for out in outputs if isinstance(out, Finding)]
 
 
 def test_the_same_line_after_a_quiet_hour_is_another_event() -> None:
@@ -42,27 +42,27 @@ def test_the_same_line_after_a_quiet_hour_is_another_event() -> None:
 
 def hangs(node: Node, begin_s: int, end_s: int, busy: bool) -> list[float]:
     """Advance time without a step, and return the times at which a hang was reported."""
-    told = []
+    reported = []
     for t_s in range(begin_s, end_s):
         node.beat(t_s)
-        node.tell(t_s, "sample", device="gpu:0", v={"util_pct": 100 if busy else 0})
-        told += [out.t_unix_s for out in node.watch.tick(t_s) if out.kind == "silent_hang"]
-    return told
+        node.feed(t_s, "sample", device="gpu:0", v={"util_pct": 100 if busy else 0})
+        reported += [out.t_unix_s for out in node.watch.tick(t_s) if out.kind == "silent_hang"]
+    return reported
 
 
 def stepping() -> Node:
     node = Node()
     for t_s in range(100):
         node.beat(t_s)
-        node.tell(t_s, "sample", device="gpu:0", v={"util_pct": 98})
+        node.feed(t_s, "sample", device="gpu:0", v={"util_pct": 98})
         if t_s % 5 == 0:
-            node.tell(t_s, "progress", job="job", rank=0, step=t_s // 5, loss=2.0)
+            node.feed(t_s, "progress", job="job", rank=0, step=t_s // 5, loss=2.0)
     return node
 
 
 def test_a_job_with_busy_gpus_and_no_progress_is_hung() -> None:
-    (told_s,) = hangs(stepping(), 100, 400, busy=True)
-    assert told_s < 200
+    (reported_s,) = hangs(stepping(), 100, 400, busy=True)
+    assert reported_s < 200
 
 
 def test_a_stopped_job_is_not_reported_as_hung_when_it_restarts() -> None:

@@ -41,22 +41,22 @@ class Node:
         return [(f.kind, f.device, f.severity) for f in self.watch.findings("n1")]
 
 
-def told(outputs: list[Output], of: type = Finding) -> list[tuple[str, str, str]]:
+def reported(outputs: list[Output], of: type = Finding) -> list[tuple[str, str, str]]:
     return [(out.kind, out.device, out.rule) for out in outputs if isinstance(out, of)]
 
 
 def test_a_driver_is_slow_once_and_stuck_after_three_times() -> None:
     node = Node()
     node.sample(**VALUES)
-    assert told(node.log(SILENT)) == [("driver_unresponsive", "gpu:1", "source.driver-slow")]
+    assert reported(node.log(SILENT)) == [("driver_unresponsive", "gpu:1", "source.driver-slow")]
     assert node.kinds == [("driver_unresponsive", "gpu:1", "warning")]
-    assert told(node.log(SILENT, step_s=7)) == []
-    assert told(node.log(SILENT, step_s=9)) == [
+    assert reported(node.log(SILENT, step_s=7)) == []
+    assert reported(node.log(SILENT, step_s=9)) == [
         ("driver_unresponsive", "gpu:1", "source.driver-unresponsive")
     ]
     assert node.kinds == [("driver_unresponsive", "gpu:1", "critical")]
     assert node.watch.verdict("n1") == "suspect"
-    assert told(node.log(f"gpu:1 ({PCI}) answers again")) == []
+    assert reported(node.log(f"gpu:1 ({PCI}) answers again")) == []
     assert node.kinds == []
     assert node.watch.verdict("n1") == "healthy"
 
@@ -109,14 +109,14 @@ def test_findings_are_suppressed_while_a_node_boots() -> None:
     node.feed("beat", boot="a", seq=1)
     node.feed("beat", boot="c", seq=1)
     outputs = [out for _ in range(3) for out in node.feed("log", boot="c", source="nvml", line=SILENT)]
-    assert told(outputs) == []
-    assert ("driver_unresponsive", "gpu:1", "boot.grace") in told(outputs, Suppressed)
+    assert reported(outputs) == []
+    assert ("driver_unresponsive", "gpu:1", "boot.grace") in reported(outputs, Suppressed)
 
 
 def test_a_hung_read_is_missing_data_until_it_returns() -> None:
     node = Node()
     text = "infiniband: reading /sys/x has not returned after 5 s; all its values are unknown"
-    assert told(node.note("infiniband", "hang", text)) == [("missing_data", "node", "source.read-hangs")]
+    assert reported(node.note("infiniband", "hang", text)) == [("missing_data", "node", "source.read-hangs")]
     node.note("aer", "hang")
     assert len(node.kinds) == 2
     node.note("infiniband", "answers")
@@ -128,7 +128,7 @@ def test_a_hung_read_is_missing_data_until_it_returns() -> None:
 def test_lost_messages_are_reported_as_suppressed() -> None:
     node = Node()
     outputs = node.note("kmsg", "lost", "kmsg: lost 40 kernel messages before number 7: ring buffer overrun")
-    assert told(outputs, Suppressed) == [("missing_data", "node", "source.messages-lost")]
+    assert reported(outputs, Suppressed) == [("missing_data", "node", "source.messages-lost")]
     assert "40 kernel messages" in outputs[0].why[0]
     assert node.kinds == []
 
@@ -173,7 +173,7 @@ def test_a_gpu_without_values_since_agent_start_is_unknown() -> None:
     for _ in range(5):
         node.sample("gpu:0", **VALUES)
         outputs += node.sample("gpu:1", lost=None)
-    assert told(outputs) == [("missing_data", "gpu:1", "blind.device")]
+    assert reported(outputs) == [("missing_data", "gpu:1", "blind.device")]
     assert "and none since its agent started" in node.watch.findings("n1")[0].why[0]
     node.sample("gpu:1", **VALUES)
     assert node.kinds == []

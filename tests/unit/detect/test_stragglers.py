@@ -26,7 +26,7 @@ class Job:
         self.watch = Watch(
             POLICY, [WatchedNode(name=name) for name in NAMES], {name: {"j"} for name in NAMES}
         )
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.step, self.ranks, self.epoch = 0, ranks, 0
         self.order = list(range(ranks))
         self.outputs: list[Output] = []
@@ -42,15 +42,15 @@ class Job:
                 self.feed(name, "beat", boot="b", seq=self.step)
             reports = {}
             for rank in range(self.ranks):
-                step_s, noise = took(self.step, rank), self.chance.gauss(0.0, 0.05)
+                step_s, noise = took(self.step, rank), self.rng.gauss(0.0, 0.05)
                 reports[rank] = None if step_s is None else step_s + noise
-            value = None if loss is None else loss + self.chance.gauss(0.0, 0.02)
+            value = None if loss is None else loss + self.rng.gauss(0.0, 0.02)
             for rank in self.order:
                 about = {"job": "j", "rank": rank, "epoch": self.epoch, "step": self.step}
                 self.feed(NAMES[rank % len(NAMES)], "progress", **about, loss=value, step_s=reports[rank])
         return self
 
-    def told(self) -> list[tuple[str, str]]:
+    def reported(self) -> list[tuple[str, str]]:
         assert not any(isinstance(out, Decision) or out.preempt_job for out in self.outputs)
         return [(out.node, out.kind) for out in self.outputs if isinstance(out, Finding)]
 
@@ -61,15 +61,15 @@ def slow(which: int, factor: float = 1.5) -> Took:
 
 def test_a_slow_rank_is_reported_once_and_the_finding_clears() -> None:
     job = Job().run(40).run(30, slow(5))
-    assert job.told() == [("n5", "straggler")]
+    assert job.reported() == [("n5", "straggler")]
     assert job.watch.verdict("n5") == "suspect"
-    assert job.run(30).told() == [("n5", "straggler")]
+    assert job.run(30).reported() == [("n5", "straggler")]
     assert job.watch.verdict("n5") == "healthy"
 
 
 def test_two_ranks_of_a_node_are_one_finding() -> None:
     lagging: Took = lambda step, rank: 15.0 if rank in (5, 13) else 10.0  # noqa: E731
-    assert Job().run(40).run(30, lagging).told() == [("n5", "straggler")]
+    assert Job().run(40).run(30, lagging).reported() == [("n5", "straggler")]
 
 
 @pytest.mark.parametrize(
@@ -88,16 +88,16 @@ def test_two_ranks_of_a_node_are_one_finding() -> None:
     ],
 )
 def test_near_misses(took: Took) -> None:
-    assert Job().run(40).run(60, took).told() == []
+    assert Job().run(40).run(60, took).reported() == []
 
 
 def test_steps_after_the_start_or_a_handover_are_ignored() -> None:
-    assert Job().run(20, slow(5)).run(40).told() == []
+    assert Job().run(20, slow(5)).run(40).reported() == []
     job = Job().run(40)
     job.feed("n5", "phase", job="j", rank=5, handover="h", phase="cut")
-    assert job.run(18, slow(5)).run(40).told() == []
+    assert job.run(18, slow(5)).run(40).reported() == []
     job.epoch = 1
-    assert job.run(18, slow(5)).run(40).told() == []
+    assert job.run(18, slow(5)).run(40).reported() == []
 
 
 def test_a_finding_clears_with_a_new_generation() -> None:
@@ -108,19 +108,19 @@ def test_a_finding_clears_with_a_new_generation() -> None:
 
 
 def test_a_slightly_slow_rank_is_detected_by_its_cumulative_lag() -> None:
-    assert Job().run(40).run(60, slow(5, 1.05)).told() == [("n5", "straggler")]
+    assert Job().run(40).run(60, slow(5, 1.05)).reported() == [("n5", "straggler")]
 
 
 def test_too_few_ranks_are_not_compared() -> None:
-    assert Job(ranks=3).run(40).run(60, slow(1)).told() == []
+    assert Job(ranks=3).run(40).run(60, slow(1)).reported() == []
 
 
 def test_a_sustained_loss_spike_is_reported_once_and_a_brief_one_is_not() -> None:
     job = Job().run(60).run(1, loss=9.0).run(20).run(2, loss=9.0).run(20)
-    assert job.told() == []
+    assert job.reported() == []
     job.run(10, loss=4.0)
-    assert job.told() == [("", "loss_spike")]
-    assert job.run(30).run(10, loss=4.0).told() == [("", "loss_spike")] * 2, (
+    assert job.reported() == [("", "loss_spike")]
+    assert job.run(30).run(10, loss=4.0).reported() == [("", "loss_spike")] * 2, (
         "a second spike is reported again"
     )
 
@@ -129,7 +129,7 @@ def test_a_loss_that_falls_or_is_not_known_is_no_spike() -> None:
     job = Job()
     for loss in (11.0, 8.0, 6.0, 4.0, 3.0, 2.5, 2.2):
         job.run(15, loss=loss).run(1, loss=None)
-    assert job.told() == []
+    assert job.reported() == []
 
 
 def test_a_rollback_to_a_checkpoint_is_not_a_loss_spike() -> None:
@@ -139,7 +139,7 @@ def test_a_rollback_to_a_checkpoint_is_not_a_loss_spike() -> None:
     job.step = 20
     for step in range(20, 120):
         job.run(1, loss=6.0 - step / 50)
-    assert job.told() == []
+    assert job.reported() == []
 
 
 @settings(max_examples=25, deadline=None)
@@ -151,5 +151,7 @@ def test_the_order_in_which_ranks_report_changes_nothing(order: list[int], which
     for job in (usual, other):
         job.run(20, slow(which)).run(10, loss=5.0)
     assert (
-        sorted(usual.told()) == sorted(other.told()) == [("", "loss_spike"), (NAMES[which % 8], "straggler")]
+        sorted(usual.reported())
+        == sorted(other.reported())
+        == [("", "loss_spike"), (NAMES[which % 8], "straggler")]
     )

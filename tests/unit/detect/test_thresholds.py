@@ -108,7 +108,7 @@ class Training:
                     self.feed(name, "sample", device="gpu:0", v={"util_pct": util})
             self.outputs += self.watch.tick(self.at_s)
 
-    def told(self) -> list[tuple[str, str]]:
+    def reported(self) -> list[tuple[str, str]]:
         return [(out.kind, out.rule) for out in self.outputs if isinstance(out, Finding | Suppressed)]
 
 
@@ -116,11 +116,11 @@ def test_a_job_that_is_busy_and_makes_no_step_hangs() -> None:
     job = Training()
     job.run(100)
     job.run(120, steps=False)
-    assert job.told() == [("silent_hang", "progress.hang")]
+    assert job.reported() == [("silent_hang", "progress.hang")]
     assert not any(isinstance(out, Decision) or out.preempt_job for out in job.outputs)
     job.run(20)
     job.run(120, steps=False)
-    assert len(job.told()) == 2, "a second hang is reported again"
+    assert len(job.reported()) == 2, "a second hang is reported again"
 
 
 def test_regular_pauses_are_reported_until_they_are_learned() -> None:
@@ -128,10 +128,10 @@ def test_regular_pauses_are_reported_until_they_are_learned() -> None:
     for _ in range(5):
         job.run(300)
         job.run(150, steps=False)
-    assert [kind for kind, _ in job.told()] == ["silent_hang"] * 2
+    assert [kind for kind, _ in job.reported()] == ["silent_hang"] * 2
     job.run(300)
     job.run(300, steps=False)
-    assert len(job.told()) == 3, "this one is longer than any before"
+    assert len(job.reported()) == 3, "this one is longer than any before"
 
 
 def test_a_silent_node_whose_job_hangs_is_declared_dead_without_probes() -> None:
@@ -158,7 +158,7 @@ def test_a_merely_silent_node_is_reported_but_not_swapped(steps: bool, util: flo
     job.silent = {"n2"}
     job.run(400, steps=steps, util=util)
     assert not any(isinstance(out, Decision) or out.preempt_job for out in job.outputs)
-    assert ("missing_data", "heartbeat.unheard") in job.told()
+    assert ("missing_data", "heartbeat.unheard") in job.reported()
     job.silent = set()
     job.run(20, steps=steps, util=util)
     assert job.watch.findings("n2") == []
@@ -168,7 +168,7 @@ def test_a_job_that_has_ended_does_not_hang() -> None:
     job = Training()
     job.run(100)
     job.run(200, steps=False, util=0.0)
-    assert job.told() == []
+    assert job.reported() == []
 
 
 def test_a_crashed_process_explains_a_hang() -> None:
@@ -176,7 +176,7 @@ def test_a_crashed_process_explains_a_hang() -> None:
     job.run(100)
     job.feed("n2", "log", source="kmsg", line="NVRM: Xid (PCI:0000:4e:00): 43, pid=3, name=a, Ch 00000010")
     job.run(120, steps=False)
-    assert ("silent_hang", "progress.explained") in job.told()
+    assert ("silent_hang", "progress.explained") in job.reported()
     assert not any(isinstance(out, Finding) for out in job.outputs)
 
 
@@ -186,9 +186,9 @@ def test_a_persistent_nan_loss_is_reported_once_and_a_brief_one_is_not() -> None
     job.run(40)
     job.run(4, loss=None)
     job.run(20)
-    assert job.told() == []
+    assert job.reported() == []
     job.run(40, loss=None)
-    assert job.told() == [("numerical_corruption", "progress.no-number")]
+    assert job.reported() == [("numerical_corruption", "progress.no-number")]
 
 
 def counted(metric: str, per_s: float, *, turns: int = 30, every_s: float = 10.0) -> list[str]:
@@ -210,7 +210,7 @@ def test_only_sent_pause_frames_are_a_warning() -> None:
     assert (by_rule["pause-sent"].severity, by_rule["pause-sent"].fault) == ("warning", "node")
 
 
-def outlasting(row: LevelRow) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+def hits_and_misses(row: LevelRow) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
     """Return samples that meet a row's condition and samples that do not."""
     more = {"util_pct": 99.0} if row.load_pct else {}
     if row.test in ("rises", "rate"):
@@ -228,18 +228,18 @@ def outlasting(row: LevelRow) -> tuple[list[dict[str, Any]], list[dict[str, Any]
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.rule)
 def test_every_row_waits_for_the_boot_to_settle_is_reported_once_and_clears(row: LevelRow) -> None:
-    hits, misses = outlasting(row)
+    hits, misses = hits_and_misses(row)
     name, grace_s = f"{row.device}:0" if row.device != "node" else "node", POLICY.thresholds.boot.grace_s
     watch = Watch(POLICY, [WatchedNode(name="n1")])
 
     def fed(samples: list[dict[str, Any]], from_s: float, boot: str) -> list[str]:
-        told = []
+        reported = []
         for turn, values in enumerate(samples):
             v = {"device": name, "v": values}
-            told += watch.feed(
+            reported += watch.feed(
                 StreamRecord(seq=1, boot=boot, t_unix_s=from_s + turn, node="n1", kind="sample", v=v)
             )
-        return [out.rule for out in told if isinstance(out, Finding)]
+        return [out.rule for out in reported if isinstance(out, Finding)]
 
     fed(misses[:2], 0.0, "b1")
     assert fed(misses[:2] + hits, 1000.0, "b2") == [], "within the boot grace period"
@@ -268,11 +268,11 @@ def test_every_row_waits_for_the_boot_to_settle_is_reported_once_and_clears(row:
 def test_constant_errors_are_reported_and_occasional_ones_are_not(
     device: str, metric: str, kind: str
 ) -> None:
-    def said(totals: list[int]) -> list[str]:
+    def reported_kinds(totals: list[int]) -> list[str]:
         levels = Levels(POLICY.levels[device], "n1", f"{device}:0")
         found = [out for at, total in enumerate(totals) for out in levels.feed(60.0 * at, {metric: total})]
         return [out.kind for out in found if isinstance(out, Finding)]
 
-    assert said([12_000 * at for at in range(30)]) == [kind]
-    assert said([5 + at // 40 for at in range(80)]) == []
-    assert said([7] * 30) == []
+    assert reported_kinds([12_000 * at for at in range(30)]) == [kind]
+    assert reported_kinds([5 + at // 40 for at in range(80)]) == []
+    assert reported_kinds([7] * 30) == []

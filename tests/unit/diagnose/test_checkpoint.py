@@ -24,7 +24,7 @@ MIXED = ("checkpoint_inconsistent", "reject_checkpoint")
 DIVERGED = ("resume_diverged", "fail_verification")
 REPLICAS = ("replica_divergence", "fail_verification")
 UNKNOWN = ("missing_data", "fail_verification")
-WELL = ("none", "none")
+HEALTHY = ("none", "none")
 
 
 def brief(found: list[Diagnosis]) -> list[tuple[str, str]]:
@@ -32,13 +32,13 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str]]:
     return [(one.kind, one.action) for one in found]
 
 
-def of(layer: Any, *documents: Any) -> list[Diagnosis]:
+def run_layer(layer: Any, *documents: Any) -> list[Diagnosis]:
     texts = [one if isinstance(one, str) else json.dumps(one) for one in documents]
     return list(layer([InputText(f"m{n}", text) for n, text in enumerate(texts)]))
 
 
 def rows(layer: Any, *records: dict[str, Any]) -> list[Diagnosis]:
-    return of(layer, "\n".join(json.dumps(record) for record in records))
+    return run_layer(layer, "\n".join(json.dumps(record) for record in records))
 
 
 Files = dict[str, dict[str, int]]
@@ -100,7 +100,7 @@ FORMS = pytest.mark.parametrize("form", [with_headings, ls_recursive, find, s3, 
 )
 def test_the_newest_is_rejected_as_a_whole(form: Any, change: dict[str, int | None], why: str) -> None:
     bad = {name: size for name, size in {**GOOD, **change}.items() if size is not None}
-    found = of(checkpoint_files, form({"step_900": GOOD, "step_1000": bad}))
+    found = run_layer(checkpoint_files, form({"step_900": GOOD, "step_1000": bad}))
     assert brief(found) == [PREVIOUS]
     event = found[0].events[0]
     assert (event["latest_valid"], event["rejected"]) == ("step_900", ["step_1000"])
@@ -109,28 +109,30 @@ def test_the_newest_is_rejected_as_a_whole(form: Any, change: dict[str, int | No
 
 @FORMS
 def test_a_complete_newest_checkpoint_is_healthy_regardless_of_older_ones(form: Any) -> None:
-    assert brief(of(checkpoint_files, form({"iter_0000100": {"a.pt": 0}, "iter_0001000": {"a.pt": 50}}))) == [
-        WELL
-    ]
-    assert brief(of(checkpoint_files, form({"global_step20": GOOD}))) == [WELL]
-    assert brief(of(checkpoint_files, form({"checkpoint-9": {"a.pt": 0}, "checkpoint-10": {"a.pt": 0}}))) == [
-        NONE_LEFT
-    ]
+    assert brief(
+        run_layer(checkpoint_files, form({"iter_0000100": {"a.pt": 0}, "iter_0001000": {"a.pt": 50}}))
+    ) == [HEALTHY]
+    assert brief(run_layer(checkpoint_files, form({"global_step20": GOOD}))) == [HEALTHY]
+    assert brief(
+        run_layer(checkpoint_files, form({"checkpoint-9": {"a.pt": 0}, "checkpoint-10": {"a.pt": 0}}))
+    ) == [NONE_LEFT]
 
 
 def test_the_newest_checkpoint_is_chosen_by_step_not_listing_order() -> None:
     bad = {**GOOD, "model_01.safetensors": 0}
     for files in ({"step_1000": bad, "step_900": GOOD}, {"step_900": GOOD, "step_1000": bad}):
-        found = of(checkpoint_files, with_headings(files))
+        found = run_layer(checkpoint_files, with_headings(files))
         assert found[0].events[0]["latest_valid"] == "step_900"
 
 
 def test_a_missing_numbered_shard_or_index_is_detected() -> None:
     files = {f"model-{n:05}-of-00004.safetensors": 10 for n in (1, 2, 4)}
-    assert brief(of(checkpoint_files, with_headings({"checkpoint-7": files}))) == [NONE_LEFT]
+    assert brief(run_layer(checkpoint_files, with_headings({"checkpoint-7": files}))) == [NONE_LEFT]
     distcp = {f"__{n}_0.distcp": 10 for n in range(4)}
-    assert brief(of(checkpoint_files, with_headings({"step_7": distcp}))) == [NONE_LEFT]
-    assert brief(of(checkpoint_files, with_headings({"step_7": {**distcp, ".metadata": 5}}))) == [WELL]
+    assert brief(run_layer(checkpoint_files, with_headings({"step_7": distcp}))) == [NONE_LEFT]
+    assert brief(run_layer(checkpoint_files, with_headings({"step_7": {**distcp, ".metadata": 5}}))) == [
+        HEALTHY
+    ]
 
 
 def test_a_listing_without_the_folder_s_name() -> None:
@@ -144,9 +146,9 @@ def test_a_listing_without_the_folder_s_name() -> None:
 
 
 def test_other_listings_are_no_checkpoints() -> None:
-    assert of(checkpoint_files, "# logs\n  12 a.log\n  15 b.log\n") == []
-    assert of(checkpoint_files, "  900 nccl_trace_rank_1\n") == []
-    assert of(checkpoint_files, "idle gpu-a01\n") == []
+    assert run_layer(checkpoint_files, "# logs\n  12 a.log\n  15 b.log\n") == []
+    assert run_layer(checkpoint_files, "  900 nccl_trace_rank_1\n") == []
+    assert run_layer(checkpoint_files, "idle gpu-a01\n") == []
 
 
 def shards(*ranks: int) -> list[str]:
@@ -175,18 +177,22 @@ def shards(*ranks: int) -> list[str]:
     ],
 )
 def test_shards_on_local_disks_are_gathered_first(document: Any) -> None:
-    found = of(checkpoint_files, document)
+    found = run_layer(checkpoint_files, document)
     assert brief(found) == [GATHER]
     assert found[0].events[0]["missing"] == {"n1": 2, "n2": 3}
 
 
 def test_shards_visible_on_all_hosts_and_shards_missing_everywhere() -> None:
     every = [".metadata", *shards(0, 1, 2, 3)]
-    assert brief(of(checkpoint_files, {"hosts": {"n1": every, "n2": every}})) == [WELL]
-    assert brief(of(checkpoint_files, {"hosts": {"n1": every, "n2": shards(2)}, "shared_fs": True})) == [WELL]
+    assert brief(run_layer(checkpoint_files, {"hosts": {"n1": every, "n2": every}})) == [HEALTHY]
+    assert brief(
+        run_layer(checkpoint_files, {"hosts": {"n1": every, "n2": shards(2)}, "shared_fs": True})
+    ) == [HEALTHY]
     lost = {"hosts": {"n1": [".metadata", *shards(0, 1)], "n2": shards(3)}, "world_size": 4}
-    assert brief(of(checkpoint_files, lost)) == [PREVIOUS]
-    assert brief(of(checkpoint_files, {"hosts": {"n1": shards(0, 1), "n2": shards(2, 3)}})) == [PREVIOUS]
+    assert brief(run_layer(checkpoint_files, lost)) == [PREVIOUS]
+    assert brief(run_layer(checkpoint_files, {"hosts": {"n1": shards(0, 1), "n2": shards(2, 3)}})) == [
+        PREVIOUS
+    ]
 
 
 ZIP = b"PK\x03\x04" + bytes(range(60))
@@ -216,17 +222,17 @@ def pairs(data: bytes) -> str:
 @pytest.mark.parametrize("form", [xxd, hexdump, pairs, lambda data: data.hex(" ").upper().replace(" ", ", ")])
 def test_a_zip_without_its_end_record_is_truncated(form: Any) -> None:
     data = ZIP[:30] if form is not xxd and form is not hexdump else ZIP
-    assert brief(of(checkpoint_facts, form(data))) == [TRUNCATED]
+    assert brief(run_layer(checkpoint_facts, form(data))) == [TRUNCATED]
     if form is not pairs:
-        assert brief(of(checkpoint_facts, form(ZIP[:8] + END[:22]))) == [WELL]
+        assert brief(run_layer(checkpoint_facts, form(ZIP[:8] + END[:22]))) == [HEALTHY]
 
 
 def test_other_files_by_their_bytes() -> None:
-    assert brief(of(checkpoint_facts, pairs(bytes(32)))) == [TRUNCATED]
-    assert brief(of(checkpoint_facts, pairs(struct.pack("<Q", 9000) + b'{"a":'))) == [TRUNCATED]
-    assert of(checkpoint_facts, pairs(struct.pack("<Q", 4) + b'{"a"')) == []
-    assert of(checkpoint_facts, "dead beef cafe\n") == []
-    assert of(checkpoint_facts, "cafe and more words\n") == []
+    assert brief(run_layer(checkpoint_facts, pairs(bytes(32)))) == [TRUNCATED]
+    assert brief(run_layer(checkpoint_facts, pairs(struct.pack("<Q", 9000) + b'{"a":'))) == [TRUNCATED]
+    assert run_layer(checkpoint_facts, pairs(struct.pack("<Q", 4) + b'{"a"')) == []
+    assert run_layer(checkpoint_facts, "dead beef cafe\n") == []
+    assert run_layer(checkpoint_facts, "cafe and more words\n") == []
 
 
 @pytest.mark.parametrize(
@@ -240,20 +246,20 @@ def test_other_files_by_their_bytes() -> None:
     ],
 )
 def test_loader_errors_for_a_truncated_file(line: str) -> None:
-    assert brief(of(checkpoint_facts, f"Traceback (most recent call last):\n{line}\n")) == [TRUNCATED]
-    assert of(checkpoint_facts, f"the user's text says {line}\n") == []
+    assert brief(run_layer(checkpoint_facts, f"Traceback (most recent call last):\n{line}\n")) == [TRUNCATED]
+    assert run_layer(checkpoint_facts, f"the user's text says {line}\n") == []
 
 
 def test_head_and_tail_bytes_of_a_file() -> None:
     head = {"file": "a.pt", "head_hex": "50 4b 03 04 14 00"}
-    assert brief(of(checkpoint_facts, {**head, "tail_hex": "00 00 00 00"})) == [TRUNCATED]
-    assert of(checkpoint_facts, {**head, "tail_hex": "50 4b 05 06 00 00"}) == []
-    assert of(checkpoint_facts, head) == []
+    assert brief(run_layer(checkpoint_facts, {**head, "tail_hex": "00 00 00 00"})) == [TRUNCATED]
+    assert run_layer(checkpoint_facts, {**head, "tail_hex": "50 4b 05 06 00 00"}) == []
+    assert run_layer(checkpoint_facts, head) == []
 
 
 def test_sizes_against_what_was_expected() -> None:
-    assert brief(of(checkpoint_facts, {"file": "a.pt", "size": 5, "expected_size": 9})) == [TRUNCATED]
-    assert of(checkpoint_facts, {"file": "a.pt", "size": 9, "expected_size": 9}) == []
+    assert brief(run_layer(checkpoint_facts, {"file": "a.pt", "size": 5, "expected_size": 9})) == [TRUNCATED]
+    assert run_layer(checkpoint_facts, {"file": "a.pt", "size": 9, "expected_size": 9}) == []
 
 
 @pytest.mark.parametrize(
@@ -269,37 +275,45 @@ def test_sizes_against_what_was_expected() -> None:
     ],
 )
 def test_loadable_but_corrupt_weights_are_tainted(document: Any) -> None:
-    found = of(checkpoint_facts, document)
+    found = run_layer(checkpoint_facts, document)
     assert brief(found) == [TAINTED]
     assert found[0].events == [{"tensor": "w"}]
 
 
 def test_small_weights_and_unknown_ones_are_no_damage() -> None:
     for values in ({"abs_mean": 1e-6, "nan": 0}, {"abs_mean": 0.0, "nan": 0}, {"norm": 3.0, "previous": 3.1}):
-        assert brief(of(checkpoint_facts, {"tensors": {"w": values}})) == [WELL]
-    assert of(checkpoint_facts, {"tensors": {"w": {"shape": [3], "abs_mean": None, "nan": None}}}) == []
+        assert brief(run_layer(checkpoint_facts, {"tensors": {"w": values}})) == [HEALTHY]
+    assert (
+        run_layer(checkpoint_facts, {"tensors": {"w": {"shape": [3], "abs_mean": None, "nan": None}}}) == []
+    )
 
 
 def test_all_parts_must_come_from_the_same_step() -> None:
-    assert brief(of(checkpoint_facts, {"requested_step": 5, "metadata_step": 9, "payload_step": 5})) == [
+    assert brief(
+        run_layer(checkpoint_facts, {"requested_step": 5, "metadata_step": 9, "payload_step": 5})
+    ) == [MIXED]
+    assert brief(run_layer(checkpoint_facts, {"model": {"iteration": 5}, "optimizer": {"iteration": 6}})) == [
         MIXED
     ]
-    assert brief(of(checkpoint_facts, {"model": {"iteration": 5}, "optimizer": {"iteration": 6}})) == [MIXED]
-    assert brief(of(checkpoint_facts, {"requestedStep": 5, "loaded_step": 9})) == [MIXED]
+    assert brief(run_layer(checkpoint_facts, {"requestedStep": 5, "loaded_step": 9})) == [MIXED]
     assert brief(
-        of(checkpoint_facts, {"requested_step": 5, "tracker_latest": 9, "metadata_step": 5, "model_step": 5})
-    ) == [WELL]
-    assert brief(of(checkpoint_facts, {"metadata_from": "/c/step_9", "payload_from": "/c/step_5"})) == [MIXED]
-    assert of(checkpoint_facts, {"step": 5, "loss": 2}) == []
+        run_layer(
+            checkpoint_facts, {"requested_step": 5, "tracker_latest": 9, "metadata_step": 5, "model_step": 5}
+        )
+    ) == [HEALTHY]
+    assert brief(
+        run_layer(checkpoint_facts, {"metadata_from": "/c/step_9", "payload_from": "/c/step_5"})
+    ) == [MIXED]
+    assert run_layer(checkpoint_facts, {"step": 5, "loss": 2}) == []
 
 
 def test_checkpoints_after_the_first_suspect_step_are_not_used() -> None:
     document = {"first_suspect_step": 450, "checkpoints": [300, 400, 500]}
-    found = of(checkpoint_facts, document)
+    found = run_layer(checkpoint_facts, document)
     assert brief(found) == [("checkpoint_tainted", "use_previous_checkpoint")]
     assert found[0].events[0] == {"tainted": [500], "latest_valid": 400}
-    assert brief(of(checkpoint_facts, {**document, "first_suspect_step": 200})) == [TAINTED]
-    assert of(checkpoint_facts, {**document, "first_suspect_step": 900}) == []
+    assert brief(run_layer(checkpoint_facts, {**document, "first_suspect_step": 200})) == [TAINTED]
+    assert run_layer(checkpoint_facts, {**document, "first_suspect_step": 900}) == []
 
 
 @pytest.mark.parametrize(
@@ -344,7 +358,7 @@ def test_what_was_loaded_is_compared_with_what_was_saved(records: Any, suspect: 
 
 def test_equal_values_pass_and_a_missing_value_is_unknown() -> None:
     same = [{"rank": n, "rng_digest_saved": f"0xA{n}", "rng_digest_loaded": f"a{n}"} for n in range(4)]
-    assert brief(rows(resume, *same)) == [WELL]
+    assert brief(rows(resume, *same)) == [HEALTHY]
     assert brief(rows(resume, *same, {"rank": 4, "rng_digest_saved": "a", "rng_digest_loaded": None})) == [
         UNKNOWN
     ]
@@ -363,7 +377,7 @@ def test_the_loss_around_a_resume_and_at_the_same_step() -> None:
     found = rows(resume, *curve)
     assert brief(found) == [DIVERGED]
     assert "loss at step 4: 2 and 2.01, after 4 equal values" in found[0].why.evidence
-    assert brief(rows(resume, *curve[:4])) == [WELL]
+    assert brief(rows(resume, *curve[:4])) == [HEALTHY]
     apart = [
         {"run": run, "step": n, "loss": 2.0 + (run == "resumed" and n > 1)}
         for run in ("original", "resumed")
@@ -382,7 +396,7 @@ def test_the_minority_replica_is_identified() -> None:
     assert found[0].events == [{"minority_ranks": [2], "suspect": "param_sync"}]
     assert brief(digests("aa", "bb", key="weightsHash", rank="rank")) == [REPLICAS]
     assert digests("aa", "bb")[0].events[0]["minority_ranks"] == []
-    assert brief(digests("aa", "AA", "aa")) == [WELL]
+    assert brief(digests("aa", "AA", "aa")) == [HEALTHY]
 
 
 def test_replicas_in_maps_and_lists_and_under_plain_names() -> None:
@@ -392,10 +406,10 @@ def test_replicas_in_maps_and_lists_and_under_plain_names() -> None:
         {"digest": {"rank0": "a", "rank1": "a", "rank2": "b"}},
         {"checksums": {"model": {"dp0": {"sha": "a"}}}, "hash": ["a", "a", "b"]},
     ):
-        found = of(replicas, document)
+        found = run_layer(replicas, document)
         assert brief(found) == [REPLICAS]
         assert found[0].events[0]["minority_ranks"] == [2]
-    assert brief(of(replicas, {"digest": {"rank0": "a", "rank1": "b"}})) == [
+    assert brief(run_layer(replicas, {"digest": {"rank0": "a", "rank1": "b"}})) == [
         ("missing_data", "manual_review")
     ]
 
@@ -408,7 +422,7 @@ def test_shards_other_steps_and_random_states_are_not_compared() -> None:
     places = [
         {"step": 1, "dp_rank": d, "tp_rank": t, "param_digest": f"{t}"} for d in range(3) for t in range(2)
     ]
-    assert brief(rows(replicas, *places)) == [WELL]
+    assert brief(rows(replicas, *places)) == [HEALTHY]
     assert digests(None, "a") == []
 
 
@@ -416,7 +430,7 @@ def test_shards_other_steps_and_random_states_are_not_compared() -> None:
 def test_no_json_makes_these_layers_raise(records: list[dict[str, Any]]) -> None:
     for text in ("\n".join(json.dumps(record) for record in records), json.dumps(records, indent=1)):
         for layer in (checkpoint_files, checkpoint_facts, resume, replicas):
-            of(layer, text)
+            run_layer(layer, text)
 
 
 PIECES = st.sampled_from(
@@ -431,4 +445,4 @@ PIECES = st.sampled_from(
 )
 def test_no_text_makes_these_layers_raise(text: str) -> None:
     for layer in (checkpoint_files, checkpoint_facts, resume, replicas):
-        of(layer, text)
+        run_layer(layer, text)

@@ -18,7 +18,7 @@ SITE = ("site_event", "page_facility", False)
 HANG = ("silent_hang", "collect_stacks_then_restart", False)
 NAN = ("numerical_corruption", "run_ab_test", False)
 REFUSED = ("spare_is_quarantined", "refuse_spare", False)
-WELL = ("none", "none", False)
+HEALTHY = ("none", "none", False)
 
 
 def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
@@ -162,19 +162,19 @@ def test_no_progress_with_falling_power_is_a_hang() -> None:
 
 
 def test_near_misses_of_a_hang() -> None:
-    assert brief(run(*GOING, 40, 40)) == [WELL]  # too short
-    assert brief(run(*GOING, *[40] * 6, 50)) == [WELL]  # it resumed
-    assert brief(run(*GOING, *[40] * 6, still=590)) == [WELL]  # evaluation: the power stays
+    assert brief(run(*GOING, 40, 40)) == [HEALTHY]  # too short
+    assert brief(run(*GOING, *[40] * 6, 50)) == [HEALTHY]  # it resumed
+    assert brief(run(*GOING, *[40] * 6, still=590)) == [HEALTHY]  # evaluation: the power stays
     assert brief(run(*GOING, *[40] * 40, still=590)) == [HANG]  # not for that long
     assert brief(run(*GOING, *[40] * 40, power=None, still=None)) == [HANG]
     assert run(10, 10) == []
 
 
 def test_a_restart_and_an_end_are_no_hang() -> None:
-    assert brief(run(*GOING, 20, 25, 30, 35, 38, 39, 40)) == [WELL]
-    assert brief(run(*GOING, *[40] * 6, util_pct_mean=0)) == [WELL]
+    assert brief(run(*GOING, 20, 25, 30, 35, 38, 39, 40)) == [HEALTHY]
+    assert brief(run(*GOING, *[40] * 6, util_pct_mean=0)) == [HEALTHY]
     ranks = [{"t": 10 * n, "job": "a", "rank": n % 2, "step": 50 + n // 2 - n % 2} for n in range(40)]
-    assert brief(list(progress(lines(*ranks)))) == [WELL]
+    assert brief(list(progress(lines(*ranks)))) == [HEALTHY]
 
 
 def test_a_hang_with_hardware_errors_is_not_silent() -> None:
@@ -204,8 +204,8 @@ def test_losses_in_logs_and_as_null() -> None:
     assert brief(list(progress([InputText("x", text)]))) == [NAN]
     rows = [{"t": n, "step": n, "loss": 2.0 if n < 3 else None} for n in range(8)]
     assert brief(list(progress(lines(*rows)))) == [NAN]
-    assert brief(list(progress(lines(*rows[:4])))) == [WELL]
-    assert brief(list(progress(lines(*({**row, "loss": None} for row in rows))))) == [WELL]
+    assert brief(list(progress(lines(*rows[:4])))) == [HEALTHY]
+    assert brief(list(progress(lines(*({**row, "loss": None} for row in rows))))) == [HEALTHY]
     assert list(progress([InputText("x", "finance: the information is nan\nbanana loss of inference")])) == []
 
 
@@ -215,13 +215,18 @@ def of_spares(*documents: Any) -> list[Diagnosis]:
     )
 
 
-AWAY = {"serial": "1320077700001", "host": "old-3", "reason": "xid 79 twice"}
+QUARANTINED = {"serial": "1320077700001", "host": "old-3", "reason": "xid 79 twice"}
 
 
 @pytest.mark.parametrize(
     "documents",
     [
-        [{"quarantine": [AWAY], "candidate": {"host": "new-1", "gpus": [{"serial": "1320077700001"}]}}],
+        [
+            {
+                "quarantine": [QUARANTINED],
+                "candidate": {"host": "new-1", "gpus": [{"serial": "1320077700001"}]},
+            }
+        ],
         [
             {
                 "rma_list": [{"gpu_serial": 1320077700001}],
@@ -235,8 +240,8 @@ AWAY = {"serial": "1320077700001", "host": "old-3", "reason": "xid 79 twice"}
             }
         ],
         [{"denylist": ["1320077700001"]}, {"candidate": {"serials": ["9", "1320077700001"]}}],
-        [{"role": "quarantined", **AWAY}, {"role": "spare", "host": "n", "serial": "1320077700001"}],
-        [{"quarantined": True, **AWAY}, {"status": "candidate", "serial": "1320077700001"}],
+        [{"role": "quarantined", **QUARANTINED}, {"role": "spare", "host": "n", "serial": "1320077700001"}],
+        [{"quarantined": True, **QUARANTINED}, {"status": "candidate", "serial": "1320077700001"}],
     ],
 )
 def test_a_quarantined_machine_is_refused_under_any_name(documents: list[Any]) -> None:
@@ -255,13 +260,19 @@ def test_uuids_and_file_names_also_identify_a_quarantined_spare() -> None:
 
 
 def test_other_serials_names_and_placeholders_do_not_match() -> None:
-    ask = {"quarantine": [{"serial": "N/A", "host": "a"}, AWAY], "candidate": {"host": "a", "serial": "N/A"}}
+    ask = {
+        "quarantine": [{"serial": "N/A", "host": "a"}, QUARANTINED],
+        "candidate": {"host": "a", "serial": "N/A"},
+    }
     assert [one.kind for one in of_spares(ask)] == ["missing_data"]
-    other = {"quarantine": [AWAY], "candidate": {"host": "old-3", "gpus": [{"serial": "1320077700002"}]}}
-    assert brief(of_spares(other)) == [WELL]
-    assert brief(of_spares({"quarantine": [], "candidate": {"serial": "1320077700001"}})) == [WELL]
+    other = {
+        "quarantine": [QUARANTINED],
+        "candidate": {"host": "old-3", "gpus": [{"serial": "1320077700002"}]},
+    }
+    assert brief(of_spares(other)) == [HEALTHY]
+    assert brief(of_spares({"quarantine": [], "candidate": {"serial": "1320077700001"}})) == [HEALTHY]
     assert of_spares({"candidate": {"serial": "5"}}) == []
-    assert of_spares({"quarantine": [AWAY]}) == []
+    assert of_spares({"quarantine": [QUARANTINED]}) == []
 
 
 @given(st.lists(st.dictionaries(KEYS, JSON, max_size=8), max_size=8))

@@ -51,22 +51,22 @@ texts = st.builds(
 )
 
 
-def said(given: list[InputText]) -> bytes:
+def diagnosis_json(given: list[InputText]) -> bytes:
     return msgspec.json.encode(diagnose(given))
 
 
-def said_of_every_line(given: list[InputText]) -> bytes:
+def diagnosis_json_unfiltered(given: list[InputText]) -> bytes:
     """Diagnose without skipping any line."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sieve, "numbers", lambda _, piece: [range(piece.count("\n") + 1)] * 2)
-        return said(given)
+        return diagnosis_json(given)
 
 
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
 def test_skipping_lines_changes_nothing(inputs: list[tuple[str, set[int]]]) -> None:
     given = [InputText(f"m{n}", in_pieces(text, cuts)) for n, (text, cuts) in enumerate(inputs)]
-    assert said(given) == said_of_every_line(given)
+    assert diagnosis_json(given) == diagnosis_json_unfiltered(given)
 
 
 def test_every_relevant_line_is_found_in_a_large_log() -> None:
@@ -74,7 +74,7 @@ def test_every_relevant_line_is_found_in_a_large_log() -> None:
     dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)
     for line, wrapper in zip(LITERALS, cycle(("{}", "[ 17.25] {}", "{}\r"))):
         given = [InputText("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
-        assert said(given) == said_of_every_line(given), line
+        assert diagnosis_json(given) == diagnosis_json_unfiltered(given), line
 
 
 @given(st.text(), st.text(alphabet=st.characters(exclude_characters="\n")), st.text())

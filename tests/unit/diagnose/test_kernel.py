@@ -108,8 +108,8 @@ def test_a_gpu_that_left_the_bus_in_three_boots_is_quarantined_in_one_it_is_not(
 def test_a_gpu_lost_again_hours_later_counts_as_a_repeat() -> None:
     again = [xid(79, "GPU has fallen off the bus.", 10.0 + 20_000 * n) for n in range(3)]
     assert brief(log(*again)) == [("gpu_lost", 79, f"{A}.0", "quarantine", True, 3)]
-    said_again = [xid(79, "GPU has fallen off the bus.", 10.0 + 600 * n) for n in range(3)]
-    assert brief(log(*said_again)) == [("gpu_lost", 79, f"{A}.0", REBOOT, True, 1)]
+    repeated = [xid(79, "GPU has fallen off the bus.", 10.0 + 600 * n) for n in range(3)]
+    assert brief(log(*repeated)) == [("gpu_lost", 79, f"{A}.0", REBOOT, True, 1)]
 
 
 def test_a_gpu_that_is_not_supported_is_not_lost() -> None:

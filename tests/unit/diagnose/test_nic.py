@@ -13,7 +13,7 @@ from gridctl.model.diagnosis import Diagnosis, InputText
 OBSERVE = ("link_flap", "observe", False)
 CABLE = ("link_flap", "drain_and_check_cable", False)
 CONGESTION = ("congestion", "none", False)
-WELL = ("none", "none", False)
+HEALTHY = ("none", "none", False)
 ONE_READING = ("missing_data", "observe", False)
 
 
@@ -47,9 +47,9 @@ def test_a_few_drops_are_observed_and_many_indicate_a_bad_cable() -> None:
 
 
 def test_totals_since_boot_are_ignored_and_counter_resets_are_handled() -> None:
-    assert brief(counted(40, 40, 40, 40)) == [WELL]
+    assert brief(counted(40, 40, 40, 40)) == [HEALTHY]
     found = counted(90, 90, 0, 0, 0)
-    assert brief(found) == [WELL]
+    assert brief(found) == [HEALTHY]
     found = counted(90, 0, 7)
     assert brief(found) == [CABLE]
     assert (found[0].events[0]["flaps"], found[0].events[0]["resets"]) == (7, 1)
@@ -61,10 +61,10 @@ def test_a_flap_warning_clears_by_itself() -> None:
 
 
 def test_unknown_values_are_not_zero() -> None:
-    assert brief(counted(None, 5, None, 5)) == [WELL]
+    assert brief(counted(None, 5, None, 5)) == [HEALTHY]
     assert brief(
         of_rows(*({"hca": "a", "t": t, "link_downed": v} for t, v in enumerate(["N/A", 5, "[N/A]", 5])))
-    ) == [WELL]
+    ) == [HEALTHY]
     assert of_rows({"hca": "mlx5_1", "t": 1}) == []
 
 
@@ -154,7 +154,7 @@ def test_waiting_for_credits_is_congestion_and_no_fault() -> None:
     assert brief(found) == [CONGESTION]
     assert (found[0].event_count, found[0].events[0]["saturated"]) == (0, ["PortXmitWait"])
     assert brief(of_text(perfquery(PortXmitWait=981273))) == [CONGESTION]
-    assert brief(of_text(perfquery())) == [WELL]
+    assert brief(of_text(perfquery())) == [HEALTHY]
     assert brief(of_rows(*({"t": t, "hca": "x", "port_xmit_wait": 9 * t} for t in range(3)))) == [CONGESTION]
 
 
@@ -167,10 +167,10 @@ def test_one_reading_of_errors_needs_a_second_one() -> None:
 @pytest.mark.parametrize(
     ("name", "per_h", "expected"),
     [
-        ("symbol_error", 100, WELL),
+        ("symbol_error", 100, HEALTHY),
         ("symbol_error", 130, CABLE),
         ("local_link_integrity_errors", 1, CABLE),
-        ("port_rcv_errors", 30_000, WELL),
+        ("port_rcv_errors", 30_000, HEALTHY),
         ("port_rcv_errors", 40_000, OBSERVE),
         ("port_xmit_discards", 500_000, OBSERVE),
         ("req_cqe_error", 1, ("rdma_cqe_errors", "observe", False)),
@@ -194,7 +194,7 @@ IBSTAT = (
 def test_ibstat_and_similar_tools() -> None:
     up = [IBSTAT.format(ca=f"mlx5_{n}", state="Active", phys="LinkUp") for n in range(4)]
     down = IBSTAT.format(ca="mlx5_9", state="Down", phys="Polling")
-    assert brief(of_text("".join(up))) == [WELL]
+    assert brief(of_text("".join(up))) == [HEALTHY]
     assert [one.kind for one in of_text("".join([*up, down]))] == ["ib_port_down"]
     assert [one.kind for one in of_text(up[0] + down)] == ["not_applicable"]
     rdma = "link mlx5_{n}/1 state {state} physical_state {phys} netdev ib{n}\n"
@@ -203,22 +203,22 @@ def test_ibstat_and_similar_tools() -> None:
         "ib_port_down"
     ]
     status = "Infiniband device 'mlx5_0' port 1 status:\n\tdefault gid:\t fe80::1\n\tstate:\t\t 4: ACTIVE\n"
-    assert brief(of_text(status)) == [WELL]
+    assert brief(of_text(status)) == [HEALTHY]
 
 
 def test_sysfs_and_ethtool() -> None:
     path = "/sys/class/infiniband/mlx5_3/ports/1/counters/"
     first = f"{path}link_downed:2\n{path}symbol_error:0\n{path}port_xmit_wait:0\n"
     assert brief(of_text(first, first.replace(":2", ":4"))) == [OBSERVE]
-    assert brief(of_text(f"n4: {path}link_downed:0\n")) == [WELL]
+    assert brief(of_text(f"n4: {path}link_downed:0\n")) == [HEALTHY]
     ethtool = "NIC statistics:\n     rx_packets: 5\n     link_down_events_phy: {n}\n     tx_discards_phy: 0\n"
-    assert brief(of_text(ethtool.format(n=1), ethtool.format(n=1))) == [WELL]
+    assert brief(of_text(ethtool.format(n=1), ethtool.format(n=1))) == [HEALTHY]
     assert brief(of_text(ethtool.format(n=1), ethtool.format(n=2))) == [OBSERVE]
 
 
 def test_exporters_and_ibqueryerrors() -> None:
     metric = 'node_infiniband_link_downed_total{{device="mlx5_0",port="1"}} {n}\n'
-    assert brief(of_text(metric.format(n=4), metric.format(n=4))) == [WELL]
+    assert brief(of_text(metric.format(n=4), metric.format(n=4))) == [HEALTHY]
     assert brief(of_text(metric.format(n=4), metric.format(n=5))) == [OBSERVE]
     waits = 'node_infiniband_port_transmit_wait_total{device="mlx5_0",port="1"} 4.294967295e+09\n'
     assert brief(of_text(waits)) == [CONGESTION]

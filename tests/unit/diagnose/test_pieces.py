@@ -163,9 +163,9 @@ def test_an_oversized_json_document_is_rejected_with_advice(
     rows = [{"t": n, "step": n, "loss": 1.5} for n in range(300)]
     text = json.dumps(rows, indent=indent)
     for form in (text, lambda: whole_lines([text.encode()])):
-        (said,) = diagnose([InputText("rows.json", form)])
-        assert (said.kind, said.why.rule) == ("missing_data", "reading.too-large")
-        assert "one record per line" in said.why.evidence[-1]
+        (found,) = diagnose([InputText("rows.json", form)])
+        assert (found.kind, found.why.rule) == ("missing_data", "reading.too-large")
+        assert "one record per line" in found.why.evidence[-1]
     lines = "\n".join(json.dumps(row) for row in rows)
     assert [one.why.rule for one in diagnose([InputText("rows.jsonl", lines)])] == ["progress.well"]
 

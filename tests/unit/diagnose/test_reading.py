@@ -124,9 +124,11 @@ def test_lists_of_ranks_and_hosts_stay_small() -> None:
 def test_evidence_is_one_clean_short_line() -> None:
     assert clean("a\x1b[31mb\nc\u202ed") == "a [31mb c d"
     assert len(clean("x" * 9999)) == 240
-    said = diagnosis_for_rule("nic.flap", [f"{n}" for n in range(99)], events=({"n": n} for n in range(9999)))
-    assert len(said.why.evidence) == 7
-    assert len(said.events) == 4096
+    diagnosis = diagnosis_for_rule(
+        "nic.flap", [f"{n}" for n in range(99)], events=({"n": n} for n in range(9999))
+    )
+    assert len(diagnosis.why.evidence) == 7
+    assert len(diagnosis.events) == 4096
 
 
 def test_every_rule_is_used_and_has_a_source_and_moves_a_job_only_now() -> None:

@@ -22,7 +22,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str]]:
     return [(one.kind, one.action) for one in found]
 
 
-def of(*texts: str) -> list[Diagnosis]:
+def diagnose_texts(*texts: str) -> list[Diagnosis]:
     return list(slurm([InputText(f"m{n}", text) for n, text in enumerate(texts)]))
 
 
@@ -131,7 +131,7 @@ def test_scontrol_in_both_forms(form: Any) -> None:
         shown("n2", "MIXED+DRAIN", "see ticket: A-1 [x] [carol@2026-02-03T04:05:06] Comment=a [b@c]")
     )
     text += form(shown("n3", "ALLOCATED"))
-    nodes = table(of(text))
+    nodes = table(diagnose_texts(text))
     assert (nodes["n1"]["drained"], nodes["n1"]["reason_user"]) == (True, "root")
     assert nodes["n1"]["reason"] == "NHC: nvlink, State=IDLE: bad"
     assert (nodes["n2"]["draining"], nodes["n2"]["reason_user"]) == (True, "carol")
@@ -144,7 +144,7 @@ def test_a_reason_cannot_pose_as_another_record_or_field() -> None:
         "x State=IDLE NodeName=n9 gres/gpu count reported lower than configured (0 < 4) "
         "[eve@2026-02-03T04:05:06]"
     )
-    found = of(shown("n1", "DOWN+DRAIN", evil))
+    found = diagnose_texts(shown("n1", "DOWN+DRAIN", evil))
     assert brief(found) == [STATES]
     assert table(found)["n1"]["base"] == "DOWN"
     assert list(table(found)) == ["n1"]
@@ -178,7 +178,7 @@ def test_a_reason_cannot_pose_as_another_record_or_field() -> None:
     ],
 )
 def test_sinfo_and_the_rest_service(text: str) -> None:
-    found = of(text)
+    found = diagnose_texts(text)
     assert brief(found) == [STATES]
     nodes = table(found)
     assert [nodes[name]["available"] for name in ("a1", "a2", "a3")] == [True, False, False]
@@ -186,8 +186,13 @@ def test_sinfo_and_the_rest_service(text: str) -> None:
 
 
 def test_ranges_of_names_and_numbers_in_wrappers() -> None:
-    assert list(table(of("NODELIST STATE\nc[003,020-022] down*\n"))) == ["c003", "c020", "c021", "c022"]
-    assert len(table(of("NODELIST STATE\nc[0-99999999] idle\n"))) <= 4097
+    assert list(table(diagnose_texts("NODELIST STATE\nc[003,020-022] down*\n"))) == [
+        "c003",
+        "c020",
+        "c021",
+        "c022",
+    ]
+    assert len(table(diagnose_texts("NODELIST STATE\nc[0-99999999] idle\n"))) <= 4097
     rest = {
         "name": "a1",
         "state": ["MIXED"],
@@ -196,7 +201,9 @@ def test_ranges_of_names_and_numbers_in_wrappers() -> None:
         "reason": "seen",
         "reason_set_by_user": "dan",
     }
-    entry = table(of(json.dumps({"meta": {"x": [1]}, "nodes": [rest, {"name": "a2", "state": []}]})))
+    entry = table(
+        diagnose_texts(json.dumps({"meta": {"x": [1]}, "nodes": [rest, {"name": "a2", "state": []}]}))
+    )
     assert (entry["a1"]["gpu_idx_used"], entry["a1"]["reason_user"]) == ([0, 1, 5], "dan")
     assert entry["a2"]["base"] == "UNKNOWN"
 
@@ -206,7 +213,7 @@ def test_a_table_of_state_words_without_nodes() -> None:
         {"state": "IDLE+CLOUD+POWERING_UP", "next": "wait"},
         {"state": "DOWN+POWERED_DOWN", "next": "resume"},
     ]
-    found = of("\n".join(json.dumps(row) for row in rows))
+    found = diagnose_texts("\n".join(json.dumps(row) for row in rows))
     assert [(one.kind, one.fault) for one in found] == [("slurm_states", "config")]
     assert [event["flags"] for event in found[0].events] == [["CLOUD", "POWERING_UP"], ["POWERED_DOWN"]]
 
@@ -214,17 +221,17 @@ def test_a_table_of_state_words_without_nodes() -> None:
 def test_missing_gpus_by_how_many_are_left() -> None:
     lost = shown("n1", "IDLE+DRAIN", COUNT.format(seen=3, want=4) + " [slurm@2026-02-03T04:05:06]")
     none = shown("n2", "IDLE+DRAIN", COUNT.format(seen=0, want=4) + " [slurm@2026-02-03T04:05:06]")
-    both = of(lost + none)
+    both = diagnose_texts(lost + none)
     assert brief(both) == [("gpu_count_mismatch", "per_node"), STATES]
     assert both[0].event_count == 2
     assert [(e["node"], e["seen"], e["fault"]) for e in both[0].events] == [
         ("n1", 3, "node"),
         ("n2", 0, "config"),
     ]
-    assert brief(of(lost))[0] == ("gpu_count_mismatch", "drain_and_diagnose")
-    assert brief(of(none))[0] == ("gpu_count_mismatch", "fix_config")
+    assert brief(diagnose_texts(lost))[0] == ("gpu_count_mismatch", "drain_and_diagnose")
+    assert brief(diagnose_texts(none))[0] == ("gpu_count_mismatch", "fix_config")
     cut = "REASON USER TIMESTAMP NODELIST\ngres/gpu count repor slurm 2026-02-03T04:05:06 n[1-2]\n"
-    assert brief(of(cut)) == [("gpu_count_mismatch", "manual_review")]
+    assert brief(diagnose_texts(cut)) == [("gpu_count_mismatch", "manual_review")]
 
 
 def test_a_changed_mig_slice_count_is_a_config_mismatch() -> None:
@@ -239,18 +246,18 @@ def test_a_changed_mig_slice_count_is_a_config_mismatch() -> None:
         log.partition("\n")[0].format(e=""),
         log.partition("\n")[2],
     ):
-        found = of(text)
+        found = diagnose_texts(text)
         assert brief(found) == [("config_mismatch", "fix_config")]
         assert found[0].events == [{"node": "g5", "seen": 5, "want": 7}]
     zero = log.format(e="").replace("!= 5", "!= 0").replace("(5 <", "(0 <")
-    assert brief(of(zero)) == [("gpu_count_mismatch", "fix_config")]
+    assert brief(diagnose_texts(zero)) == [("gpu_count_mismatch", "fix_config")]
     mig = shown("g5", "IDLE+DRAIN", COUNT.format(seen=5, want=7)).replace("gpu:b200:4", "gpu:1g.23gb:7")
-    assert brief(of(mig))[0] == ("config_mismatch", "fix_config")
-    said = (
+    assert brief(diagnose_texts(mig))[0] == ("config_mismatch", "fix_config")
+    quoted = (
         "[2026-02-03T04:05:06.101] job 5 said: _node_config_validate: gres/gpu: Count changed on "
         "node g5 (7 != 5)"
     )
-    assert of(said) == []
+    assert diagnose_texts(quoted) == []
 
 
 REASONS = [
@@ -269,7 +276,7 @@ def test_a_reboot_that_timed_out_in_any_order_of_columns(head: str, bar: str) ->
     names = head.split()
     rows = [dict(zip(("REASON", "USER", "TIMESTAMP", "NODELIST"), row, strict=True)) for row in REASONS]
     text = "\n".join([bar.join(names), *(bar.join(row[name] for name in names) for row in rows)])
-    found = of(text)
+    found = diagnose_texts(text)
     assert brief(found)[0] == REBOOT
     assert found[0].events == [
         {"nodes": ["k4"], "purpose": "new kernel", "stage": "timed_out"},
@@ -281,7 +288,7 @@ def test_a_reboot_that_timed_out_in_any_order_of_columns(head: str, bar: str) ->
 
 def test_other_reasons() -> None:
     def of_reason(reason: str) -> list[tuple[str, str]]:
-        return brief(of(shown("n1", "IDLE+DRAIN", reason + " [slurm@2026-02-03T04:05:06]")))[:-1]
+        return brief(diagnose_texts(shown("n1", "IDLE+DRAIN", reason + " [slurm@2026-02-03T04:05:06]")))[:-1]
 
     assert of_reason("update : reboot issued") == [("slurm_states", "observe")]
     assert of_reason("update : reboot complete") == []
@@ -296,7 +303,7 @@ def test_other_reasons() -> None:
 
 def test_reasons_without_states_are_understood_though_no_rule_knows_them() -> None:
     text = "REASON USER TIMESTAMP NODELIST\nNot responding slurm 2026-07-14T09:00:00 gpu-[01-03]\n"
-    (found,) = of(text)
+    (found,) = diagnose_texts(text)
     assert (found.kind, found.severity, found.event_count) == ("slurm_states", "info", 3)
 
 
@@ -304,16 +311,16 @@ def events(*rows: dict[str, Any]) -> list[Diagnosis]:
     return list(slurm_events([InputText("m", "\n".join(json.dumps(row) for row in rows))]))
 
 
-def told(node: str, *verbs: str, **more: Any) -> list[dict[str, Any]]:
+def node_events(node: str, *verbs: str, **more: Any) -> list[dict[str, Any]]:
     return [{"day": n, "host": node, "event": verb, **more} for n, verb in enumerate(verbs)]
 
 
 def test_a_node_that_repeatedly_fails_after_resume_is_a_lemon() -> None:
-    bad = told("n5", "drained", "resumed", "job_failed", "drained", "resumed", "job_failed")
-    found = events(*bad, *told("n6", "job_failed"))
+    bad = node_events("n5", "drained", "resumed", "job_failed", "drained", "resumed", "job_failed")
+    found = events(*bad, *node_events("n6", "job_failed"))
     assert brief(found) == [("lemon_node", "quarantine")]
     assert found[0].events[0] | {"node": "n5", "other": {"n6": "watch"}} == found[0].events[0]
-    assert brief(events(*told("n5", "drain", "undrain", "crash", "drain", "online", "drain"))) == [
+    assert brief(events(*node_events("n5", "drain", "undrain", "crash", "drain", "online", "drain"))) == [
         ("lemon_node", "quarantine")
     ]
     renamed = [{"t": 9 * n, "nodeName": "n5", "action": row["event"].upper()} for n, row in enumerate(bad)]
@@ -321,20 +328,26 @@ def test_a_node_that_repeatedly_fails_after_resume_is_a_lemon() -> None:
 
 
 def test_records_out_of_order_are_put_in_order() -> None:
-    bad = told("n5", "drained", "resumed", "job_failed", "drained", "resumed", "job_failed")
+    bad = node_events("n5", "drained", "resumed", "job_failed", "drained", "resumed", "job_failed")
     assert brief(events(*reversed(bad))) == [("lemon_node", "quarantine")]
 
 
 def test_near_misses_of_a_lemon() -> None:
-    assert brief(events(*told("n5", "drained", "resumed", "job_failed"))) == [("lemon_node", "observe")]
-    assert brief(events(*told("n5", "job_failed", "job_failed", "job_failed"))) == [("lemon_node", "observe")]
-    planned = told("n5", "drained", "resumed", "drained", "resumed", "drained", reason="firmware upgrade")
+    assert brief(events(*node_events("n5", "drained", "resumed", "job_failed"))) == [
+        ("lemon_node", "observe")
+    ]
+    assert brief(events(*node_events("n5", "job_failed", "job_failed", "job_failed"))) == [
+        ("lemon_node", "observe")
+    ]
+    planned = node_events(
+        "n5", "drained", "resumed", "drained", "resumed", "drained", reason="firmware upgrade"
+    )
     assert events(*planned) == []
-    late = told("n5", "resumed", "job_failed", "resumed", "job_failed")
+    late = node_events("n5", "resumed", "job_failed", "resumed", "job_failed")
     for n, row in enumerate(late):
         row["day"] = 50 * n
     assert brief(events(*late)) == [("lemon_node", "observe")]
-    cancelled = told("n5", "resumed", "job_failed", "resumed", "job_failed", sig=15)
+    cancelled = node_events("n5", "resumed", "job_failed", "resumed", "job_failed", sig=15)
     assert events(*cancelled) == []
 
 

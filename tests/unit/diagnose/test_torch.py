@@ -102,11 +102,11 @@ def test_mismatched_collectives_at_one_sequence_number_are_an_application_fault(
     assert found[0].events == [{"rank": 5}]
     uneven = [caught(rank, "ALLTOALL", 32 + rank) for rank in range(8)]
     assert brief(of_torch(*uneven)) == [STACKS]
-    said = (
+    message = (
         "RuntimeError: Detected mismatch between collectives on ranks. Rank 2 is running collective: "
         "X, but Rank 0"
     )
-    assert brief(of_torch(said)) == [MISMATCH]
+    assert brief(of_torch(message)) == [MISMATCH]
 
 
 def test_timeouts_with_a_healthy_ras_report_point_at_the_application() -> None:

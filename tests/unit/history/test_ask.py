@@ -80,8 +80,12 @@ def test_time_range_and_where_narrow_a_question(history: History) -> None:
 
 
 def test_a_fault_counts_for_the_driver_that_the_node_had_then(tmp_path: Path) -> None:
-    told = [facts(0, "n1", "r1", "550"), decision(5 * HOUR, "i1", "n1"), facts(10 * HOUR, "n1", "r1", "560")]
-    old, new = answer(written(tmp_path, told), "mtbf", by="driver")
+    entries = [
+        facts(0, "n1", "r1", "550"),
+        decision(5 * HOUR, "i1", "n1"),
+        facts(10 * HOUR, "n1", "r1", "560"),
+    ]
+    old, new = answer(written(tmp_path, entries), "mtbf", by="driver")
     assert (old["scope"], old["faults"], old["node_h"]) == ("550", 1, 10.0)
     assert (new["scope"], new["faults"], new["node_h"]) == ("560", 0, 90.0)
 
@@ -117,16 +121,16 @@ def test_false_preemptions(history: History) -> None:
 def test_a_preemption_without_a_verdict_is_false_only_if_the_node_came_back_unchanged(
     tmp_path: Path, between: list[Any], word: str
 ) -> None:
-    told = [facts(0, "n1", "r1"), opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2")]
-    history = written(tmp_path, [*told, *between, uncordon(3 * HOUR, "n1")])
+    entries = [facts(0, "n1", "r1"), opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2")]
+    history = written(tmp_path, [*entries, *between, uncordon(3 * HOUR, "n1")])
     (found,) = answer(history, "false-preemptions")
     assert (found["preemptions"], found[word]) == (1, 1)
     assert found["false_share"] == (1.0 if word == "opened_unchanged" else None)
 
 
 def test_a_node_without_recorded_facts_does_not_count_as_unchanged(tmp_path: Path) -> None:
-    told = [opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2"), uncordon(3 * HOUR, "n1")]
-    (found,) = answer(written(tmp_path, told), "false-preemptions")
+    entries = [opened(HOUR, "i1", "n1"), *swap(HOUR, "i1", "n1", "r1", "n2"), uncordon(3 * HOUR, "n1")]
+    (found,) = answer(written(tmp_path, entries), "false-preemptions")
     assert (found["unmarked"], found["false_share"], found["false_low"]) == (1, None, None)
     assert "no verdicts" in found["note"]
 
@@ -157,9 +161,9 @@ def test_swaps(history: History) -> None:
 
 
 def test_a_handover_is_one_action_with_keys_and_attestation(history: History) -> None:
-    told = list_actions(history, ActionFilter(what="handover", node="n3"))
-    assert [act["run"] for act in told][:2] == ["r1", "r2"]
-    first = told[0]
+    entries = list_actions(history, ActionFilter(what="handover", node="n3"))
+    assert [act["run"] for act in entries][:2] == ["r1", "r2"]
+    first = entries[0]
     assert first["text"].endswith(" to n3"), "nothing follows where the plan has no notes"
     assert (first["digests"], first["key_ids"]) == ({"1": {"rng": "aa", "optimizer": "bb"}}, {"1": "k-r1"})
     assert (first["node"], first["to_nodes"], first["attestation"]) == ("n1", ["n3"], ["not_attested"])
@@ -214,21 +218,24 @@ def test_slo(history: History) -> None:
 
 def test_covariance(tmp_path: Path) -> None:
     day = 24 * HOUR
-    told = [facts(0, "n1", "r1")]
+    entries = [facts(0, "n1", "r1")]
     for number in range(4):  # days 0, 2, 4, 6 have both, day 8 a NIC error alone, day 9 a fault alone
-        told += [
+        entries += [
             finding(2 * number * day, "", "n1", "link_flap", "nic:mlx5_0"),
             finding(2 * number * day + 600, "", "n1", "gpu_lost"),
         ]
-    told += [finding(8 * day, "", "n1", "link_flap", "nic:mlx5_0"), finding(9 * day, "", "n1", "gpu_lost")]
-    told += [finding(9.5 * day, "", "n1", "gpu_lost", severity="info"), (9.6 * day, "note", {"node": "n1"})]
-    (found,) = answer(written(tmp_path, told), "covariance", until_h=10 * 24 - 1.0)
+    entries += [finding(8 * day, "", "n1", "link_flap", "nic:mlx5_0"), finding(9 * day, "", "n1", "gpu_lost")]
+    entries += [
+        finding(9.5 * day, "", "n1", "gpu_lost", severity="info"),
+        (9.6 * day, "note", {"node": "n1"}),
+    ]
+    (found,) = answer(written(tmp_path, entries), "covariance", until_h=10 * 24 - 1.0)
     wanted = near(
         node_days=10, nic_days=5, gpu_days=5, both_days=4, expected_days=2.5, lift=1.6, phi=0.6, nic_first=4
     )
     assert part(found, wanted) == wanted
     assert found["lift_low"] < 1.6 < found["lift_high"]
-    (few,) = answer(written(tmp_path / "few", told[:3]), "covariance", until_h=240.0)
+    (few,) = answer(written(tmp_path / "few", entries[:3]), "covariance", until_h=240.0)
     assert (few["nic_days"], few["lift"], few["phi"]) == (1, None, None)
     assert "no result" in few["note"]
 
@@ -240,25 +247,27 @@ def test_every_question_works_with_every_grouping_and_on_empty_or_old_journals(
 ) -> None:
     answer(history, name, by=by)
     assert answer(written(tmp_path / "empty", []), name, by=by) == []
-    old = written(tmp_path / "old", [told for told in story() if told[1] != "facts"])
+    old = written(tmp_path / "old", [entries for entries in story() if entries[1] != "facts"])
     for row in answer(old, name, by=by):
         assert row["scope"] in ("fleet", None, "n1", "n2", "n3", "n4")
         assert row["scope"] or row["note"] or name in ("swaps", "lemons", "spare-use")
 
 
 def test_unrecorded_values_are_null(tmp_path: Path) -> None:
-    (found,) = answer(written(tmp_path, [told for told in story() if told[1] != "facts"]), "spare-use")
+    (found,) = answer(
+        written(tmp_path, [entries for entries in story() if entries[1] != "facts"]), "spare-use"
+    )
     assert (found["spare_nodes"], found["spare_h"], found["taken_per_1000_spare_h"]) == (None, None, None)
     assert "never recorded" in found["note"]
 
 
 def test_verdicts_and_reopening(tmp_path: Path) -> None:
-    told = [opened(0, "i1", "n1"), closed(10, "i1", "n1", verdict="true_fault", who="a")]
-    told += [closed(20, "i1", "n1", verdict="false_alarm", who="b")]
+    entries = [opened(0, "i1", "n1"), closed(10, "i1", "n1", verdict="true_fault", who="a")]
+    entries += [closed(20, "i1", "n1", verdict="false_alarm", who="b")]
     ask = "SELECT state, closed_unix_s, verdict, verdict_by FROM incidents"
-    assert written(tmp_path, told).query(ask)[1] == [("closed", T0 + 10, "false_alarm", "b")]
-    told += [opened(30, "i1", "n1")]
-    assert written(tmp_path / "again", told).query(ask)[1] == [("open", None, None, None)]
+    assert written(tmp_path, entries).query(ask)[1] == [("closed", T0 + 10, "false_alarm", "b")]
+    entries += [opened(30, "i1", "n1")]
+    assert written(tmp_path / "again", entries).query(ask)[1] == [("open", None, None, None)]
 
 
 INJECTIONS = [
@@ -453,15 +462,15 @@ JUNK: list[Any] = [
 @pytest.mark.parametrize("seed", range(6))
 def test_malformed_records_break_no_view_and_no_question(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
-    told = story()
+    entries = story()
     for _ in range(150):
-        kind, data = (copy := chance.choice(told))[1], dict(copy[2])
+        kind, data = (copy := chance.choice(entries))[1], dict(copy[2])
         for key in chance.sample(sorted(data), k=min(len(data), 3)):
             data[key] = chance.choice(JUNK)
-        told.append(
+        entries.append(
             (chance.choice([copy[0], -1e18, 1e18, 0.0]), kind, {**data, "t_unix_s": chance.choice(JUNK)})
         )
-    history = written(tmp_path, told)
+    history = written(tmp_path, entries)
     for view in VIEWS:
         history.query(f"FROM {view}")
     for name in questions(Path("nowhere")):

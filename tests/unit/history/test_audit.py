@@ -240,9 +240,9 @@ def test_harmless_anomalies_are_notes(tmp_path: Path) -> None:
         file.write(b'{"seq":5,"t_un')
     found = audit(journal, [])
     assert (found.ok, found.records) == (True, 4)
-    said = " ".join(found.notes)
+    notes = " ".join(found.notes)
     for word in ("incomplete last line (14 bytes)", "went back at record 2", "before record 4", "notes.txt"):
-        assert word in said
+        assert word in notes
 
 
 @given(st.data())

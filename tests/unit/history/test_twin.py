@@ -15,7 +15,7 @@ from gridctl.history import History
 from support.samples.history_story import (
     HOUR,
     T0,
-    Told,
+    Event,
     answer,
     closed,
     decision,
@@ -35,8 +35,8 @@ acts = st.tuples(
 )
 
 
-def journal(drawn: list[tuple[float, str, str]]) -> list[Told]:
-    told: list[Told] = []
+def journal(drawn: list[tuple[float, str, str]]) -> list[Event]:
+    entries: list[Event] = []
     h, known = 0.0, defaultdict(list)
     for number, (gap, act, node) in enumerate(drawn):
         h += gap
@@ -44,25 +44,25 @@ def journal(drawn: list[tuple[float, str, str]]) -> list[Told]:
             break
         t = h * HOUR
         if act == "facts":
-            told.append(facts(t, node, f"r{number % 2}"))
+            entries.append(facts(t, node, f"r{number % 2}"))
         elif act in ("fault", "recover"):
             more = {"action": "recover_rank"} if act == "recover" else {}
-            told.append(decision(t, f"i{number}", node, **more))
+            entries.append(decision(t, f"i{number}", node, **more))
         elif act == "uncordon":
-            told.append(uncordon(t, node))
+            entries.append(uncordon(t, node))
         elif act == "open":
             known[node].append(f"i{number}")
-            told.append(opened(t, f"i{number}", node))
+            entries.append(opened(t, f"i{number}", node))
         elif known[node]:
-            told.append(closed(t, known[node].pop(), node))
-    return told
+            entries.append(closed(t, known[node].pop(), node))
+    return entries
 
 
-def faults(told: list[Told]) -> dict[str, list[float]]:
+def faults(entries: list[Event]) -> dict[str, list[float]]:
     """When the faults of each node began."""
     begun: dict[str, list[float]] = defaultdict(list)
     last: dict[str, float] = {}
-    for t, kind, data in told:
+    for t, kind, data in entries:
         if kind == "decision" and data["action"] != "recover_rank":
             node = data["node"]
             if node not in last or (T0 + t) - last[node] >= HOUR:
@@ -71,9 +71,9 @@ def faults(told: list[Told]) -> dict[str, list[float]]:
     return begun
 
 
-def first(told: list[Told]) -> dict[str, float]:
+def first(entries: list[Event]) -> dict[str, float]:
     found: dict[str, float] = {}
-    for t, _, data in told:
+    for t, _, data in entries:
         found.setdefault(data["node"], t)
     return found
 
@@ -92,20 +92,22 @@ def solved(n: int, share: float) -> float:
     return low
 
 
-def asked(told: list[Told], name: str, **about: Any) -> list[dict[str, Any]]:
+def asked(entries: list[Event], name: str, **about: Any) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as folder:
-        return answer(written(Path(folder), told), name, until_h=END_H, **about)
+        return answer(written(Path(folder), entries), name, until_h=END_H, **about)
 
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
-    told = journal(drawn)
-    begun = {data["incident"]: t for t, kind, data in told if kind == "incident" and data["state"] == "open"}
-    ended = {
-        data["incident"]: t for t, kind, data in told if kind == "incident" and data["state"] == "closed"
+    entries = journal(drawn)
+    begun = {
+        data["incident"]: t for t, kind, data in entries if kind == "incident" and data["state"] == "open"
     }
-    rows = asked(told, "mttr")
+    ended = {
+        data["incident"]: t for t, kind, data in entries if kind == "incident" and data["state"] == "closed"
+    }
+    rows = asked(entries, "mttr")
     if not begun:
         assert rows == []
         return
@@ -123,9 +125,9 @@ def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
-    told = journal(drawn)
-    begun, since = faults(told), first(told)
-    rows = asked(told, "mtbf", by="node")
+    entries = journal(drawn)
+    begun, since = faults(entries), first(entries)
+    rows = asked(entries, "mtbf", by="node")
     assert [row["scope"] for row in rows] == sorted(since)
     for row in rows:
         node, count = row["scope"], len(begun[row["scope"]])
@@ -136,7 +138,7 @@ def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) 
         assert row["mtbf_high_h"] == (
             pytest.approx(hours / solved(count - 1, 0.95), rel=1e-3) if count else None
         )
-    by_rack = asked(told, "mtbf", by="rack")
+    by_rack = asked(entries, "mtbf", by="rack")
     assert sum(row["faults"] for row in by_rack) == sum(map(len, begun.values()))
     assert sum(row["node_h"] for row in by_rack) == pytest.approx(
         sum(END_H - t / HOUR for t in since.values())
@@ -146,15 +148,15 @@ def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(acts, max_size=40))
 def test_lemons_match_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
-    told = journal(drawn)
-    begun, since = faults(told), first(told)
+    entries = journal(drawn)
+    begun, since = faults(entries), first(entries)
     expected = {}
     for node in since:
-        back = {t for t, kind, data in told if kind == "audit" and data["node"] == node}
+        back = {t for t, kind, data in entries if kind == "audit" and data["node"] == node}
         again = [t for t in begun[node] if any(0 < (T0 + t) - (T0 + b) <= 30 * 86400 for b in back)]
         if len(begun[node]) >= 2 or again:
             expected[node] = (len(begun[node]), len(back), len(again), len(again) >= 2)
-    rows = asked(told, "lemons")
+    rows = asked(entries, "lemons")
     assert {r["node"]: (r["faults"], r["opened"], r["relapses"], r["lemon"]) for r in rows} == expected
     assert rows == sorted(rows, key=lambda r: (not r["lemon"], -r["relapses"], -r["faults"], r["node"]))
 

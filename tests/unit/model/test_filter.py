@@ -194,27 +194,27 @@ def test_formatting_and_parsing_round_trip(tree: Tree) -> None:
 SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
 
-def slowly(tree: Tree, row: dict[str, object]) -> bool:
+def reference_match(tree: Tree, row: dict[str, object]) -> bool:
     """Evaluate the tree naively, as a reference implementation."""
     match tree:
         case Not(part):
-            return not slowly(part, row)
+            return not reference_match(part, row)
         case And(parts):
-            return [slowly(part, row) for part in parts].count(False) == 0
+            return [reference_match(part, row) for part in parts].count(False) == 0
         case Or(parts):
-            return [slowly(part, row) for part in parts].count(True) > 0
+            return [reference_match(part, row) for part in parts].count(True) > 0
         case Compare(column, "!=", value):
-            return not slowly(Compare(column, "=", value), row)
+            return not reference_match(Compare(column, "=", value), row)
         case Compare(column, "!~", value):
-            return not slowly(Compare(column, "~=", value), row)
+            return not reference_match(Compare(column, "~=", value), row)
     assert isinstance(tree, Compare)
     held = row.get(tree.column)
     if held == []:
         held = None
-    return any(one_slowly(tree, each) for each in (held if isinstance(held, list) else [held]))
+    return any(reference_compare(tree, each) for each in (held if isinstance(held, list) else [held]))
 
 
-def one_slowly(compare: Compare, held: Any) -> bool:
+def reference_compare(compare: Compare, held: Any) -> bool:
     said, column = compare.value.text, compare.column
     moment = column == "opened_unix_s"
     empty = held in (None, "") or (moment and held == 0)
@@ -228,7 +228,7 @@ def one_slowly(compare: Compare, held: Any) -> bool:
     if isinstance(held, bool):
         bare = {"true": "yes", "false": "no"}.get(said.lower(), said) if not compare.value.quoted else said
         return compare.operator == "=" and shown == bare
-    wanted = None if compare.value.quoted else number_slowly(column, said)
+    wanted = None if compare.value.quoted else reference_number(column, said)
     if compare.operator == "=":
         return shown == said or (wanted is not None and not isinstance(held, str) and held == wanted)
     if isinstance(held, str):
@@ -242,7 +242,7 @@ def one_slowly(compare: Compare, held: Any) -> bool:
     ]
 
 
-def number_slowly(column: str, said: str) -> float | None:
+def reference_number(column: str, said: str) -> float | None:
     if said == "2023-11-14":
         return 1699920000.0 if column == "opened_unix_s" else None
     match = re.fullmatch(r"([+-]?[0-9.]+(?:e[0-9]+)?)([a-zA-Z%]*)", said)
@@ -265,7 +265,7 @@ def number_slowly(column: str, said: str) -> float | None:
 
 @given(TREES, ROWS)
 def test_it_matches_the_reference_implementation(tree: Tree, row: dict[str, object]) -> None:
-    assert compiled(tree)(row, "", NOW) is slowly(tree, row)
+    assert compiled(tree)(row, "", NOW) is reference_match(tree, row)
 
 
 @given(TREES, ROWS)
@@ -327,10 +327,10 @@ def test_parse_time_is_linear_in_the_length(piece: str) -> None:
 
 
 def test_a_filter_declares_the_columns_it_reads() -> None:
-    def looks(text: str) -> tuple[set[str], bool]:
+    def inputs_of(text: str) -> tuple[set[str], bool]:
         where = parse(text, ["risk", "rack"])
         return set(where.columns), where.reads_text
 
-    assert looks("risk>1 & !(rack=r1 | risk=none)") == ({"risk", "rack"}, False)
-    assert looks("llm") == looks("!llm") == looks("~llm") == (set(), True)
-    assert looks("") == (set(), False)
+    assert inputs_of("risk>1 & !(rack=r1 | risk=none)") == ({"risk", "rack"}, False)
+    assert inputs_of("llm") == inputs_of("!llm") == inputs_of("~llm") == (set(), True)
+    assert inputs_of("") == (set(), False)

@@ -52,12 +52,12 @@ def finding(device: str, severity: str) -> Finding:
 
 def test_a_silent_gpu_is_not_shown_as_healthy_and_a_known_fault_stays() -> None:
     node = Node(name="n1", url="", reachable=True, seen_unix_s=NOW, skew_s=100.0, status=status())
-    told = {"temp_c": 61.4, "power_w": True, "util_pct": "x"}
+    reported = {"temp_c": 61.4, "power_w": True, "util_pct": "x"}
     samples = {
-        "gpu:0": Sample(NOW + 100 - 1, told),  # by the node's clock, which is ahead
-        "gpu:1": Sample(NOW - STALE_S, told),
-        "gpu:2": Sample(NOW - STALE_S, told),
-        "nic:0": Sample(NOW + 100, told),
+        "gpu:0": Sample(NOW + 100 - 1, reported),  # by the node's clock, which is ahead
+        "gpu:1": Sample(NOW - STALE_S, reported),
+        "gpu:2": Sample(NOW - STALE_S, reported),
+        "nic:0": Sample(NOW + 100, reported),
     }
     found = row(node, samples=samples, findings=[finding("gpu:2", "warning"), finding("gpu:2", "fatal")])
     assert found.devices == ".?f"
@@ -95,9 +95,9 @@ def test_job_row() -> None:
 
 
 def test_an_incident_is_as_bad_as_its_worst_finding() -> None:
-    told = [{"severity": "warning"}, {"severity": "fatal"}, {"severity": "info"}, {"severity": "???"}, {}]
+    reported = [{"severity": "warning"}, {"severity": "fatal"}, {"severity": "info"}, {"severity": "???"}, {}]
     incident = Incident(
-        id="i-1", kind="ecc", state="open", title="t" * 999, node="n1", findings=told, runs=["r-1"]
+        id="i-1", kind="ecc", state="open", title="t" * 999, node="n1", findings=reported, runs=["r-1"]
     )
     found = incident_row(incident)
     assert (found.severity, found.run, found.plan, len(found.title)) == ("fatal", "r-1", "", 200)

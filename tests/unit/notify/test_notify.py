@@ -44,7 +44,7 @@ CONFIG = msgspec.convert(
 )
 
 
-class World:
+class Simulation:
     """Incidents, and receivers that take everything unless they are down."""
 
     def __init__(self) -> None:
@@ -83,135 +83,135 @@ class World:
 
 
 def test_one_notice_when_an_incident_opens_and_one_when_it_closes() -> None:
-    world = World()
-    world.opens("i1")
-    assert world.run(600) == ["page: opened i1", "chat: opened i1"]
-    world.change("i1", title="ecc on n1 and more symptoms", why=["a", "b"])
-    assert world.run(100) == []
-    world.change("i1", closed=True)
-    assert world.run(600) == ["chat: closed i1", "page: closed i1"]
-    assert (world.past.threads, world.past.known) == ({}, set())
-    world.change("i1", closed=False)
-    assert world.run(10) == ["page: opened i1", "chat: opened i1"], "it was opened again"
+    sim = Simulation()
+    sim.opens("i1")
+    assert sim.run(600) == ["page: opened i1", "chat: opened i1"]
+    sim.change("i1", title="ecc on n1 and more symptoms", why=["a", "b"])
+    assert sim.run(100) == []
+    sim.change("i1", closed=True)
+    assert sim.run(600) == ["chat: closed i1", "page: closed i1"]
+    assert (sim.past.threads, sim.past.known) == ({}, set())
+    sim.change("i1", closed=False)
+    assert sim.run(10) == ["page: opened i1", "chat: opened i1"], "it was opened again"
 
 
 def test_an_acknowledgement_notifies_everyone_and_stops_escalation() -> None:
-    world = World()
-    world.opens("i1")
-    world.run(800)
-    world.change("i1", acked_by="ann")
-    assert world.run(5000) == ["chat: acked i1", "page: acked i1"]
-    world.change("i1", closed=True)
-    assert world.run(10) == ["chat: closed i1", "page: closed i1"]
+    sim = Simulation()
+    sim.opens("i1")
+    sim.run(800)
+    sim.change("i1", acked_by="ann")
+    assert sim.run(5000) == ["chat: acked i1", "page: acked i1"]
+    sim.change("i1", closed=True)
+    assert sim.run(10) == ["chat: closed i1", "page: closed i1"]
 
 
 def test_an_unacknowledged_incident_is_escalated() -> None:
-    world = World()
-    world.opens("i1")
-    world.run(899)
-    assert world.run(10) == ["lead: opened+1 i1"]
-    world.change("i1", acked_by="ann")
-    assert world.run(10) == ["chat: acked i1", "lead: acked i1", "page: acked i1"]
+    sim = Simulation()
+    sim.opens("i1")
+    sim.run(899)
+    assert sim.run(10) == ["lead: opened+1 i1"]
+    sim.change("i1", acked_by="ann")
+    assert sim.run(10) == ["chat: acked i1", "lead: acked i1", "page: acked i1"]
 
 
 def test_a_receiver_that_is_down_is_retried_and_delays_no_other() -> None:
-    world = World()
-    world.down = {"page"}
-    world.opens("i1")
-    assert world.run(100) == ["chat: opened i1"]
-    world.down = set()
-    assert world.run(100) == ["page: opened i1"]
+    sim = Simulation()
+    sim.down = {"page"}
+    sim.opens("i1")
+    assert sim.run(100) == ["chat: opened i1"]
+    sim.down = set()
+    assert sim.run(100) == ["page: opened i1"]
 
 
 def test_escalation_happens_even_if_the_first_notice_was_never_delivered() -> None:
-    world = World()
-    world.down = {"page", "chat"}
-    world.opens("i1")
-    assert world.run(890) == []
-    assert world.run(20) == ["lead: opened+1 i1"]
-    world.down = set()
-    assert world.run(10) == ["page: opened i1", "chat: opened i1"]
-    world.down = {"page", "chat", "lead"}
-    world.opens("i2")
-    world.run(100)
-    world.change("i2", closed=True)
-    world.past.apply("incident", {"incident": "i2", "state": "closed"}, world.now_s)
-    assert world.past.undelivered == {}
+    sim = Simulation()
+    sim.down = {"page", "chat"}
+    sim.opens("i1")
+    assert sim.run(890) == []
+    assert sim.run(20) == ["lead: opened+1 i1"]
+    sim.down = set()
+    assert sim.run(10) == ["page: opened i1", "chat: opened i1"]
+    sim.down = {"page", "chat", "lead"}
+    sim.opens("i2")
+    sim.run(100)
+    sim.change("i2", closed=True)
+    sim.past.apply("incident", {"incident": "i2", "state": "closed"}, sim.now_s)
+    assert sim.past.undelivered == {}
 
 
 def test_the_escalation_timer_starts_after_a_silence() -> None:
-    world = World()
-    world.silence(world.now_s + 5000, node="n1")
-    world.opens("i1")
-    assert world.run(5100) == ["page: opened i1", "chat: opened i1"], "nobody had a chance to acknowledge"
+    sim = Simulation()
+    sim.silence(sim.now_s + 5000, node="n1")
+    sim.opens("i1")
+    assert sim.run(5100) == ["page: opened i1", "chat: opened i1"], "nobody had a chance to acknowledge"
 
 
 def test_a_receiver_that_missed_the_opening_gets_no_closing_notice() -> None:
-    world = World()
-    world.down = {"page"}
-    world.opens("i1")
-    world.run(100)
-    world.change("i1", closed=True)
-    world.down = set()
-    assert world.run(100) == ["chat: closed i1"]
+    sim = Simulation()
+    sim.down = {"page"}
+    sim.opens("i1")
+    sim.run(100)
+    sim.change("i1", closed=True)
+    sim.down = set()
+    assert sim.run(100) == ["chat: closed i1"]
 
 
 def test_an_incident_handled_before_the_first_notice_sends_nothing() -> None:
-    world = World()
-    world.opens("i1", rack="r9")
-    world.run(10)
-    world.change("i1", closed=True)
-    world.opens("i2")
-    world.change("i2", acked_by="ann")
-    assert world.run(100) == []
+    sim = Simulation()
+    sim.opens("i1", rack="r9")
+    sim.run(10)
+    sim.change("i1", closed=True)
+    sim.opens("i2")
+    sim.change("i2", acked_by="ann")
+    assert sim.run(100) == []
 
 
 def test_an_incident_lost_from_a_damaged_journal_does_not_block_others() -> None:
-    world = World()
-    world.opens("i1")
-    world.run()
-    del world.subjects["i1"]
-    world.opens("i2")
-    assert world.run() == ["page: opened i2", "chat: opened i2"]
+    sim = Simulation()
+    sim.opens("i1")
+    sim.run()
+    del sim.subjects["i1"]
+    sim.opens("i2")
+    assert sim.run() == ["page: opened i2", "chat: opened i2"]
 
 
 def test_a_rack_is_one_notice_and_one_more_when_it_grows() -> None:
-    world = World()
-    world.opens("i1", node="n1", rack="r9")
-    world.run(20)
-    world.opens("i2", node="n2", rack="r9")
-    assert world.run(60) == ["page: opened i1 i2"], "the group waits 30 s for more"
-    world.opens("i3", node="n3", rack="r9")
-    world.opens("i4", node="n4", rack="r9b")
-    assert world.run(300) == ["page: opened i4", "page: grown i1 i2 i3"]
-    world.change("i1", closed=True)
-    assert world.run(100) == []
-    world.change("i2", closed=True)
-    world.change("i3", acked_by="ann")
-    assert world.run(100) == ["page: acked i1 i2 i3"]
+    sim = Simulation()
+    sim.opens("i1", node="n1", rack="r9")
+    sim.run(20)
+    sim.opens("i2", node="n2", rack="r9")
+    assert sim.run(60) == ["page: opened i1 i2"], "the group waits 30 s for more"
+    sim.opens("i3", node="n3", rack="r9")
+    sim.opens("i4", node="n4", rack="r9b")
+    assert sim.run(300) == ["page: opened i4", "page: grown i1 i2 i3"]
+    sim.change("i1", closed=True)
+    assert sim.run(100) == []
+    sim.change("i2", closed=True)
+    sim.change("i3", acked_by="ann")
+    assert sim.run(100) == ["page: acked i1 i2 i3"]
 
 
 def test_an_incident_that_worsens_goes_to_its_new_route() -> None:
-    world = World()
-    world.opens("i1", severity="warning")
-    assert world.run(10) == ["chat: opened i1"]
-    world.change("i1", labels={**world.subjects["i1"].labels, "severity": "fatal"})
-    assert world.run(10) == ["page: opened i1", "chat: opened i1"]
-    world.change("i1", closed=True)
-    assert sorted(world.run(10)) == ["chat: closed i1", "chat: closed i1", "page: closed i1"]
+    sim = Simulation()
+    sim.opens("i1", severity="warning")
+    assert sim.run(10) == ["chat: opened i1"]
+    sim.change("i1", labels={**sim.subjects["i1"].labels, "severity": "fatal"})
+    assert sim.run(10) == ["page: opened i1", "chat: opened i1"]
+    sim.change("i1", closed=True)
+    assert sorted(sim.run(10)) == ["chat: closed i1", "chat: closed i1", "page: closed i1"]
 
 
 def test_incidents_still_open_are_sent_when_a_silence_ends() -> None:
-    world = World()
-    world.silence(world.now_s + 100.0, node="n1 n7")
-    world.opens("i1")
-    world.opens("i2", node="n2")
-    assert world.run(99) == ["page: opened i2", "chat: opened i2"]
-    assert world.run(10) == ["page: opened i1", "chat: opened i1"]
-    world.silence(world.now_s + 5000.0, node="n*")
-    assert world.run(2000) == [], "nobody is escalated to"
-    world.change("i1", closed=True)
-    assert world.run(10) == ["chat: closed i1", "page: closed i1"], "closing is sent despite the silence"
+    sim = Simulation()
+    sim.silence(sim.now_s + 100.0, node="n1 n7")
+    sim.opens("i1")
+    sim.opens("i2", node="n2")
+    assert sim.run(99) == ["page: opened i2", "chat: opened i2"]
+    assert sim.run(10) == ["page: opened i1", "chat: opened i1"]
+    sim.silence(sim.now_s + 5000.0, node="n*")
+    assert sim.run(2000) == [], "nobody is escalated to"
+    sim.change("i1", closed=True)
+    assert sim.run(10) == ["chat: closed i1", "page: closed i1"], "closing is sent despite the silence"
 
 
 STEPS = st.lists(
@@ -225,32 +225,32 @@ STEPS = st.lists(
 @given(STEPS)
 @settings(deadline=None)
 def test_no_notice_is_sent_twice_and_notices_eventually_stop(steps: list[tuple[str, int]]) -> None:
-    world = World()
+    sim = Simulation()
     for what, number in steps:
         name = f"i{number}"
-        known = name in world.subjects
+        known = name in sim.subjects
         if what == "open" and not known:
-            world.opens(name, severity="warning", node=f"n{number}", rack=("r1", "r9")[number % 2])
+            sim.opens(name, severity="warning", node=f"n{number}", rack=("r1", "r9")[number % 2])
         elif what == "ack" and known:
-            world.change(name, acked_by="ann")
+            sim.change(name, acked_by="ann")
         elif what in ("close", "reopen") and known:
-            world.change(name, closed=what == "close", acked_by="")
+            sim.change(name, closed=what == "close", acked_by="")
         elif what == "worse" and known:
-            world.change(name, labels={**world.subjects[name].labels, "severity": "fatal"})
+            sim.change(name, labels={**sim.subjects[name].labels, "severity": "fatal"})
         elif what in ("down", "up"):
-            world.down = {"page"} if what == "down" else set()
-        world.run(40)
-        assert due(world.now_s, world.subjects, CONFIG, world.past) == due(
-            world.now_s, world.subjects, CONFIG, world.past
+            sim.down = {"page"} if what == "down" else set()
+        sim.run(40)
+        assert due(sim.now_s, sim.subjects, CONFIG, sim.past) == due(
+            sim.now_s, sim.subjects, CONFIG, sim.past
         )
-    world.down = set()
-    for name in world.subjects:
-        world.change(name, closed=True)
-    world.run(400)
-    assert world.past.threads == {}, "every notified receiver got the closing notice"
-    assert world.run(3000) == []
-    opened = sum("opened" in line for line in world.sent)
-    assert opened >= sum("closed" in line for line in world.sent)
+    sim.down = set()
+    for name in sim.subjects:
+        sim.change(name, closed=True)
+    sim.run(400)
+    assert sim.past.threads == {}, "every notified receiver got the closing notice"
+    assert sim.run(3000) == []
+    opened = sum("opened" in line for line in sim.sent)
+    assert opened >= sum("closed" in line for line in sim.sent)
 
 
 HOSTILE = "\x1b]0;x\x07<!channel> <b>&\r\nSubject: forged\u202e"
@@ -266,14 +266,14 @@ def message(event: str = "opened") -> messages.Message:
 
 
 def test_text_from_outside_is_one_line_and_no_markup() -> None:
-    told = message()
-    assert "\n" not in told.subject
-    assert all("\n" not in line and "\x1b" not in line and "\u202e" not in line for line in told.lines)
-    assert all(len(line) <= messages.LINE_CHARS_MAX * 4 for line in told.lines)
-    slack = messages.slack(told)["text"]
+    rendered = message()
+    assert "\n" not in rendered.subject
+    assert all("\n" not in line and "\x1b" not in line and "\u202e" not in line for line in rendered.lines)
+    assert all(len(line) <= messages.LINE_CHARS_MAX * 4 for line in rendered.lines)
+    slack = messages.slack(rendered)["text"]
     assert "<" not in slack
     assert "&lt;!channel&gt;" in slack
-    loud = msgspec.structs.replace(told, lines=["@channel @all ![x](http://evil/)"])
+    loud = msgspec.structs.replace(rendered, lines=["@channel @all ![x](http://evil/)"])
     assert not [word for word in ("@channel", "@all", "](") if word in messages.slack(loud)["text"]]
 
 
@@ -285,18 +285,18 @@ def test_a_message_without_node_and_job_has_no_gaps() -> None:
 
 
 def test_each_kind_has_its_form() -> None:
-    told = message()
-    event = messages.pagerduty(told, "KEY")
+    rendered = message()
+    event = messages.pagerduty(rendered, "KEY")
     assert (event["event_action"], event["dedup_key"]) == ("trigger", "gridctl/grave/i1")
     assert event["payload"]["severity"] == "error"
     acked, closed = messages.pagerduty(message("acked"), "KEY"), messages.pagerduty(message("closed"), "KEY")
     assert [acked["event_action"], closed["event_action"]] == ["acknowledge", "resolve"]
     assert acked["dedup_key"] == closed["dedup_key"] == event["dedup_key"]
-    (alert,) = messages.alerts(told, 100.0)
+    (alert,) = messages.alerts(rendered, 100.0)
     (over,) = messages.alerts(message("closed"), 100.0)
     assert alert["labels"] == over["labels"], "the same alert"
     assert (over["endsAt"], alert["startsAt"]) == ("1970-01-01T00:01:40Z", "1970-01-01T00:00:00Z")
-    json.dumps(messages.webhook(told))
+    json.dumps(messages.webhook(rendered))
 
 
 @pytest.mark.parametrize(
@@ -327,22 +327,22 @@ def test_a_wrong_file_is_refused_and_named(tmp_path: Path, text: str, says: str)
 
 
 def test_without_a_file_nobody_is_notified(tmp_path: Path) -> None:
-    world = World()
-    world.opens("i1")
-    assert due(world.now_s, world.subjects, load(tmp_path / "notify.toml"), world.past) == []
+    sim = Simulation()
+    sim.opens("i1")
+    assert due(sim.now_s, sim.subjects, load(tmp_path / "notify.toml"), sim.past) == []
     assert CONFIG.owner_of("llm-7") == "team-a"
     assert CONFIG.owner_of("") == ""
 
 
 def test_an_incident_joining_an_acknowledged_group_has_its_own_escalation_timer() -> None:
     grave = msgspec.structs.replace(CONFIG.route[1], group_by=["rack"], again_s=0.0)
-    config, world = msgspec.structs.replace(CONFIG, route=[grave]), World()
-    world.opens("i-1")
-    world.run(60)
-    world.change("i-1", acked_by="ann")
-    world.run(1000)
-    world.opens("i-2", node="n2")
-    notices = due(world.now_s + 899, world.subjects, config, world.past)
+    config, sim = msgspec.structs.replace(CONFIG, route=[grave]), Simulation()
+    sim.opens("i-1")
+    sim.run(60)
+    sim.change("i-1", acked_by="ann")
+    sim.run(1000)
+    sim.opens("i-2", node="n2")
+    notices = due(sim.now_s + 899, sim.subjects, config, sim.past)
     assert {notice.receiver for notice in notices} == {"page", "chat"}
-    assert messages.render(notices[0], list(world.subjects.values())).text.endswith("incident ack i-2")
-    assert "lead" in {n.receiver for n in due(world.now_s + 900, world.subjects, config, world.past)}
+    assert messages.render(notices[0], list(sim.subjects.values())).text.endswith("incident ack i-2")
+    assert "lead" in {n.receiver for n in due(sim.now_s + 900, sim.subjects, config, sim.past)}

@@ -176,11 +176,11 @@ def test_the_header_names_the_recorded_nodes_and_jobs() -> None:
         return Node(name=name, url="u", reachable=True, status=status)
 
     nodes = {"n1": node("n1", 0), "n2": node("n2", 1), "n3": Node(name="n3", url="u", rack="r9")}
-    told, before = beginning(nodes, frozenset(), 5.0)
-    assert [(n.name, n.rack, n.spare) for n in told.nodes] == [
+    start, before = beginning(nodes, frozenset(), 5.0)
+    assert [(n.name, n.rack, n.spare) for n in start.nodes] == [
         ("n1", "r1", False), ("n2", "r1", False), ("n3", "r9", False),
     ]  # fmt: skip
-    assert (told.jobs, before) == ({"j": {"0": "n1", "1": "n2"}}, {"n1": 7, "n2": 7})
+    assert (start.jobs, before) == ({"j": {"0": "n1", "1": "n2"}}, {"n1": 7, "n2": 7})
     assert beginning(nodes, frozenset({"n2"}), 5.0)[0].jobs == {"j": {"1": "n2"}}
     with pytest.raises(Refused, match="no node n9"):
         beginning(nodes, frozenset({"n9"}), 5.0)

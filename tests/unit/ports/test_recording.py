@@ -97,10 +97,10 @@ def test_an_old_log_line_replayed_at_startup_moves_no_job(tmp_path: Path) -> Non
         line |= {"line": LOST.replace("[ 5.0]", f"[{date}]")}
         recording = Recording(write(tmp_path / "r.jsonl", header, BEAT, line))
         playback = Playback(builtin(), recording.header.nodes, {})
-        told = [out for record in recording.records() for out in playback.feed(record)]
+        outputs = [out for record in recording.records() for out in playback.feed(record)]
         recording.close()
-        assert any(out["kind"] == "gpu_lost" for out in told)
-        assert any(out["preempt_job"] for out in told) is moves
+        assert any(out["kind"] == "gpu_lost" for out in outputs)
+        assert any(out["preempt_job"] for out in outputs) is moves
 
 
 def test_a_gpu_that_is_lost_again_after_its_repair_is_another_incident(tmp_path: Path) -> None:
@@ -118,9 +118,9 @@ def test_a_gpu_that_is_lost_again_after_its_repair_is_another_incident(tmp_path:
     )
     recording = Recording(path)
     playback = Playback(builtin(), recording.header.nodes, {})
-    told = [out for record in recording.records() for out in playback.feed(record)]
+    outputs = [out for record in recording.records() for out in playback.feed(record)]
     recording.close()
-    assert [out["t"] for out in told if out["type"] == "incident"] == [2.0, 1000.0]
+    assert [out["t"] for out in outputs if out["type"] == "incident"] == [2.0, 1000.0]
 
 
 def test_jobs_by_node() -> None:
@@ -168,8 +168,8 @@ def test_the_lines_have_the_keys_of_the_contract(tmp_path: Path) -> None:
     recording.close()
     keys = "t type node device kind severity action preempt_job when why rule".split()
     assert all(list(line) == keys for line in lines)
-    told = [(line["type"], line["kind"], line["device"], line["preempt_job"]) for line in lines]
-    assert told == [
+    outputs = [(line["type"], line["kind"], line["device"], line["preempt_job"]) for line in lines]
+    assert outputs == [
         ("verdict", "healthy", "node", False),
         ("finding", "gpu_lost", "0000:4e:00.0", True),
         ("incident", "gpu_lost", "0000:4e:00.0", False),

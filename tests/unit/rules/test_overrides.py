@@ -100,10 +100,10 @@ def test_replay_and_diagnose_take_the_homes_policy(tmp_path: Path, monkeypatch: 
     log.write_text(LOST)
     monkeypatch.setenv("GRIDCTL_HOME", str(home(tmp_path, KEEP_79).config))
     played = CliRunner().invoke(root, ["replay", str(file), "-o", "json"])
-    told = CliRunner().invoke(root, ["diagnose", str(log), "-o", "json"])
+    diagnosed = CliRunner().invoke(root, ["diagnose", str(log), "-o", "json"])
     assert '"xid.79+site"' in played.stdout
     assert '"decision"' not in played.stdout
-    assert json.loads(told.stdout)[0]["why"]["rule"] == "xid.79+site"
+    assert json.loads(diagnosed.stdout)[0]["why"]["rule"] == "xid.79+site"
 
 
 @pytest.mark.parametrize(

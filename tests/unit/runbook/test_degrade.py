@@ -18,7 +18,7 @@ def test_no_other_shares_make_a_shorter_step(
 ) -> None:
     total, slow = ranks + more, data.draw(st.integers(0, ranks - 1))
     counts = rebalanced(Portions.even(total, ranks).counts, slow, speed)
-    every = (its for its in itertools.product(range(1, more + 2), repeat=ranks) if sum(its) == total)
+    every = (split for split in itertools.product(range(1, more + 2), repeat=ranks) if sum(split) == total)
     assert (sum(counts), min(counts) >= 1) == (total, True)
     assert lost_share(counts, slow, speed) == pytest.approx(min(lost_share(c, slow, speed) for c in every))
 
@@ -34,7 +34,7 @@ def test_the_load_finds_one_wrong_number() -> None:
     product = left.float() @ right.float()
     assert burn_in.is_product(left, right, product)
     for wrong in (1.0, 0.25, float("nan")):
-        spoilt = product.clone()
-        spoilt[7, 9] += wrong
-        assert not burn_in.is_product(left, right, spoilt)
+        corrupted = product.clone()
+        corrupted[7, 9] += wrong
+        assert not burn_in.is_product(left, right, corrupted)
     assert "of 99 GPUs" in burn_in.main(0.0, 99)

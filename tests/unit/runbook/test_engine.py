@@ -10,7 +10,7 @@ from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.events import Halted, OpEnded, RollbackRequested, Started
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.registry import CHECKS
-from support.samples.runbook_world import World, fleet, plan_for, rank, spare
+from support.samples.runbook_world import FakeFleet, fleet, plan_for, rank, spare
 
 PLAN = plan_for(fleet())
 DO = [f"r1.{step.name}.{i}" for step in PLAN.steps for i in range(len(step.calls))]
@@ -18,17 +18,17 @@ UNDO = [f"r1.{step.name}.undo1.{i}" for step in PLAN.steps for i in range(len(st
 START = Started("ann")
 
 
-def states(world: World, step: str) -> list[str]:
-    return [data["state"] for kind, data in world.journal if kind == "step" and data["step"] == step]
+def states(fake: FakeFleet, step: str) -> list[str]:
+    return [data["state"] for kind, data in fake.journal if kind == "step" and data["step"] == step]
 
 
 def test_a_swap_goes_through_all_steps_in_order() -> None:
-    world = World(PLAN)
-    state = world.drive(START)
+    fake = FakeFleet(PLAN)
+    state = fake.drive(START)
     assert state is not None
-    assert world.progress().state == "done"
-    assert [op for op in world.effects if "join" not in op] == [op for op in DO if "join" not in op]
-    assert list(world.progress().done) == [step.name for step in PLAN.steps]
+    assert fake.progress().state == "done"
+    assert [op for op in fake.effects if "join" not in op] == [op for op in DO if "join" not in op]
+    assert list(fake.progress().done) == [step.name for step in PLAN.steps]
     names = [step.name for step in PLAN.steps]
     assert names == [
         "preflight",
@@ -48,14 +48,14 @@ def test_a_swap_goes_through_all_steps_in_order() -> None:
 @pytest.mark.parametrize("step", ["preflight", "cordon", "specialise", "open", "join"])
 @pytest.mark.parametrize("how", ["fail", "refuse", "silent"])
 def test_a_failure_before_the_cutover_undoes_everything_in_reverse_order(step: str, how: str) -> None:
-    world = World(PLAN, {f"r1.{step}.0": how})
-    world.drive(START)
-    found = world.progress()
+    fake = FakeFleet(PLAN, {f"r1.{step}.0": how})
+    fake.drive(START)
+    found = fake.progress()
     assert found.state == "aborted"
     assert found.failed == step
-    assert not world.cordoned
-    assert not world.committed
-    undone = [op for op in world.effects if ".undo" in op]
+    assert not fake.cordoned
+    assert not fake.committed
+    undone = [op for op in fake.effects if ".undo" in op]
     order = [s.name for s in PLAN.steps]
     positions = [order.index(op.split(".")[1]) for op in undone]
     assert positions == sorted(positions, reverse=True)
@@ -67,156 +67,156 @@ def test_a_failure_before_the_cutover_undoes_everything_in_reverse_order(step: s
 
 def test_a_spare_taken_by_someone_else_is_left_alone_and_not_replaced() -> None:
     nodes = fleet(n2={"ranks": [rank(1), rank(2)]}, n3={"ranks": []}, n4={"spares": [spare("a"), spare("b")]})
-    world = World(plan_for(nodes), {"r1.specialise.0": "fail", "r1.specialise.1": "refuse"})
-    world.drive(START)
-    assert world.progress().state == "aborted"
-    undone = [op for op in world.effects if "specialise.undo" in op or "reserve.undo" in op]
+    fake = FakeFleet(plan_for(nodes), {"r1.specialise.0": "fail", "r1.specialise.1": "refuse"})
+    fake.drive(START)
+    assert fake.progress().state == "aborted"
+    undone = [op for op in fake.effects if "specialise.undo" in op or "reserve.undo" in op]
     assert undone == ["r1.specialise.undo1.0", "r1.reserve.undo1.0"]
 
 
 def test_a_spare_is_not_replaced_while_it_is_unknown_whether_it_was_taken() -> None:
-    world = World(PLAN, {"r1.specialise.0": "silent", "r1.specialise.undo1.0": "refuse"})
-    world.drive(Started("ann"))
-    assert world.progress().state == "held"
-    assert not [op for op in world.effects if op.startswith("r1.reserve.undo")]
-    assert world.to_the_end() == "aborted"
-    assert not [op for op in world.effects if op.startswith("r1.reserve.undo")], "it was never taken"
+    fake = FakeFleet(PLAN, {"r1.specialise.0": "silent", "r1.specialise.undo1.0": "refuse"})
+    fake.drive(Started("ann"))
+    assert fake.progress().state == "held"
+    assert not [op for op in fake.effects if op.startswith("r1.reserve.undo")]
+    assert fake.drive_to_end() == "aborted"
+    assert not [op for op in fake.effects if op.startswith("r1.reserve.undo")], "it was never taken"
 
 
 def test_a_spare_that_died_during_the_run_is_replaced() -> None:
-    world = World(PLAN, {"r1.join.0": "fail", "r1.specialise.undo1.0": "gone"})
-    world.drive(START)
-    assert world.progress().state == "aborted"
-    assert "r1.reserve.undo1.0" in world.effects
+    fake = FakeFleet(PLAN, {"r1.join.0": "fail", "r1.specialise.undo1.0": "gone"})
+    fake.drive(START)
+    assert fake.progress().state == "aborted"
+    assert "r1.reserve.undo1.0" in fake.effects
 
 
 @pytest.mark.parametrize(("outcome", "code"), [("abort", "cut-aborted"), ("returned", "target-lost")])
 def test_a_cutover_that_did_not_commit_is_rolled_back_with_a_reason(outcome: str, code: str) -> None:
-    world = World(PLAN, {"r1.cut.0": outcome})
-    world.drive(START)
-    found = world.progress()
+    fake = FakeFleet(PLAN, {"r1.cut.0": outcome})
+    fake.drive(START)
+    found = fake.progress()
     assert (found.state, found.code) == ("aborted", code)
     assert "because" in found.text
-    assert not world.cordoned
+    assert not fake.cordoned
 
 
 def test_a_lost_cutover_report_is_inferred_from_the_ranks() -> None:
-    world = World(PLAN, {"r1.cut.0": "lost"})
-    world.drive(START)
-    assert world.progress().state == "done"
-    assert world.effects.count("r1.cut.0") == 1
+    fake = FakeFleet(PLAN, {"r1.cut.0": "lost"})
+    fake.drive(START)
+    assert fake.progress().state == "done"
+    assert fake.effects.count("r1.cut.0") == 1
 
 
 def test_a_cutover_that_never_started_aborts_after_its_deadlines() -> None:
-    world = World(PLAN, {"r1.cut.0": "silent"})
-    world.drive(START)
-    found = world.progress()
+    fake = FakeFleet(PLAN, {"r1.cut.0": "silent"})
+    fake.drive(START)
+    found = fake.progress()
     assert (found.state, found.code) == ("aborted", "cut-aborted")
     assert "old members are still in the old generation" in found.text
 
 
 def test_a_refused_cutover_is_rolled_back_at_once() -> None:
-    world = World(PLAN, {"r1.cut.0": "refuse"})
-    world.drive(START)
-    assert (world.progress().state, world.progress().code) == ("aborted", "busy")
+    fake = FakeFleet(PLAN, {"r1.cut.0": "refuse"})
+    fake.drive(START)
+    assert (fake.progress().state, fake.progress().code) == ("aborted", "busy")
 
 
 def test_a_rank_exiting_during_the_watch_ends_the_run_and_keeps_the_old_process() -> None:
-    world = World(PLAN, lost_after=[1])
-    world.drive(START)
-    assert (world.progress().state, world.progress().code) == ("failed", "job-lost")
-    assert "rank 1 exited" in world.progress().text
-    assert not world.released
-    assert {"r1.end.0", "r1.end.1", "r1.end.2"} <= set(world.effects)
+    fake = FakeFleet(PLAN, lost_after=[1])
+    fake.drive(START)
+    assert (fake.progress().state, fake.progress().code) == ("failed", "job-lost")
+    assert "rank 1 exited" in fake.progress().text
+    assert not fake.released
+    assert {"r1.end.0", "r1.end.1", "r1.end.2"} <= set(fake.effects)
 
 
 def test_out_of_band_holds_the_run_and_a_person_may_accept_it() -> None:
-    world = World(PLAN, losses_after=float("nan"))
-    world.drive(START)
-    assert (world.progress().state, world.progress().code) == ("held", "out-of-band")
-    assert not world.released
-    world.drive(Started("bob", accept=True))
-    assert world.progress().state == "done"
-    assert any("accepted by bob" in data.get("text", "") for _, data in world.journal)
+    fake = FakeFleet(PLAN, losses_after=float("nan"))
+    fake.drive(START)
+    assert (fake.progress().state, fake.progress().code) == ("held", "out-of-band")
+    assert not fake.released
+    fake.drive(Started("bob", accept=True))
+    assert fake.progress().state == "done"
+    assert any("accepted by bob" in data.get("text", "") for _, data in fake.journal)
 
 
 def test_release_of_a_dead_node_does_not_hold_the_run() -> None:
-    world = World(PLAN, {"r1.release.0": "lost", "r1.end.1": "silent"})
-    world.drive(START)
-    assert world.progress().state == "done"
-    notes = [data["text"] for kind, data in world.journal if kind == "step" and data["state"] == "done"]
+    fake = FakeFleet(PLAN, {"r1.release.0": "lost", "r1.end.1": "silent"})
+    fake.drive(START)
+    assert fake.progress().state == "done"
+    notes = [data["text"] for kind, data in fake.journal if kind == "step" and data["state"] == "done"]
     assert "silent" in notes
 
 
 def test_a_release_that_fails_is_tried_again_under_a_new_id_and_then_left() -> None:
-    world = World(PLAN, {"r1.release.0": "refuse"})
-    world.drive(START)
-    assert (world.progress().state, world.progress().code) == ("held", "busy")
-    world.drive(Started("ann", accept=True))
-    assert "r1.release.again1.0" in world.effects
-    world = World(PLAN, {"r1.release.0": "refuse", "r1.release.again1.0": "refuse"})
-    world.drive(START)
-    world.drive(Started("ann", accept=True))
-    assert world.progress().state == "done"
-    assert world.progress().text == "release: left as is: refused"
+    fake = FakeFleet(PLAN, {"r1.release.0": "refuse"})
+    fake.drive(START)
+    assert (fake.progress().state, fake.progress().code) == ("held", "busy")
+    fake.drive(Started("ann", accept=True))
+    assert "r1.release.again1.0" in fake.effects
+    fake = FakeFleet(PLAN, {"r1.release.0": "refuse", "r1.release.again1.0": "refuse"})
+    fake.drive(START)
+    fake.drive(Started("ann", accept=True))
+    assert fake.progress().state == "done"
+    assert fake.progress().text == "release: left as is: refused"
 
 
 def test_a_spare_that_warmed_up_with_other_numerics_aborts_the_run() -> None:
-    world = World(PLAN, facts={"threads": "2"})
-    world.drive(START)
-    found = world.progress()
+    fake = FakeFleet(PLAN, facts={"threads": "2"})
+    fake.drive(START)
+    found = fake.progress()
     assert (found.state, found.failed, found.code) == ("aborted", "specialise", "not-possible")
     assert "rank 1 fact threads: was 1, is 2" in found.text
 
 
 def test_a_spare_whose_loader_diverges_aborts_the_run() -> None:
-    world = World(
+    fake = FakeFleet(
         PLAN, late=[Blocker(code="loader-reopened", text="loader gives another batch", fatal=False)]
     )
-    world.drive(START)
-    found = world.progress()
+    fake.drive(START)
+    found = fake.progress()
     assert (found.state, found.failed, found.code) == ("aborted", "specialise", "not-possible")
     assert found.text.endswith("as planned: loader gives another batch")
 
 
 def test_a_spare_that_ran_a_different_script_aborts_the_run() -> None:
-    world = World(PLAN, facts={"script": "0ther", "threads": "2"})
-    world.drive(START)
-    found = world.progress()
+    fake = FakeFleet(PLAN, facts={"script": "0ther", "threads": "2"})
+    fake.drive(START)
+    found = fake.progress()
     assert (found.state, found.failed, found.code) == ("aborted", "specialise", "not-possible")
     assert "the script on n4, or a module it imports, differs from what rank 1 runs" in found.text
 
 
 def test_a_failed_undo_holds_the_run_and_a_second_failure_fails_it() -> None:
     script = {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent", "r1.cordon.undo2.0": "silent"}
-    world = World(PLAN, script)
-    world.drive(START)
-    assert world.progress().state == "held"
-    assert "Could not be undone: cordon: silent" in world.progress().text
-    world.drive(RollbackRequested("ann", "try again", "rolled-back"))
-    assert world.progress().state == "failed"
-    assert world.effects.count("r1.specialise.undo1.0") == 1
-    assert "r1.specialise.undo2.0" not in world.effects
+    fake = FakeFleet(PLAN, script)
+    fake.drive(START)
+    assert fake.progress().state == "held"
+    assert "Could not be undone: cordon: silent" in fake.progress().text
+    fake.drive(RollbackRequested("ann", "try again", "rolled-back"))
+    assert fake.progress().state == "failed"
+    assert fake.effects.count("r1.specialise.undo1.0") == 1
+    assert "r1.specialise.undo2.0" not in fake.effects
 
 
 def test_an_undo_that_succeeds_on_retry_ends_the_run_as_aborted() -> None:
-    world = World(PLAN, {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent"})
-    world.drive(START)
-    world.drive(Started("ann"))
-    assert world.progress().state == "aborted"
-    assert not world.cordoned
+    fake = FakeFleet(PLAN, {"r1.open.0": "fail", "r1.cordon.undo1.0": "silent"})
+    fake.drive(START)
+    fake.drive(Started("ann"))
+    assert fake.progress().state == "aborted"
+    assert not fake.cordoned
 
 
 @pytest.mark.parametrize("at", range(1, 40))
 def test_an_abort_at_any_moment_undoes_all_or_comes_too_late(at: int) -> None:
-    world = World(PLAN)
-    world.drive(START, late=RollbackRequested("bob", "wrong node", "aborted"), late_at=at)
-    found = world.progress()
+    fake = FakeFleet(PLAN)
+    fake.drive(START, late=RollbackRequested("bob", "wrong node", "aborted"), late_at=at)
+    found = fake.progress()
     assert found.state in ("aborted", "done")
-    assert (found.state == "done") == world.committed
+    assert (found.state == "done") == fake.committed
     if found.state == "aborted":
         assert found.text.startswith("aborted by bob: wrong node")
-        assert not world.cordoned
+        assert not fake.cordoned
 
 
 @pytest.mark.parametrize(
@@ -234,24 +234,24 @@ def test_an_operator_abort_remains_the_cause_when_a_step_then_fails(end: str, sa
 
 
 def test_a_rollback_after_the_commit_is_ignored() -> None:
-    world = World(PLAN, losses_after=float("nan"))
-    world.drive(START)
-    before = len(world.journal)
-    assert world.progress().state == "held"
-    state = world.drive(RollbackRequested("ann", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
+    fake = FakeFleet(PLAN, losses_after=float("nan"))
+    fake.drive(START)
+    before = len(fake.journal)
+    assert fake.progress().state == "held"
+    state = fake.drive(RollbackRequested("ann", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
     assert state is not None
-    assert len(world.journal) == before
+    assert len(fake.journal) == before
 
 
 def test_a_driver_that_is_halted_leaves_a_run_that_can_be_resumed() -> None:
-    world = World(PLAN)
-    world.drive(START, late=Halted("fenced", "another one"), late_at=9)
-    assert world.progress().state == "running"
-    shown = progress.view("r1", PLAN, world.progress(), driven=False)
+    fake = FakeFleet(PLAN)
+    fake.drive(START, late=Halted("fenced", "another one"), late_at=9)
+    assert fake.progress().state == "running"
+    shown = progress.view("r1", PLAN, fake.progress(), driven=False)
     assert shown.state == "interrupted"
-    world.drive(Started("ann"))
-    assert world.progress().state == "done"
-    assert len(world.effects) == len(set(world.effects))
+    fake.drive(Started("ann"))
+    assert fake.progress().state == "done"
+    assert len(fake.effects) == len(set(fake.effects))
 
 
 HOW = st.sampled_from(["ok", "ok", "ok", "fail", "refuse", "lost", "silent"])
@@ -266,23 +266,23 @@ def test_after_any_crash_the_journal_leads_to_an_end_and_nothing_is_done_twice(
     script: dict[str, str], crashes: list[int]
 ) -> None:
     """Any journal prefix and any call outcomes must lead to the correct final state."""
-    world = World(PLAN, script)
+    fake = FakeFleet(PLAN, script)
     for crash in sorted(crashes):
-        world.crash_after = crash
-        world.drive(Started("ann", accept=True))
-    world.crash_after = 10**9
-    assert world.to_the_end() in ENDS
-    found = world.progress()
-    assert len(world.effects) == len(set(world.effects))
-    if world.committed and not world.returned:
+        fake.crash_after = crash
+        fake.drive(Started("ann", accept=True))
+    fake.crash_after = 10**9
+    assert fake.drive_to_end() in ENDS
+    found = fake.progress()
+    assert len(fake.effects) == len(set(fake.effects))
+    if fake.committed and not fake.returned:
         assert found.state == "done"
     else:
         assert found.state != "done"
-    if any(op.startswith("r1.reserve.undo") for op in world.effects):
-        assert "r1.specialise.0" in world.effects  # else no spare is missing
+    if any(op.startswith("r1.reserve.undo") for op in fake.effects):
+        assert "r1.specialise.0" in fake.effects  # else no spare is missing
     if found.state == "aborted":
-        assert not world.cordoned or "r1.cordon.0" not in world.effects
-    last = [data["state"] for kind, data in world.journal if kind == "run"][-1]
+        assert not fake.cordoned or "r1.cordon.0" not in fake.effects
+    last = [data["state"] for kind, data in fake.journal if kind == "run"][-1]
     assert last == found.state
     for step in found.started:
-        assert states(world, step)[-1] not in ("started", "undoing")
+        assert states(fake, step)[-1] not in ("started", "undoing")

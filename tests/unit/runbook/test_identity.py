@@ -18,7 +18,7 @@ from gridctl.runbook.engine.events import Started
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 from gridctl.tui.views.plan import plan_lines, run_lines
-from support.samples.runbook_world import NOW, World, fleet, launch, report
+from support.samples.runbook_world import NOW, FakeFleet, fleet, launch, report
 
 DIFFERS = Blocker(code="next-batch", text="the next batch differs", fatal=False)
 
@@ -30,10 +30,10 @@ def planned(**reported: Any) -> Plan:
     return build(selection, reports, [launch(1)], nodes, Policy(), ids=("p1", "h1", "i1"), now_unix_s=NOW)
 
 
-def applied(plan: Plan, joined: Any) -> tuple[World, Run]:
-    world = World(plan, joined=joined)
-    world.drive(Started("ann"))
-    return world, progress.view("r1", plan, world.progress(), driven=False)
+def applied(plan: Plan, joined: Any) -> tuple[FakeFleet, Run]:
+    fake = FakeFleet(plan, joined=joined)
+    fake.drive(Started("ann"))
+    return fake, progress.view("r1", plan, fake.progress(), driven=False)
 
 
 @pytest.mark.parametrize(
@@ -59,8 +59,8 @@ def test_a_plan_shows_one_of_three_states(reported: dict[str, Any], shown: str) 
 
 @pytest.mark.parametrize("reported", [{}, {"unverified": ["no source"]}])
 def test_an_unconfirmed_difference_aborts_the_run(reported: dict[str, Any]) -> None:
-    world, run = applied(planned(**reported), {"differs": ["the next batch of loader"]})
-    assert (run.state, run.identity, world.committed, world.cordoned) == ("aborted", "", False, False)
+    fake, run = applied(planned(**reported), {"differs": ["the next batch of loader"]})
+    assert (run.state, run.identity, fake.committed, fake.cordoned) == ("aborted", "", False, False)
     assert run.text.count("the next batch of loader") == 1
     assert "A new plan (`gridctl swap plan n2`) lists this as not bit-identical" in run.text
     assert "joined" in checks.RESULT_ONLY

@@ -77,7 +77,7 @@ STOPS = st.lists(
         spares=st.integers(0, 1),
         priority=st.integers(0, 2),
     ),
-    unique_by=lambda its: its.node,
+    unique_by=lambda entry: entry.node,
 )
 
 
@@ -86,26 +86,26 @@ def test_rounds_match_a_reference_implementation(
     stops: list[DueNode], spares: int, parallel: int, per_rack: int, chance: random.Random
 ) -> None:
     def fits(together: list[DueNode]) -> bool:
-        taken = [sum(its.ranks + its.spares for its in together if its.kind == kind) for kind in "xy"]
-        racks = Counter(its.rack for its in together)
+        taken = [sum(entry.ranks + entry.spares for entry in together if entry.kind == kind) for kind in "xy"]
+        racks = Counter(entry.rack for entry in together)
         return len(together) <= parallel and max(racks.values()) <= per_rack and max(taken) <= spares
 
-    slowly: dict[DueNode, int | None] = {}
+    expected: dict[DueNode, int | None] = {}
     for stop in sorted(stops, key=order):
-        rooms = (at for at in range(len(stops)) if fits([stop, *(s for s in slowly if slowly[s] == at)]))
-        slowly[stop] = next(rooms, None)
+        rooms = (at for at in range(len(stops)) if fits([stop, *(s for s in expected if expected[s] == at)]))
+        expected[stop] = next(rooms, None)
     shuffled = chance.sample(stops, len(stops))
-    assert dict(rounds(shuffled, {"x": spares, "y": spares}, parallel, per_rack)) == slowly
+    assert dict(rounds(shuffled, {"x": spares, "y": spares}, parallel, per_rack)) == expected
 
 
 def scene(changes: dict[str, dict[str, Any]] | None = None, **more: Any) -> FleetView:
-    told = {name: {"resets": ["renew", "reboot"], **(changes or {}).get(name, {})} for name in NAMES}
-    return FleetView(NOW, fleet(**told), **{"policy": Policy(), **more})
+    statuses = {name: {"resets": ["renew", "reboot"], **(changes or {}).get(name, {})} for name in NAMES}
+    return FleetView(NOW, fleet(**statuses), **{"policy": Policy(), **more})
 
 
-def planned(there: FleetView, *others: Maintenance, **terms: Any) -> Maintenance:
+def planned(view: FleetView, *others: Maintenance, **terms: Any) -> Maintenance:
     wanted = {"nodes": "n[1-4]", "window": "now+4h", "checkpoint_age_s": 0, **terms}
-    return plan("m-1", Terms(**wanted), there, list(others))
+    return plan("m-1", Terms(**wanted), view, list(others))
 
 
 def whys(made: Maintenance) -> dict[str, str]:
@@ -113,7 +113,7 @@ def whys(made: Maintenance) -> dict[str, str]:
 
 
 def minutes(made: Maintenance) -> list[tuple[str, float | None]]:
-    return [(its.node, (its.at_unix_s - NOW) / 60 if its.at_unix_s else None) for its in made.visits]
+    return [(entry.node, (entry.at_unix_s - NOW) / 60 if entry.at_unix_s else None) for entry in made.visits]
 
 
 def test_the_spare_goes_first_and_one_spare_allows_one_at_a_time() -> None:
@@ -149,17 +149,17 @@ def test_nodes_held_by_others_or_running_unmovable_jobs_are_skipped() -> None:
     drained = SlurmNode(name="n1", state=State("IDLE", ("DRAIN",)), reason="bad cable", reason_by="bo")
     job = SlurmJob(id=7, name="x", user="bo", state="RUNNING", nodes=["n4"], priority=1, end_unix_s=None)
     cordon = {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": "fan"}
-    said = whys(planned(scene({"n2": cordon}, slurm=SlurmView([drained], [theirs]), slurm_jobs=[job])))
+    reasons = whys(planned(scene({"n2": cordon}, slurm=SlurmView([drained], [theirs]), slurm_jobs=[job])))
     for name, part in zip(NAMES, ("bad cable", "cordoned by nhc", "reservation bo", "job 7"), strict=True):
-        assert part in said[name]
+        assert part in reasons[name]
 
 
 def test_a_drain_made_through_gridctl_by_an_operator_is_respected() -> None:
     def drained(name: str, why: str) -> SlurmNode:
         return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
 
-    there = scene(slurm=SlurmView([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
-    assert list(whys(planned(there))) == ["n1"]
+    view = scene(slurm=SlurmView([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
+    assert list(whys(planned(view))) == ["n1"]
 
 
 def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
@@ -170,7 +170,7 @@ def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
     assert rejoins_pool(over, replace(visit, pooled=True))
 
 
-def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
+def deferred_incident(node: str, saved_gpu_h: float, asked: str) -> Incident:
     ways = [{"action": a, "cost": {"gpu_h": h}} for a, h in (("watch", saved_gpu_h + 1), ("swap_now", 1))]
     about = {"id": f"i-{node}", "kind": "ecc", "state": "open", "title": "ecc", "opened_unix_s": NOW}
     choice = {"action": "swap_in_window", "alternatives": ways}
@@ -178,25 +178,33 @@ def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
 
 
 def test_deferred_work_goes_into_the_next_window_ordered_by_cost_per_gpu_hour_saved() -> None:
-    there = scene(
-        incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n3", 50, "reset_gpu_before_reuse")]
+    view = scene(
+        incidents=[
+            deferred_incident("n1", 2, "reset_gpu_before_reuse"),
+            deferred_incident("n3", 50, "reset_gpu_before_reuse"),
+        ]
     )
-    made = planned(there, nodes="n4")
-    assert [(its.node, its.work) for its in made.visits] == [
+    made = planned(view, nodes="n4")
+    assert [(entry.node, entry.work) for entry in made.visits] == [
         ("n3", "reboot"),
         ("n1", "reboot"),
         ("n4", "command"),
     ]
-    assert [its.node for its in planned(there, nodes="n4", deferred=False).visits] == ["n4"]
-    later = planned(there, replace(made, state="scheduled"), nodes="n2", window="2030-01-01 02:00-06:00 UTC")
-    assert [its.node for its in later.visits] == ["n2"]
+    assert [entry.node for entry in planned(view, nodes="n4", deferred=False).visits] == ["n4"]
+    later = planned(view, replace(made, state="scheduled"), nodes="n2", window="2030-01-01 02:00-06:00 UTC")
+    assert [entry.node for entry in later.visits] == ["n2"]
 
 
 def test_routine_service_does_not_replace_deferred_work() -> None:
-    there = scene(incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n2", 1, "inspect_cable")])
-    works = [(its.node, its.work, its.renews) for its in planned(there, nodes="n[1-2]").visits]
+    view = scene(
+        incidents=[
+            deferred_incident("n1", 2, "reset_gpu_before_reuse"),
+            deferred_incident("n2", 1, "inspect_cable"),
+        ]
+    )
+    works = [(entry.node, entry.work, entry.renews) for entry in planned(view, nodes="n[1-2]").visits]
     assert works == [("n1", "reboot", True), ("n2", "evict", False)]
-    assert {its.work for its in planned(there, nodes="n[1-2]", work="repair").visits} == {"repair"}
+    assert {entry.work for entry in planned(view, nodes="n[1-2]", work="repair").visits} == {"repair"}
 
 
 def test_windows_that_overlap_share_no_node() -> None:

@@ -18,7 +18,7 @@ from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.references import launches_in, resolve
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
-from support.samples.runbook_world import NOW, World, fleet, node, plan_for, rank, report, spare, status
+from support.samples.runbook_world import NOW, FakeFleet, fleet, node, plan_for, rank, report, spare, status
 
 
 def standing(number: int, **more: Any) -> Any:
@@ -141,11 +141,11 @@ def test_after_a_return_the_other_ranks_are_reported_as_stalled_not_training() -
     plan = plan_for(nodes())
     step = next(s for s in plan.steps if s.name == "cut")
     cut = CutReport(handover="h1", outcome="returned", epoch=2, boundary_step=60, reason="target:1 is gone")
-    said = CHECKS["committed"](
+    problem = CHECKS["committed"](
         Context(plan=plan, step=step, values=[msgspec.to_builtins(cut)], nodes=nodes())
     )
-    assert said is not None
-    assert said.text == "target:1 is gone; the other ranks are still stalled, now in generation 2"
+    assert problem is not None
+    assert problem.text == "target:1 is gone; the other ranks are still stalled, now in generation 2"
     for state in ("standing", "training"):  # they try the step once, and stall again
         back = {"n1": {"ranks": [standing(0, epoch=2)]}, "n3": {"ranks": [standing(2, epoch=2, state=state)]}}
         seen = settled(context(plan, nodes(**back)), final=False)
@@ -175,28 +175,28 @@ def test_a_survivor_that_has_not_stalled_is_named(silent: str, stopped: str, tol
 
 
 def test_a_rank_that_exits_during_the_watch_points_to_gridctl_jobs() -> None:
-    world = World(plan_for(fleet()), lost_after=[1])
-    world.to_the_end()
+    world = FakeFleet(plan_for(fleet()), lost_after=[1])
+    world.drive_to_end()
     text = next(data["text"] for _, data in world.journal if data.get("code") == "job-lost")
     assert "`gridctl jobs lm` shows the node" in text
     assert "swap plan n2" not in text
 
 
-def began_anew(complete: bool = True, **more: Any) -> dict[str, Node]:
+def agent_restarted(complete: bool = True, **more: Any) -> dict[str, Node]:
     """The agent of n2 has restarted and reports no rank; it had rank 1 before."""
     found = nodes(n2={"ranks": [], "complete": complete})
     return {**found, "n2": msgspec.structs.replace(found["n2"], missed=[rank(1, state="lost", **more)])}
 
 
 def test_a_rank_unknown_to_a_restarted_agent_is_dead_if_the_others_are_stalled() -> None:
-    plan = plan_for(began_anew())
+    plan = plan_for(agent_restarted())
     assert [(m.rank, m.dead, m.origin, m.source.session, m.holder) for m in plan.moves] == [
         (1, True, "n2", "s2", "")
     ]
-    found = jobs(began_anew(complete=False).values())[0]
+    found = jobs(agent_restarted(complete=False).values())[0]
     assert (found.state, found.ranks[1].state) == ("standing", "unknown")
     with pytest.raises(Refused, match="just came back") as refused:
-        plan_for(began_anew(complete=False))
+        plan_for(agent_restarted(complete=False))
     assert refused.value.code == "node-unreachable"
     elsewhere = nodes(n2={"ranks": []}, n4={"ranks": [standing(1, epoch=1, session="new")]})
     elsewhere["n2"] = msgspec.structs.replace(elsewhere["n2"], missed=[rank(1)])
@@ -305,12 +305,12 @@ def test_a_rank_with_an_unknown_launch_is_started_like_its_donor_with_its_own_nu
 
 
 STATES = st.sampled_from(["training", "standing", "frozen", "finished", "lost"])
-TOLD = st.lists(
-    st.tuples(st.integers(0, 3), st.integers(0, 1), STATES), max_size=4, unique_by=lambda its: its[:2]
+REPORTED = st.lists(
+    st.tuples(st.integers(0, 3), st.integers(0, 1), STATES), max_size=4, unique_by=lambda entry: entry[:2]
 )
 
 
-@given(st.lists(TOLD, max_size=6), TOLD)
+@given(st.lists(REPORTED, max_size=6), REPORTED)
 def test_missed_ranks_were_reported_earlier_and_belong_to_a_live_generation(
     answers: list[list[tuple[int, int, str]]], others: list[tuple[int, int, str]]
 ) -> None:

@@ -29,7 +29,7 @@ def refused(nodes: dict[str, Node], policy: Policy | None = None, **request: Any
     return caught.value
 
 
-def blind(nodes: dict[str, Node], name: str) -> dict[str, Node]:
+def unreachable(nodes: dict[str, Node], name: str) -> dict[str, Node]:
     return {**nodes, name: msgspec.structs.replace(nodes[name], reachable=False, error="timed out")}
 
 
@@ -69,8 +69,8 @@ def skewed(nodes: dict[str, Node], name: str, skew_s: float) -> dict[str, Node]:
         ),
         (fleet(n4={"wire": 99}), {}, "version-skew", "uses protocol version 99, this controller 2"),
         (fleet(), {"require_attestation": True}, "not-attested", "n2 is not_attested"),
-        (blind(fleet(), "n2"), {}, "node-unreachable", "unknown, which is not the same as failed"),
-        (blind(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which is unreachable"),
+        (unreachable(fleet(), "n2"), {}, "node-unreachable", "unknown, which is not the same as failed"),
+        (unreachable(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which is unreachable"),
         (
             skewed(fleet(), "n3", -61.0),
             {},
@@ -90,7 +90,7 @@ def test_a_plan_is_refused(nodes: dict[str, Node], policy: dict[str, Any], code:
 
 
 def test_an_unreachable_spare_is_reported_as_unreachable() -> None:
-    found = refused(blind(fleet(), "n4"))
+    found = refused(unreachable(fleet(), "n4"))
     assert found.code == "no-spare"
     assert "could not reach n4" in found.text
 
@@ -112,7 +112,7 @@ def test_an_unreachable_spare_is_reported_as_unreachable() -> None:
 def test_an_unusable_spare_is_not_shown_as_parked(changes: dict[str, Any], state: str, why: str) -> None:
     (found,) = spares(fleet(n4=changes).values())
     assert (found.state, found.why) == (state, why)
-    (silent,) = spares(blind(fleet(n4=changes), "n4").values())
+    (silent,) = spares(unreachable(fleet(n4=changes), "n4").values())
     assert (silent.state, silent.why) == ("unknown", "n4 does not answer")
 
 
@@ -271,14 +271,16 @@ def test_possible_secrets_are_neither_passed_on_nor_compared_and_the_plan_says_s
 
 
 def built(
-    said: SessionReport,
+    session_report: SessionReport,
     nodes: dict[str, Node] | None = None,
     policy: Policy | None = None,
     start: LaunchSpec | None = None,
 ) -> Plan:
     nodes, policy = nodes or fleet(), policy or Policy()
     chosen = select(Request(node="n2"), nodes, policy)
-    return build(chosen, [said], [start or launch(1)], nodes, policy, ids=("p", "h", "i"), now_unix_s=NOW)
+    return build(
+        chosen, [session_report], [start or launch(1)], nodes, policy, ids=("p", "h", "i"), now_unix_s=NOW
+    )
 
 
 def test_the_cost_is_shown_before_confirmation() -> None:
@@ -345,7 +347,7 @@ def test_expired_and_stale_plans_are_refused() -> None:
             gates.check_fresh(PLAN, NOW + 1, fleet(**changes))
         assert caught.value.code == "stale-plan"
         assert words in caught.value.text
-    assert code(lambda: gates.check_fresh(PLAN, NOW, blind(fleet(), "n1"))) == "stale-plan"
+    assert code(lambda: gates.check_fresh(PLAN, NOW, unreachable(fleet(), "n1"))) == "stale-plan"
     gates.check_fresh(PLAN, NOW, fleet(n1={"ranks": [rank(0, step=99)]}))
 
 

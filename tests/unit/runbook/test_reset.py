@@ -30,8 +30,8 @@ from gridctl.runbook.engine.events import (
     Started,
 )
 from gridctl.runbook.engine.evidence import DESTROYED_BY
-from support.samples.reset_plans import WHICH, idle, incident, plan, samples
-from support.samples.runbook_world import NOW, World, fleet, node, plan_for, rank, spare, status
+from support.samples.reset_plans import GPU_IDENTITY, idle, incident, plan, samples
+from support.samples.runbook_world import NOW, FakeFleet, fleet, node, plan_for, rank, spare, status
 
 TAKEN = {"node": "n5", "state": "collected", "id": "ev-1", "who": "ann", "file": "/e/n5.tar.gz"}
 START = Started("ann", accept=True)
@@ -85,9 +85,9 @@ def test_a_job_stalled_on_a_rank_of_the_node_must_be_recovered_first() -> None:
     dead = idle(ranks=[rank(2, state="lost")])
     others = {f"n{i + 1}": {"ranks": [rank(i, state="standing")]} for i in (0, 1)}
     nodes = {**fleet(**others, n3={"ranks": []}), "n5": dead}
-    wish = Request(node="n5", who="ann", runbook="reset")
+    request = Request(node="n5", who="ann", runbook="reset")
     with pytest.raises(Refused, match="is stalled, waiting for a rank") as refused:
-        reset.build(wish, nodes, {}, incident(), Policy(), plan_id="p", now_unix_s=NOW)
+        reset.build(request, nodes, {}, incident(), Policy(), plan_id="p", now_unix_s=NOW)
     assert refused.value.code == "job-stands"
 
 
@@ -148,7 +148,7 @@ def test_an_action_names_its_command() -> None:
 
 
 @dataclass
-class Bench(World):
+class Bench(FakeFleet):
     """A fake with one node to reset. Additional script values: "exits" (with a status), "interrupted"
     (the agent exited midway, after the effect), "nothing" (the same, before the effect)."""
 
@@ -156,7 +156,9 @@ class Bench(World):
     resets: int = 0
     heals: bool = True
     comes: bool = False  #: a spare is parked just before
-    numbered: dict[str, str] = field(default_factory=lambda: WHICH)  #: which GPU has the number afterwards
+    numbered: dict[str, str] = field(
+        default_factory=lambda: GPU_IDENTITY
+    )  #: which GPU has the number afterwards
 
     def nodes(self) -> dict[str, Node]:
         boot = "boot5" if self.plan.devices or not self.resets else "boot6"
@@ -182,7 +184,7 @@ class Bench(World):
         report = ResetReport(status=3 if what == "exits" else 0, text="busy", t_unix_s=NOW)
         return msgspec.to_builtins(report)
 
-    def hear(self) -> None:
+    def reconnect(self) -> None:
         """Make the agent respond from now on, from its journal if the operation had started."""
         op = "r1.reset.0"
         self.script[op] = "ok"
@@ -193,9 +195,9 @@ class Bench(World):
     def _answer(self, effect: Effect, *, late: bool) -> list[Event]:
         if not isinstance(effect, Observe) or (effect.after_s and late):
             return super()._answer(effect, late=late)
-        told = samples(recovery_action=0.0 if self.resets and self.heals else 1.0)
+        current = samples(recovery_action=0.0 if self.resets and self.heals else 1.0)
         put = msgspec.structs.replace
-        since = {name: put(s, t_unix_s=NOW + 0.5, about=self.numbered) for name, s in told.items()}
+        since = {name: put(s, t_unix_s=NOW + 0.5, about=self.numbered) for name, s in current.items()}
         about = incident(TAKEN) if self.evidence else incident()
         return [Observed(self.nodes(), since, about)]
 
@@ -246,16 +248,16 @@ def test_a_command_that_fails_ends_the_run_and_the_node_stays_cordoned(
     assert ends(bench) == ("aborted", code)
     assert [op for op in bench.effects if "cordon" in op] == ["r1.cordon.0", *undone]
     if what == "exits":
-        said = "ended with status 3: busy. Its effect is unknown, so the node stays cordoned"
-        assert said in bench.progress().text
+        expected = "ended with status 3: busy. Its effect is unknown, so the node stays cordoned"
+        assert expected in bench.progress().text
 
 
 def test_the_gpu_is_identified_by_uuid_not_by_index() -> None:
     made = plan("gpu:1")
     (call,) = (call for step in made.steps for call in step.calls if call.kind == "node.reset")
-    assert call.args == {"boot": "boot5", "device": "gpu:1", **WHICH}
+    assert call.args == {"boot": "boot5", "device": "gpu:1", **GPU_IDENTITY}
     assert "gpu:1 is GPU-1 at 0000:2a:00.0" in made.notes
-    bench = Bench(plan("gpu:1", waiver="w"), numbered={**WHICH, "uuid": "GPU-2"})
+    bench = Bench(plan("gpu:1", waiver="w"), numbered={**GPU_IDENTITY, "uuid": "GPU-2"})
     assert ends(bench) == ("held", "not-back")
     assert "gpu:1 of n5 is a different GPU now" in bench.progress().text
 
@@ -274,7 +276,7 @@ def test_a_reset_with_a_silent_agent_is_queried_again_and_cannot_be_accepted() -
     bench = Bench(plan("gpu:1", waiver="w"), {"r1.reset.0": "lost"})
     assert ends(bench) == ("held", "node-unreachable")
     assert ends(bench) == ("held", "node-unreachable"), "the agent is still silent"
-    bench.hear()
+    bench.reconnect()
     assert ends(bench) == ("done", "")
     assert bench.resets == 1
 
@@ -313,18 +315,20 @@ def test_the_reason_why_a_gpu_has_not_recovered_is_reported(values: dict[str, An
     report = msgspec.to_builtins(ResetReport(status=0, t_unix_s=NOW - 1))
     step = next(step for step in made.steps if step.name == "back")
 
-    def look(found: dict[str, Sample]) -> str:
+    def problem_text(found: dict[str, Sample]) -> str:
         context = reset.Context(
             plan=made, step=step, values=[], nodes={"n5": idle()}, samples=found, done={"reset": [report]}
         )
         problem = reset.CHECKS[step.verify](context)
         return problem.text if problem else ""
 
-    assert seen in look(samples(**values))
-    assert "has not reported since" in look({"gpu:1": Sample(NOW - 1, {"recovery_action": 0.0})})
-    assert "has not reported since" in look({})
-    assert look(samples(recovery_action=0.0)) == ""
-    assert look({"gpu:1": Sample(NOW, {"temp_c": 40.0, "lost": 0})}) == "", "a driver without this field"
+    assert seen in problem_text(samples(**values))
+    assert "has not reported since" in problem_text({"gpu:1": Sample(NOW - 1, {"recovery_action": 0.0})})
+    assert "has not reported since" in problem_text({})
+    assert problem_text(samples(recovery_action=0.0)) == ""
+    assert problem_text({"gpu:1": Sample(NOW, {"temp_c": 40.0, "lost": 0})}) == "", (
+        "a driver without this field"
+    )
 
 
 PLANS = [
@@ -350,10 +354,10 @@ def test_no_path_resets_without_evidence_or_a_waiver_and_none_resets_twice(
         bench.crash_after = crash
         bench.drive(START, late=RollbackRequested("bob", "", "aborted"), late_at=back_at)
     bench.crash_after = 10**9
-    if bench.to_the_end() == "held":
+    if bench.drive_to_end() == "held":
         assert bench.progress().code == "node-unreachable", "only the agent itself can say how it ended"
-        bench.hear()
-    assert bench.to_the_end() in ENDS
+        bench.reconnect()
+    assert bench.drive_to_end() in ENDS
     assert bench.effects.count("r1.reset.0") <= 1
     assert bench.resets <= 1
     if "r1.reset.0" in bench.effects:

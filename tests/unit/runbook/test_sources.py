@@ -21,22 +21,22 @@ from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.runbook_world import JOB, NOW, fleet, node, rank, spare, status
 
 
-def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:
+def stalled_fleet(*, sharded: bool, **standby: Any) -> dict[str, Node]:
     """Rank 1 has died in step 50."""
-    its = Protection(
+    value = Protection(
         attempts=True, sharded=sharded, replication=Replication("0123abcd", Cadence(5), rewinds=[[0, 40]])
     )
     following = Following("h", JOB, 1, "s1", True, "orphaned", **standby) if standby else None
     return fleet(
-        n1={"ranks": [rank(0, state="standing", ward=2, protection=its)]},
-        n2={"ranks": [rank(1, state="lost", connected=False, protection=its)]},
-        n3={"ranks": [rank(2, state="standing", ward=1, protection=its)]},
+        n1={"ranks": [rank(0, state="standing", ward=2, protection=value)]},
+        n2={"ranks": [rank(1, state="lost", connected=False, protection=value)]},
+        n3={"ranks": [rank(2, state="standing", ward=1, protection=value)]},
         n4={"spares": [spare(following=following)]},
     )
 
 
-def recovery(nodes: dict[str, Node], shelves: StoredSnapshots | None = None, **wish: Any) -> Selection:
-    return select(Request(runbook="recover-rank", job=JOB, **wish), nodes, Policy(), snapshots=shelves)
+def recovery(nodes: dict[str, Node], snapshots: StoredSnapshots | None = None, **options: Any) -> Selection:
+    return select(Request(runbook="recover-rank", job=JOB, **options), nodes, Policy(), snapshots=snapshots)
 
 
 @pytest.mark.parametrize(
@@ -51,12 +51,12 @@ def recovery(nodes: dict[str, Node], shelves: StoredSnapshots | None = None, **w
 def test_a_standby_is_the_source_only_if_it_has_caught_up(
     sharded: bool, standby: dict[str, Any], source: str, proven: bool
 ) -> None:
-    found = recovery(stands(sharded=sharded, **standby))
+    found = recovery(stalled_fleet(sharded=sharded, **standby))
     assert (found.way.live, not found.blockers) == ({1: source}, proven)
 
 
 def test_a_takeover_polls_all_nodes_except_those_that_just_reported_the_stall() -> None:
-    nodes = stands(sharded=False, step=50)
+    nodes = stalled_fleet(sharded=False, step=50)
     (job,) = jobs(nodes.values())
     assert nodes_to_poll(job, nodes, NOW + 0.1) == {"n4"}
     assert nodes_to_poll(job, nodes, NOW + 1) == nodes_to_poll(job, nodes, NOW - 1) == nodes.keys()
@@ -67,7 +67,7 @@ def test_a_takeover_polls_all_nodes_except_those_that_just_reported_the_stall() 
 @pytest.mark.parametrize("standby", [{}, {"step": 49}, {"step": 48, "tail": True}])
 def test_another_ranks_shard_never_replaces_a_dead_ranks(standby: dict[str, Any]) -> None:
     with pytest.raises(Refused, match="no other rank has its shard"):
-        recovery(stands(sharded=True, **standby))
+        recovery(stalled_fleet(sharded=True, **standby))
 
 
 TIER = st.sampled_from(["memory", "disk", "remote"])
@@ -77,15 +77,17 @@ TIER = st.sampled_from(["memory", "disk", "remote"])
 @given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40, 45]), TIER), min_size=5))
 def test_all_ranks_roll_back_to_the_newest_common_step(there: set[tuple[int, int, str]]) -> None:
     """Step 45 was rolled back once."""
-    shelves = StoredSnapshots(
+    snapshots = StoredSnapshots(
         [Copy("n1", Snapshot("0123abcd", number, 0, step, tier)) for number, step, tier in there], ""
     )
-    whole = [step for step in (20, 30, 40) if len({number for number, its, _ in there if its == step}) == 3]
+    whole = [
+        step for step in (20, 30, 40) if len({number for number, value, _ in there if value == step}) == 3
+    ]
     if not whole:
         with pytest.raises(Refused, match="requeue"):
-            recovery(stands(sharded=True), shelves)
+            recovery(stalled_fleet(sharded=True), snapshots)
         return
-    way = recovery(stands(sharded=True), shelves).way
+    way = recovery(stalled_fleet(sharded=True), snapshots).way
     assert way.steps_lost == 50 - whole[-1]
     for number, copy in way.back.items():
         nearest = next(tier for tier in ("memory", "disk", "remote") if (number, whole[-1], tier) in there)
@@ -106,7 +108,7 @@ def test_each_node_has_one_buddy_in_another_rack_where_possible(racks: list[str]
     ("quiet_s", "attempts", "why"), [(0.2, True, "is not hung"), (60, False, "would exit")]
 )
 def test_a_job_that_is_training_or_would_exit_is_not_fenced(quiet_s: float, attempts: bool, why: str) -> None:
-    told = {"t_step_unix_s": NOW - quiet_s, "protection": Protection(attempts=attempts)}
-    nodes = fleet(**{f"n{at + 1}": {"ranks": [rank(at, **told)]} for at in range(3)})
+    fields = {"t_step_unix_s": NOW - quiet_s, "protection": Protection(attempts=attempts)}
+    nodes = fleet(**{f"n{at + 1}": {"ranks": [rank(at, **fields)]} for at in range(3)})
     with pytest.raises(Refused, match=why):
         fence.build(Request(node="n2"), jobs(nodes.values())[0], nodes)

@@ -26,8 +26,8 @@ def story(seed: int = 1) -> Story:
 
 
 def written(path: Path, seed: int = 1) -> Path:
-    told = story(seed)
-    write(path, told.fleet.header("x"), play(told, HOURS), told.truth())
+    scenario = story(seed)
+    write(path, scenario.fleet.header("x"), play(scenario, HOURS), scenario.truth())
     return path
 
 
@@ -60,12 +60,12 @@ def test_node_time_never_decreases_and_a_boot_begins_with_a_heartbeat() -> None:
 
 
 def test_the_truth_names_every_node_once() -> None:
-    told = story()
-    truth = told.truth()
+    scenario = story()
+    truth = scenario.truth()
     moved = {node for fault in truth.faults if fault.preempt_job for node in fault.members()}
     assert moved
     assert moved.isdisjoint(truth.must_not_preempt)
-    assert moved | set(truth.must_not_preempt) == {node.name for node in told.fleet.nodes}
+    assert moved | set(truth.must_not_preempt) == {node.name for node in scenario.fleet.nodes}
     assert all(fault.decisive_t >= fault.t for fault in truth.faults)
 
 
@@ -77,16 +77,16 @@ def test_every_fault_class_has_a_sourced_rate_and_an_implementation() -> None:
 def test_fault_counts_match_the_rates() -> None:
     """Without bursts and repeats, which are taken off the base rate and come on top of it."""
     nodes, hours, times = 256, 24.0 * 30, 30.0
-    told = life(fleet(nodes, "rates"), hours, times)
+    scenario = life(fleet(nodes, "rates"), hours, times)
     gpu_years = nodes * settings().layout.gpus * hours / (24 * 365.25)
     expected = causes()["bus-loss"].per_1000_gpu_years / 1000 * gpu_years * times
-    seen = sum(fault.cause == "bus-loss" for fault in told.faults)
+    seen = sum(fault.cause == "bus-loss" for fault in scenario.faults)
     assert 0.5 * expected < seen < 1.5 * expected
 
 
 def test_no_faults_without_a_rate() -> None:
-    told = life(fleet(16, "quiet"), 24.0, 0.0)
-    assert (told.faults, told.noise) == ([], [])
+    scenario = life(fleet(16, "quiet"), 24.0, 0.0)
+    assert (scenario.faults, scenario.noise) == ([], [])
 
 
 def test_a_missing_or_invalid_ground_truth_file_is_rejected(tmp_path: Path) -> None:

@@ -40,10 +40,10 @@ dist.group.WORLD.all_reduce_sparse()
     assert "GroupError: ProcessGroup.all_reduce_sparse of torch" in done.stderr
 
 
-def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
+def one_rank(name: str, fake: FakeGroup | None) -> ForwardingGroup:
     """Return a one-rank group backed by gloo or by a fake process group."""
     registry = GroupRegistry()
-    registry.fake_group_factory = (lambda _rank, _size: standin) if standin else None
+    registry.fake_group_factory = (lambda _rank, _size: fake) if fake else None
 
     class Options:
         global_ranks_in_group = [0]
@@ -54,7 +54,7 @@ def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
     return registry.create(Options())
 
 
-def answers(group: ForwardingGroup) -> list[torch.Tensor]:
+def run_collectives(group: ForwardingGroup) -> list[torch.Tensor]:
     """Run every collective and return the resulting tensors."""
     own = torch.arange(6, dtype=torch.float32)
     made = {
@@ -81,23 +81,23 @@ def answers(group: ForwardingGroup) -> list[torch.Tensor]:
 
 def test_a_fake_group_of_one_rank_matches_gloo() -> None:
     real = one_rank("real", None)
-    alike = one_rank("alike", FakeGroup(0, 1))
-    for one, other in zip(answers(real), answers(alike), strict=True):
+    fake_backed = one_rank("alike", FakeGroup(0, 1))
+    for one, other in zip(run_collectives(real), run_collectives(fake_backed), strict=True):
         assert torch.equal(one, other)
     real.shutdown()
 
 
 def test_shapes_with_more_ranks() -> None:
-    standin = FakeGroup(1, 3)
+    fake = FakeGroup(1, 3)
     own = torch.arange(4.0)
     gathered = torch.empty(12)
-    standin.all_gather_single(gathered, own).wait()
+    fake.all_gather_single(gathered, own).wait()
     assert torch.equal(gathered, own.repeat(3))
     in_place = torch.arange(12.0)
-    standin.all_gather_single(in_place, in_place[4:8]).wait()  # as FSDP2 does
+    fake.all_gather_single(in_place, in_place[4:8]).wait()  # as FSDP2 does
     assert torch.equal(in_place, torch.arange(4.0, 8.0).repeat(3))
     part = torch.empty(4)
-    standin.reduce_scatter_single(part, torch.arange(12.0)).wait()
+    fake.reduce_scatter_single(part, torch.arange(12.0)).wait()
     assert torch.equal(part, torch.arange(4.0, 8.0))
 
 
@@ -113,8 +113,8 @@ def test_ddp_adopts_the_replayed_buckets() -> None:
         model = DistributedDataParallel(torch.nn.Sequential(linear(4, 4), linear(4, 4), linear(4, 4)))
         for _ in range(3):
             model(torch.ones(2, 4)).sum().backward()
-        told = model._get_ddp_logging_data()["rebuilt_per_bucket_param_indices"]
-        assert told.replace(", ", ",") == ",".join(" ".join(map(str, bucket)) for bucket in layout)
+        buckets = model._get_ddp_logging_data()["rebuilt_per_bucket_param_indices"]
+        assert buckets.replace(", ", ",") == ",".join(" ".join(map(str, bucket)) for bucket in layout)
     finally:
         del model
         dist.destroy_process_group()

@@ -66,11 +66,11 @@ def check_frame(data: bytes, cuts: list[int], other: list[int], last: bool) -> N
 
 @pytest.mark.parametrize("where", [4, 5, 20, 104, 105, 120])
 def test_a_changed_bit_is_refused(where: int) -> None:
-    with pair() as (near, far), pair() as (spoiled, end):
-        sealed = EncryptedSocket(near, TO, BACK, HANDOVER).send_pieces([b"a" * 40, b"b" * 60])
-        frame = bytearray(far.recv(sealed, socket.MSG_WAITALL))
+    with pair() as (near, far), pair() as (corrupted, end):
+        sent_bytes = EncryptedSocket(near, TO, BACK, HANDOVER).send_pieces([b"a" * 40, b"b" * 60])
+        frame = bytearray(far.recv(sent_bytes, socket.MSG_WAITALL))
         frame[where] ^= 1
-        spoiled.sendall(frame)
+        corrupted.sendall(frame)
         with pytest.raises(ChannelError):
             EncryptedSocket(end, BACK, TO, HANDOVER).receive_pieces([memoryview(bytearray(100))])
 

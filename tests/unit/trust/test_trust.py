@@ -185,16 +185,16 @@ def test_a_corrupted_revocation_list_is_never_accepted(authority: Authority) -> 
 
     @settings(max_examples=300)
     @given(at=st.floats(0, 1, exclude_max=True), bit=st.integers(0, 7))
-    def spoil(at: float, bit: int) -> None:
-        spoilt = bytearray(pem)
-        spoilt[int(at * len(pem))] ^= 1 << bit
+    def corrupt(at: float, bit: int) -> None:
+        corrupted = bytearray(pem)
+        corrupted[int(at * len(pem))] ^= 1 << bit
         try:
-            lists = identity.read_lists(bytes(spoilt), authority.ca)
+            lists = identity.read_lists(bytes(corrupted), authority.ca)
         except IdentityError:
             return
         assert lists == true, "only the layout changed"
 
-    spoil()
+    corrupt()
 
 
 def test_a_list_of_another_fleet_is_refused(authority: Authority, tmp_path: Path) -> None:
@@ -284,32 +284,32 @@ def test_invalid_addresses(address: str) -> None:
 # Trust actions
 
 
-def act_on(target: str) -> TrustAction:
+def grant_action(target: str) -> TrustAction:
     return TrustAction(what="grant", target=target, who="ann@here", t_unix_s=NOW, reason="x", serials=["1f"])
 
 
 def test_actions_are_read_in_order_and_torn_lines_are_skipped(tmp_path: Path) -> None:
     assert list(read_acts(tmp_path)) == []
-    note(tmp_path, act_on("viewer/bob"))
+    note(tmp_path, grant_action("viewer/bob"))
     path = tmp_path / FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     with path.open("a") as file:
         file.write('{"what":"freeze","target":"t","who":"w","t_unix_s":1}\n{"what":"gra')
-    assert list(read_acts(tmp_path)) == [(0, act_on("viewer/bob"))], "other lines are skipped"
-    note(tmp_path, act_on("viewer/eve"))
-    assert list(read_acts(tmp_path)) == [(0, act_on("viewer/bob")), (3, act_on("viewer/eve"))]
+    assert list(read_acts(tmp_path)) == [(0, grant_action("viewer/bob"))], "other lines are skipped"
+    note(tmp_path, grant_action("viewer/eve"))
+    assert list(read_acts(tmp_path)) == [(0, grant_action("viewer/bob")), (3, grant_action("viewer/eve"))]
 
 
 def test_concurrent_actions_each_get_a_line(tmp_path: Path) -> None:
     targets = [f"viewer/v{i}" for i in range(40)]
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda target: note(tmp_path, act_on(target)), targets))
+        list(pool.map(lambda target: note(tmp_path, grant_action(target)), targets))
     assert sorted(act.target for _, act in read_acts(tmp_path)) == sorted(targets)
 
 
 def test_an_action_that_cannot_be_logged_is_reported_as_succeeded(tmp_path: Path) -> None:
     with pytest.raises(TrustError, match="succeeded, but"):
-        note(tmp_path / "nowhere", act_on("viewer/bob"))
+        note(tmp_path / "nowhere", grant_action("viewer/bob"))
 
 
 # --------------------------------------------------------------------------------------------------

@@ -38,7 +38,7 @@ class Library:
         return {"correctable_count": 10 * count, "uncorrectable_count": count}
 
 
-def twin(history: list[tuple[int | None, ...]]) -> tuple[int | None, int | None]:
+def reference_sum(history: list[tuple[int | None, ...]]) -> tuple[int | None, int | None]:
     """Return the final sum over the blocks that ever had a count, if all of them have one now."""
     ever = [part for part in range(PARTS) if any(counts[part] is not None for counts in history)]
     now = [history[-1][part] for part in ever]
@@ -52,4 +52,4 @@ def test_a_sum_covers_all_blocks_or_is_unknown(history: list[tuple[int | None, .
     gpu = GpuReader(library, 0, None, Path("/"), 30.0)
     for end, counts in enumerate(history, start=1):
         library.counts = counts
-        assert gpu.ecc_error_counts() == twin(history[:end])
+        assert gpu.ecc_error_counts() == reference_sum(history[:end])

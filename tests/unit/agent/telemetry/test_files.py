@@ -31,7 +31,7 @@ class Clock:
         return self.now_s
 
 
-def plant(root: Path, files: Files) -> None:
+def write_files(root: Path, files: Files) -> None:
     for name, content in files.items():
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -68,7 +68,7 @@ PORT = "sys/class/infiniband/mlx5_3/ports/1"
 
 
 def test_an_infiniband_port(tmp_path: Path) -> None:
-    plant(
+    write_files(
         tmp_path,
         {
             f"{PORT}/state": "4: ACTIVE",
@@ -92,7 +92,7 @@ def test_an_infiniband_port(tmp_path: Path) -> None:
 
 def test_counters_kept_with_the_adapter_and_by_other_names(tmp_path: Path) -> None:
     adapter = "sys/class/infiniband/irdma0"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{adapter}/ports/1/state": "1: DOWN",
@@ -105,7 +105,7 @@ def test_counters_kept_with_the_adapter_and_by_other_names(tmp_path: Path) -> No
 
 
 def test_counters_of_firmware_are_read_at_most_once_in_ten_seconds(tmp_path: Path) -> None:
-    plant(tmp_path, {f"{PORT}/state": "4: ACTIVE", f"{PORT}/counters/link_downed": 0})
+    write_files(tmp_path, {f"{PORT}/state": "4: ACTIVE", f"{PORT}/counters/link_downed": 0})
     opened: list[str] = []
 
     class Watched(Tree):
@@ -125,7 +125,7 @@ def test_counters_of_firmware_are_read_at_most_once_in_ten_seconds(tmp_path: Pat
 
 def test_an_ethernet_port(tmp_path: Path) -> None:
     net = "sys/class/net"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{net}/eth7/operstate": "up",
@@ -190,7 +190,7 @@ def test_the_kernel_is_queried_only_for_this_hosts_interfaces(tmp_path: Path) ->
     """A tree of another machine may have an interface of the same name."""
     assert statistics("lo") == {}  # by the real ioctl: the loopback counts nothing
     asked: list[str] = []
-    plant(tmp_path, {"sys/class/net/lo/device/v": 1, "sys/class/net/lo/address": "02:00:00:00:00:01"})
+    write_files(tmp_path, {"sys/class/net/lo/device/v": 1, "sys/class/net/lo/address": "02:00:00:00:00:01"})
 
     def ask(interface: str, request: "array[int]") -> None:
         asked.append(interface)
@@ -217,7 +217,7 @@ def test_a_name_of_any_bytes_can_be_sent(tmp_path: Path) -> None:
 
 def test_pcie_errors_summed_over_devices_that_come_and_go(tmp_path: Path) -> None:
     first, second = "sys/bus/pci/devices/0000:07:00.0", "sys/bus/pci/devices/0000:41:00.0"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{first}/aer_dev_correctable": "RxErr 1\nBadTLP 4\nTOTAL_ERR_COR 5",
@@ -232,13 +232,13 @@ def test_pcie_errors_summed_over_devices_that_come_and_go(tmp_path: Path) -> Non
     assert found["pci:0000:41:00.0"] == {"aer_cor_total": 3, "aer_nonfatal_total": None, "aer_fatal_total": 0}
     (tmp_path / second / "aer_dev_correctable").unlink()
     assert values(probe.read())["node"]["aer_cor_total"] == 8
-    plant(tmp_path, {f"{second}/aer_dev_correctable": "TOTAL_ERR_COR 1"})  # back after a reset
+    write_files(tmp_path, {f"{second}/aer_dev_correctable": "TOTAL_ERR_COR 1"})  # back after a reset
     assert values(probe.read())["node"]["aer_cor_total"] == 9
 
 
 def test_memory_errors(tmp_path: Path) -> None:
     folder = "sys/devices/system/edac/mc"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{folder}/mc0/ce_count": 12,
@@ -258,7 +258,7 @@ def test_memory_errors(tmp_path: Path) -> None:
     assert found["dimm:mc0/dimm4"] == {"edac_ce_total": 12, "edac_ue_total": 0}
     assert "dimm:mc0/dimm5" not in found
     assert readings[0].v["label"] == "P1_DIMM_E1"
-    plant(tmp_path, {f"{folder}/mc0/ce_count": 3})  # somebody wrote reset_counters
+    write_files(tmp_path, {f"{folder}/mc0/ce_count": 3})  # somebody wrote reset_counters
     assert values(probe.read())["node"]["edac_ce_total"] == 16
 
 
@@ -267,7 +267,7 @@ def test_memory_errors(tmp_path: Path) -> None:
 
 def test_temperatures_and_inlet(tmp_path: Path) -> None:
     hwmon = "sys/class/hwmon"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{hwmon}/hwmon0/name": "k10temp",
@@ -316,9 +316,9 @@ def psu(number: int, name: str, volts_mv: int, watts_uw: int) -> Files:
 
 
 def test_power_supplies_and_what_only_looks_like_one(tmp_path: Path) -> None:
-    plant(tmp_path, psu(0, "crps", 230_000, 1_450_000_000) | psu(1, "crps", 0, 0))
-    plant(tmp_path, psu(2, "lm25066", 12_000, 300_000_000))
-    plant(tmp_path, {"sys/class/hwmon/hwmon3/name": "pfe1100"})
+    write_files(tmp_path, psu(0, "crps", 230_000, 1_450_000_000) | psu(1, "crps", 0, 0))
+    write_files(tmp_path, psu(2, "lm25066", 12_000, 300_000_000))
+    write_files(tmp_path, {"sys/class/hwmon/hwmon3/name": "pfe1100"})
     found = values(probe_of("hwmon", tmp_path).read())
     assert found["psu:0"] == {"in_w": 1450.0, "in_v": 230.0, "ok": 1}
     assert found["psu:1"] == {"in_w": 0.0, "in_v": 0.0, "ok": 0}
@@ -328,17 +328,17 @@ def test_power_supplies_and_what_only_looks_like_one(tmp_path: Path) -> None:
 
 
 def test_a_supply_without_power_keeps_its_number(tmp_path: Path) -> None:
-    plant(tmp_path, psu(4, "pmbus", 231_500, 900_000_000) | psu(5, "pmbus", 231_500, 800_000_000))
+    write_files(tmp_path, psu(4, "pmbus", 231_500, 900_000_000) | psu(5, "pmbus", 231_500, 800_000_000))
     probe = probe_of("hwmon", tmp_path)
     assert {"psu:0", "psu:1"} <= set(values(probe.read()))
-    plant(tmp_path, psu(4, "pmbus", 250, 0))
+    write_files(tmp_path, psu(4, "pmbus", 250, 0))
     found = values(probe.read())
     assert (found["psu:0"]["ok"], found["psu:1"]["ok"], found["psu:1"]["in_w"]) == (0, 1, 800.0)
 
 
 def test_cpu_power_across_a_counter_wraparound(tmp_path: Path) -> None:
     zone = "sys/class/powercap/intel-rapl:0"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{zone}/name": "package-0",
@@ -354,13 +354,13 @@ def test_cpu_power_across_a_counter_wraparound(tmp_path: Path) -> None:
     probe = probe_of("rapl", tmp_path, clock)
     assert values(probe.read()) == {"cpu:0": {"power_w": None, "dram_power_w": None}}
     clock.now_s += 5
-    plant(tmp_path, {f"{zone}/energy_uj": 1_900_000_000, f"{zone}:0/energy_uj": 99_000_000})
+    write_files(tmp_path, {f"{zone}/energy_uj": 1_900_000_000, f"{zone}:0/energy_uj": 99_000_000})
     assert values(probe.read()) == {"cpu:0": {"power_w": 200.0, "dram_power_w": 20.0}}
 
 
 def test_nvme_controllers(tmp_path: Path) -> None:
     nvme = "sys/class/nvme"
-    plant(
+    write_files(
         tmp_path,
         {
             f"{nvme}/nvme1/state": "live",
@@ -382,7 +382,7 @@ def test_nvme_controllers(tmp_path: Path) -> None:
 
 
 def test_load_memory_and_disks(tmp_path: Path) -> None:
-    plant(
+    write_files(
         tmp_path,
         {
             "proc/loadavg": "7.25 3.00 1.00 2/512 4242",
@@ -430,7 +430,7 @@ class Denying(Tree):
 
 
 def test_an_unreadable_file_is_reported_once_and_its_value_is_null(tmp_path: Path) -> None:
-    plant(tmp_path, {"sys/class/net/e0/device/v": 1, "sys/class/net/e0/statistics/rx_errors": 1})
+    write_files(tmp_path, {"sys/class/net/e0/device/v": 1, "sys/class/net/e0/statistics/rx_errors": 1})
     secret = tmp_path / "sys/class/net/e0/statistics/rx_errors"
     secret.chmod(0)
     tree = (Denying if os.geteuid() == 0 else Tree)(tmp_path, "ethernet")

@@ -18,7 +18,7 @@ from gridagent.telemetry.logs.kmsg import FIRST_S, LATE_S, Kmsg
 from gridagent.telemetry.logs.logfile import GRACE_S, OLD_MAX, LogFile
 
 #: A timeout for operations that take milliseconds on an idle machine.
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 UPTIME_S = 5000.0
 
 
@@ -67,7 +67,7 @@ class Ring:
         return Kmsg(Tree(self.root, "kmsg"), self.root / "cursors/k.json", self.clock)
 
 
-def taken(probe: LogProbe) -> list[Reading]:
+def poll(probe: LogProbe) -> list[Reading]:
     return [*probe.read(), *probe.acknowledge()]
 
 
@@ -79,37 +79,37 @@ def ring(tmp_path: Path) -> Ring:
 def test_records_are_passed_on_unchanged(ring: Ring) -> None:
     ring.print(record(7, "pcieport 0000:00:01.0: AER: ..."), record(8, "second"))
     agent = ring.agent()
-    found = taken(agent)
+    found = poll(agent)
     assert lines(found) == ["4,7,5000000000,-;pcieport 0000:00:01.0: AER: ...", "4,8,5000000000,-;second"]
     assert {reading.v["source"] for reading in found} == {"kmsg"}
-    assert taken(agent) == []
+    assert poll(agent) == []
     ring.print("4,9,5000000000,-;in two")
-    assert taken(agent) == []
+    assert poll(agent) == []
     ring.print(" parts\n")
-    assert lines(taken(agent)) == ["4,9,5000000000,-;in two parts"]
+    assert lines(poll(agent)) == ["4,9,5000000000,-;in two parts"]
 
 
 def test_a_restarted_agent_resumes_after_the_last_acknowledged_record(ring: Ring) -> None:
     ring.print(record(1, "one"), record(2, "two"))
     agent = ring.agent()
-    taken(agent)
+    poll(agent)
     ring.print(record(3, "three"))
     agent.read()  # read, but the agent died before it was spooled
     agent.close()
     ring.print(record(4, "four"))
     again = ring.agent()
-    assert [line[-5:] for line in lines(taken(again))] == ["three", ";four"]
+    assert [line[-5:] for line in lines(poll(again))] == ["three", ";four"]
     again.close()
-    assert taken(ring.agent()) == []
+    assert poll(ring.agent()) == []
 
 
 def test_overwritten_records_are_reported_as_lost(ring: Ring) -> None:
     ring.print(record(1, "one"))
     agent = ring.agent()
-    taken(agent)
+    poll(agent)
     agent.close()
     ring.device.write_text(record(41, "after a storm"))
-    found = taken(ring.agent())
+    found = poll(ring.agent())
     assert (states(found), found[0].v["lost"]) == (["lost"], 39)
     assert len(lines(found)) == 1
 
@@ -117,7 +117,7 @@ def test_overwritten_records_are_reported_as_lost(ring: Ring) -> None:
 def test_an_overrun_signalled_by_the_kernel_is_reported(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = ring.agent()
     ring.print(record(1, "one"))
-    taken(agent)
+    poll(agent)
     answers: list[bytes | int] = [errno.EPIPE, record(6, "six").encode(), errno.EAGAIN]
 
     def read(_descriptor: int, _length: int) -> bytes:
@@ -127,7 +127,7 @@ def test_an_overrun_signalled_by_the_kernel_is_reported(ring: Ring, monkeypatch:
         return answer
 
     monkeypatch.setattr(kmsg.os, "read", read)
-    found = taken(agent)
+    found = poll(agent)
     assert (states(found), found[0].v["lost"], len(lines(found))) == (["lost"], 4, 1)
 
 
@@ -135,32 +135,32 @@ def test_a_records_age_does_not_depend_on_the_drifting_kernel_clock(ring: Ring) 
     """Months after boot, timestamps are minutes off. A record that the last poll did not find is new."""
     agent = ring.agent()
     ring.print(record(1, "first"))
-    taken(agent)
+    poll(agent)
     ring.clock.now_s += 1
     ring.print(record(2, "one", at_s=UPTIME_S - 900))
     ring.clock.now_s += LATE_S * 2
     ring.print(record(3, "two", at_s=UPTIME_S - 900))
-    assert [found.v.get("late_s") for found in taken(agent)] == [LATE_S * 2 + 1] * 2
+    assert [found.v.get("late_s") for found in poll(agent)] == [LATE_S * 2 + 1] * 2
     ring.clock.now_s += 1
     ring.print(record(4, "three", at_s=UPTIME_S - 900))
-    assert [found.v.get("late_s") for found in taken(agent)] == [None]
+    assert [found.v.get("late_s") for found in poll(agent)] == [None]
 
 
 def test_after_a_reboot_everything_is_new(ring: Ring) -> None:
     ring.print(record(900, "the boot before"))
     agent = ring.agent()
-    taken(agent)
-    taken(agent)
+    poll(agent)
+    poll(agent)
     ring.boot("b-2")
     ring.print(record(0, "Linux version", at_s=1.0), record(1, "next", at_s=2.0))
-    found = taken(ring.agent())
+    found = poll(ring.agent())
     assert len(lines(found)) == 2
     assert found[0].v["late_s"] == UPTIME_S - 1.0
 
 
 def test_the_first_agent_reports_the_last_few_minutes(ring: Ring) -> None:
     ring.print(record(5, "long ago", at_s=UPTIME_S - FIRST_S - 1), record(6, "lately", at_s=UPTIME_S - 60))
-    found = taken(ring.agent())
+    found = poll(ring.agent())
     assert [line[-6:] for line in lines(found)] == ["lately"]
     assert found[0].v["late_s"] == 60.0
 
@@ -168,12 +168,12 @@ def test_the_first_agent_reports_the_last_few_minutes(ring: Ring) -> None:
 def test_a_missing_kernel_log_is_reported_once_and_found_later(ring: Ring) -> None:
     ring.device.unlink()
     agent = ring.agent()
-    assert states(taken(agent)) == ["absent"]
+    assert states(poll(agent)) == ["absent"]
     ring.clock.now_s += 60
-    assert taken(agent) == []
+    assert poll(agent) == []
     ring.print(record(1, "there"))
     ring.clock.now_s += 60
-    assert len(lines(taken(agent))) == 1
+    assert len(lines(poll(agent))) == 1
 
 
 def test_a_terminal_can_replace_the_ring_buffer(ring: Ring) -> None:
@@ -182,12 +182,12 @@ def test_a_terminal_can_replace_the_ring_buffer(ring: Ring) -> None:
         ring.device.unlink()
         ring.device.symlink_to(os.ttyname(slave))
         agent = ring.agent()
-        assert taken(agent) == []
+        assert poll(agent) == []
         os.write(master, b"4,1,5000000000,-;typed\n")
         found: list[Reading] = []
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while not found and time.monotonic() < deadline_s:
-            found = taken(agent)
+            found = poll(agent)
         assert [line.strip() for line in lines(found)] == ["4,1,5000000000,-;typed"]
         agent.close()
     finally:
@@ -201,13 +201,13 @@ def test_the_real_ring(tmp_path: Path) -> None:
     except OSError as error:
         pytest.skip(f"/dev/kmsg cannot be opened here: {error.strerror}")
     probe = Kmsg(Tree("/", "kmsg"), tmp_path / "k.json", lambda: 0.0)  # so that no record is too old
-    found = taken(probe)
+    found = poll(probe)
     while probe.more:
-        found += taken(probe)
+        found += poll(probe)
     assert all(line.split(";", 1)[0].count(",") >= 3 for line in lines(found))
     probe.close()
     again = Kmsg(Tree("/", "kmsg"), tmp_path / "k.json", lambda: 0.0)
-    news = taken(again)
+    news = poll(again)
     again.close()
     assert set(lines(news)).isdisjoint(lines(found))
 
@@ -216,11 +216,11 @@ def test_a_full_disk_loses_no_line(ring: Ring) -> None:
     (ring.root / "cursors").write_text("in the way")
     agent = ring.agent()
     ring.print(record(1, "one"))
-    found = taken(agent)
+    found = poll(agent)
     assert (len(lines(found)), states(found)) == (1, ["no-cursor"])
     ring.print(record(2, "two"))
-    assert len(lines(taken(agent))) == 1
-    assert taken(agent) == []
+    assert len(lines(poll(agent))) == 1
+    assert poll(agent) == []
 
 
 @given(st.lists(st.binary(max_size=300), max_size=8))
@@ -230,21 +230,21 @@ def test_no_byte_breaks_the_kernel_log(tmp_path_factory: pytest.TempPathFactory,
     for chunk in chunks:
         with ring.device.open("ab") as file:
             file.write(chunk)
-        assert all(len(line) <= LINE_BYTES_MAX for line in lines(taken(agent)))
+        assert all(len(line) <= LINE_BYTES_MAX for line in lines(poll(agent)))
     agent.close()
 
 
 def test_a_failing_device_is_reopened_and_reported_once(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = ring.agent()
     ring.print(record(1, "one"))
-    found = taken(agent)
+    found = poll(agent)
     with monkeypatch.context() as broken:
         broken.setattr(kmsg.os, "read", lambda *_: (_ for _ in ()).throw(OSError(errno.EIO, "I/O error")))
         for _ in range(3):
-            found += taken(agent)
+            found += poll(agent)
             ring.clock.now_s += 60
     ring.print(record(2, "two", at_s=UPTIME_S - 2 * FIRST_S))  # old, but possibly written during the outage
-    found += taken(agent)
+    found += poll(agent)
     assert (states(found), len(lines(found))) == (["failed"], 2)
 
 
@@ -276,75 +276,75 @@ def log(tmp_path: Path) -> Log:
 def test_a_file_is_followed_from_its_end_by_whole_lines(log: Log) -> None:
     log.write("old\n")
     agent = log.agent()
-    assert taken(agent) == []
+    assert poll(agent) == []
     log.write("new\nhal")
-    found = taken(agent)
+    found = poll(agent)
     assert (lines(found), found[0].v["source"]) == (["new"], "fabric")
     log.write("f\n")
-    assert lines(taken(agent)) == ["half"]
+    assert lines(poll(agent)) == ["half"]
 
 
 def test_a_file_created_later_is_read_from_the_start(log: Log) -> None:
     agent = log.agent()
-    assert states(taken(agent)) == ["absent"]
-    assert taken(agent) == []
+    assert states(poll(agent)) == ["absent"]
+    assert poll(agent) == []
     log.write("first\n")
-    assert lines(taken(agent)) == ["first"]
+    assert lines(poll(agent)) == ["first"]
 
 
 def test_rotation_loses_no_line_of_a_writer_that_reopens_late(log: Log) -> None:
     log.write("")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     with log.file.open("a") as writer:
         writer.write("a\n")
         writer.flush()
         log.file.rename(log.file.with_suffix(".log.1"))
-        assert lines(taken(agent)) == ["a"]  # no new file yet
+        assert lines(poll(agent)) == ["a"]  # no new file yet
         log.write("c\n")
         writer.write("b\n")
         writer.flush()
-        found = taken(agent)
+        found = poll(agent)
         assert (lines(found), states(found)) == (["b", "c"], ["rotated"])
         writer.write("late, and without an end")
-    taken(agent)
+    poll(agent)
     log.clock.now_s += GRACE_S
-    assert lines(taken(agent)) == ["late, and without an end"]
+    assert lines(poll(agent)) == ["late, and without an end"]
     log.write("d\n")
-    assert (lines(taken(agent)), states(taken(agent))) == (["d"], [])
+    assert (lines(poll(agent)), states(poll(agent))) == (["d"], [])
 
 
 @pytest.mark.parametrize("after", ["x\n", "longer than what was there before\n", ""])
 def test_truncation_is_noticed_also_where_the_file_has_grown_again(log: Log, after: str) -> None:
     log.write("begin\n")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     log.write("told before\n")
-    taken(agent)
+    poll(agent)
     log.file.write_text(after)
-    found = taken(agent)
+    found = poll(agent)
     assert (lines(found), states(found)) == (after.splitlines(), ["truncated"])
-    assert taken(agent) == []
+    assert poll(agent) == []
 
 
 def test_zeros_before_the_first_line_after_a_truncation(log: Log) -> None:
     log.write("begin\n")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     log.file.write_bytes(b"\0" * 6 + b"goes on\n")
-    assert lines(taken(agent)) == ["goes on"]
+    assert lines(poll(agent)) == ["goes on"]
 
 
 def restarted(log: Log, meanwhile: Callable[[], None]) -> list[Reading]:
     log.write("begin\n")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     log.write("told\n")
-    taken(agent)
+    poll(agent)
     agent.close()
     log.write("untold\n")
     meanwhile()
-    return taken(log.agent())
+    return poll(log.agent())
 
 
 def test_a_restarted_agent_resumes_at_its_position(log: Log) -> None:
@@ -380,7 +380,7 @@ def test_rotations_while_no_agent_ran_and_a_file_that_was_compressed(log: Log) -
 def test_rotations_between_two_polls(log: Log) -> None:
     log.write("")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     count = OLD_MAX + 3
     for number in range(count):  # more old files than are followed
         log.write(f"{number}\n")
@@ -388,7 +388,7 @@ def test_rotations_between_two_polls(log: Log) -> None:
         log.file.rename(old)
         os.utime(old, (number + 1, number + 1))
     log.write("fresh\n")
-    found = taken(agent)
+    found = poll(agent)
     assert lines(found) == ["0", *map(str, range(3, count)), "fresh"]
     assert states(found) == ["rotated", "lost"]
 
@@ -396,16 +396,16 @@ def test_rotations_between_two_polls(log: Log) -> None:
 def test_late_lines_of_the_rotated_file_are_read_after_a_restart(log: Log) -> None:
     log.write("")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     with log.file.open("a") as writer:
         log.file.rename(log.file.with_name("fabric.log.1"))
         log.write("fresh\n")
-        assert lines(taken(agent)) == ["fresh"]
+        assert lines(poll(agent)) == ["fresh"]
         agent.close()
         writer.write("late\n")
         writer.flush()
         again = log.agent()
-        assert lines(taken(again)) == ["late"]
+        assert lines(poll(again)) == ["late"]
         again.close()
 
 
@@ -427,7 +427,7 @@ def test_a_non_regular_file_is_reported_once(log: Log) -> None:
     os.mkfifo(log.file)
     agent = log.agent()
     for _ in range(3):
-        assert taken(agent) == []
+        assert poll(agent) == []
     assert states(agent.tree.pop_notes()) == ["unreadable"]
 
 
@@ -435,17 +435,17 @@ def test_the_rest_of_a_line_is_never_treated_as_a_new_line(log: Log) -> None:
     """Otherwise anyone who can write a long line could forge a driver message."""
     log.write("begun before the agent came, ")
     agent = log.agent()
-    taken(agent)
+    poll(agent)
     log.write("NVRM: not a line\n")
     long = "x" * logfile.READ_BYTES + "NVRM: neither, " + "y" * logfile.READ_BYTES
     log.write(long)
-    found = taken(agent)
+    found = poll(agent)
     while agent.more:
-        found += taken(agent)
+        found += poll(agent)
     agent.close()
     log.write("NVRM: nor this\nnext\n")
     again = log.agent()
-    found += taken(again)
+    found += poll(again)
     assert [line[:9] for line in lines(found)] == ["xxxxxxxxx", "next"]
     assert max(map(len, lines(found))) == LINE_BYTES_MAX
     again.close()
@@ -458,8 +458,8 @@ def test_every_line_comes_once_and_in_order(
     log = Log(tmp_path_factory.mktemp("log"))
     log.write("")
     agent = log.agent()
-    told: list[str] = []
-    taken(agent)
+    reported: list[str] = []
+    poll(agent)
     count = rotations = 0
     for step in [*steps, "read"]:
         match step:
@@ -467,17 +467,17 @@ def test_every_line_comes_once_and_in_order(
                 count += 1
                 log.write(f"line {count}\n")
             case "read":
-                told += lines(taken(agent))
+                reported += lines(poll(agent))
             case "rotate":
                 rotations += 1
                 log.file.rename(log.file.with_suffix(f".{rotations}"))
                 log.write("")
-                told += lines(taken(agent))
+                reported += lines(poll(agent))
             case "restart":
                 agent.close()
                 agent = log.agent()
     agent.close()
-    assert told == [f"line {i + 1}" for i in range(count)]
+    assert reported == [f"line {i + 1}" for i in range(count)]
 
 
 @given(st.lists(st.binary(max_size=60), max_size=8))
@@ -487,11 +487,11 @@ def test_arbitrary_bytes_are_split_into_the_right_lines(
     log = Log(tmp_path_factory.mktemp("log"))
     log.write("")
     agent = log.agent()
-    found = taken(agent)
+    found = poll(agent)
     for chunk in chunks:
         with log.file.open("ab") as file:
             file.write(chunk)
-        found += taken(agent)
+        found += poll(agent)
     agent.close()
     whole = [line.strip(b"\0\r") for line in b"".join(chunks).split(b"\n")[:-1]]
     assert lines(found) == [line.decode(errors="replace") for line in whole if line]

@@ -16,16 +16,16 @@ from gridagent.telemetry.host.sysfs import Tree, sample
 from gridagent.telemetry.registry import open_files, open_source
 
 #: A timeout for operations that take milliseconds on an idle machine.
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 def states(readings: list[Reading]) -> list[str]:
     return [reading.v["state"] for reading in readings if reading.kind == "note"]
 
 
-async def following(source: AsyncIterator[Reading], enough: Callable[[Reading], bool]) -> list[Reading]:
+async def read_until(source: AsyncIterator[Reading], enough: Callable[[Reading], bool]) -> list[Reading]:
     found = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async for reading in source:
             found.append(reading)
             if enough(reading):
@@ -43,16 +43,16 @@ def test_a_hung_read_is_reported_and_not_repeated_and_polling_resumes(tmp_path: 
 
     async def main() -> None:
         stream = source.__aiter__()
-        first = await following(stream, lambda reading: True)
+        first = await read_until(stream, lambda reading: True)
         assert first[0].v["v"]["link_downed_total"] == 3
         drops.unlink()
         os.mkfifo(drops)  # opening it waits for a writer
-        found = await following(stream, lambda reading: reading.v.get("v", {}).get("state", 0) is None)
+        found = await read_until(stream, lambda reading: reading.v.get("v", {}).get("state", 0) is None)
         assert states(found) == ["hang"]
         hang = next(reading for reading in found if reading.kind == "note")
         assert hang.v["path"] == "/sys/class/net/e0/carrier_down_count"
         assert set(found[-1].v["v"].values()) == {None}
-        waiting = asyncio.ensure_future(following(stream, lambda reading: reading.kind == "sample"))
+        waiting = asyncio.ensure_future(read_until(stream, lambda reading: reading.kind == "sample"))
         await asyncio.wait([waiting], timeout=0.5)  # five intervals: no new poll and no new report
         assert not waiting.done()
         descriptor = os.open(drops, os.O_WRONLY)
@@ -73,7 +73,7 @@ def test_agent_shutdown_does_not_wait_for_a_hung_read(tmp_path: Path) -> None:
     source = open_source(f"system?root={tmp_path}&deadline=0.05", Home(tmp_path), "n")
 
     async def main() -> list[Reading]:
-        return await following(source.__aiter__(), lambda reading: True)
+        return await read_until(source.__aiter__(), lambda reading: True)
 
     assert states(asyncio.run(main())) == ["hang"]
     os.close(os.open(tmp_path / "proc/loadavg", os.O_RDWR | os.O_NONBLOCK))  # unblocks the thread
@@ -95,24 +95,24 @@ class Script(Probe):
         return answer
 
 
-def told_by(tmp_path: Path, *answers: list[Reading] | Exception) -> list[Reading]:
+def readings_for(tmp_path: Path, *answers: list[Reading] | Exception) -> list[Reading]:
     source = Polled(Script(Tree(tmp_path, "script"), list(answers)), 0.001)
 
     async def main() -> list[Reading]:
-        return await following(source.__aiter__(), lambda reading: reading.v.get("state") == "end")
+        return await read_until(source.__aiter__(), lambda reading: reading.v.get("state") == "end")
 
     return asyncio.run(main())[:-1]
 
 
 def test_a_device_that_vanishes_has_no_values_any_more(tmp_path: Path) -> None:
     both = [sample("nic:a", {"state": 1}), sample("nic:b", {"state": 1, "rate_gbps": 5})]
-    found = told_by(tmp_path, both, [sample("nic:a", {"state": 1})], [sample("nic:a", {"state": 1})])
+    found = readings_for(tmp_path, both, [sample("nic:a", {"state": 1})], [sample("nic:a", {"state": 1})])
     gone = [reading.v["v"] for reading in found if reading.v["device"] == "nic:b"]
     assert gone == [{"state": 1, "rate_gbps": 5}, {"state": None, "rate_gbps": None}]
 
 
 def test_a_read_that_fails_is_reported_once_and_tried_again(tmp_path: Path) -> None:
-    found = told_by(tmp_path, OSError(5, "I/O"), OSError(5, "I/O"), [sample("node", {"load1": 1})])
+    found = readings_for(tmp_path, OSError(5, "I/O"), OSError(5, "I/O"), [sample("node", {"load1": 1})])
     assert states(found) == ["failed"]
     assert found[-1].v["v"] == {"load1": 1}
 
@@ -137,7 +137,7 @@ def test_a_log_stream_saves_its_cursor_when_it_ends(tmp_path: Path) -> None:
 
         complete = asyncio.Event()
         task = asyncio.ensure_future(play())
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await complete.wait()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -171,7 +171,7 @@ def test_the_log_cursor_is_saved_promptly_and_never_ahead_of_the_spool(tmp_path:
 
         source.stored = store
         task = asyncio.ensure_future(play())
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asked.wait()
             assert not cursors.exists()
             stored.set()

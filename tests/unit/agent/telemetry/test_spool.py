@@ -59,21 +59,21 @@ def test_a_reader_gets_what_a_list_would_hold(
     tmp_path_factory: pytest.TempPathFactory, batches: list[list[str]], after: int, segment_bytes: int
 ) -> None:
     folder = tmp_path_factory.mktemp("spool")
-    twin: list[tuple[int, str]] = []
+    reference: list[tuple[int, str]] = []
     for batch in batches:  # each batch by a process of its own
         spool = opened(folder, segment_bytes=segment_bytes)
 
-        async def tell(spool: Spool = spool, batch: list[str] = batch) -> None:
+        async def append_records(spool: Spool = spool, batch: list[str] = batch) -> None:
             for text in batch:
-                twin.append((spool.append("note", {"text": text}), text))
+                reference.append((spool.append("note", {"text": text}), text))
                 await asyncio.sleep(0)
 
-        asyncio.run(running(spool, tell))
-    assert [seq for seq, _ in twin] == list(range(1, len(twin) + 1))
-    wanted = [(seq, text) for seq, text in twin if seq > after]
+        asyncio.run(running(spool, append_records))
+    assert [seq for seq, _ in reference] == list(range(1, len(reference) + 1))
+    wanted = [(seq, text) for seq, text in reference if seq > after]
     if wanted:
         spool = opened(folder, segment_bytes=segment_bytes)
-        found = asyncio.run(running(spool, lambda: read(spool, after, twin[-1][0])))
+        found = asyncio.run(running(spool, lambda: read(spool, after, reference[-1][0])))
         assert [(record["seq"], record["v"]["text"]) for record in found] == wanted
 
 
@@ -207,10 +207,10 @@ def test_a_reader_of_a_replaced_spool_gets_all_of_the_new_one(tmp_path: Path) ->
 def test_garbage_at_the_end_is_truncated_line_by_line(tmp_path: Path) -> None:
     spool = opened(tmp_path)
 
-    async def tell() -> None:
+    async def append_records() -> None:
         spool.append("note", {"n": 1})
 
-    asyncio.run(running(spool, tell))
+    asyncio.run(running(spool, append_records))
     (segment,) = tmp_path.iterdir()
     sound = segment.read_bytes()
     segment.write_bytes(sound + b"x\n" * (1 << 12) + b"\n\n\0\0")

@@ -65,9 +65,9 @@ def forwarded(frames: list[bytes], order: list[int]) -> list[bytes]:
         put, far = socket.create_connection(server.getsockname()), server.accept()[0]
     with near, out, put, far:
         sender = EncryptedSocket(near, key, back, HANDOVER)
-        sealed = [out.recv(sender.send(frame), socket.MSG_WAITALL) for frame in frames]
+        encrypted = [out.recv(sender.send(frame), socket.MSG_WAITALL) for frame in frames]
         for index in order:
-            put.sendall(sealed[index])
+            put.sendall(encrypted[index])
         put.shutdown(socket.SHUT_WR)
         receiver = EncryptedSocket(far, back, key, HANDOVER)
         return [receiver.receive() for _ in order]

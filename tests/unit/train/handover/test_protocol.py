@@ -89,9 +89,9 @@ def test_a_member_that_began_the_boundary_step_is_too_late(begun: int, late: boo
 
 
 def test_earlier_steps_pass_and_a_later_one_leaves() -> None:
-    on_its_way = member(SURVIVOR, ARM, GO)
-    assert on_its_way.on(ev.ReachedBoundary(12), 0.0) == []
-    effects = on_its_way.on(ev.ReachedBoundary(14), 0.0)
+    running = member(SURVIVOR, ARM, GO)
+    assert running.on(ev.ReachedBoundary(12), 0.0) == []
+    effects = running.on(ev.ReachedBoundary(14), 0.0)
     assert isinstance(effects[0], ev.Send)
     assert isinstance(effects[0].msg, ms.TooLate)
     assert effects[1] == ev.ContinueOld(13)
@@ -117,21 +117,23 @@ def test_deadlines_of_a_member(party: Party, events: tuple[ev.MemberEvent, ...],
 
 
 def test_deadlines_of_the_coordinator() -> None:
-    chair = Coordinator(plan())
-    chair.on(ev.Start(10), 0.0)
-    assert chair.deadline() == 20.0
-    for party in chair.plan.roles:
-        chair.on(ev.Received(ms.Armed("h"), party), 1.0)
-    chair.on(ev.Received(ms.AtBoundary("h", 13), "source:1"), 15.0)
-    assert chair.deadline() == 20.0, "the cutover may not outlast the arm deadline while a rank is missing"
-    chair.on(ev.Received(ms.AtBoundary("h", 13), "survivor:0"), 16.0)
-    assert chair.deadline() == 25.0, "the cutover deadline counts from the first rank at S"
-    chair.on(ev.Received(ms.Captured("h", "d"), "source:1"), 17.0)
-    written = chair.on(ev.Received(ms.Restored("h", "d"), "target:1"), 17.0)
+    coordinator = Coordinator(plan())
+    coordinator.on(ev.Start(10), 0.0)
+    assert coordinator.deadline() == 20.0
+    for party in coordinator.plan.roles:
+        coordinator.on(ev.Received(ms.Armed("h"), party), 1.0)
+    coordinator.on(ev.Received(ms.AtBoundary("h", 13), "source:1"), 15.0)
+    assert coordinator.deadline() == 20.0, (
+        "the cutover may not outlast the arm deadline while a rank is missing"
+    )
+    coordinator.on(ev.Received(ms.AtBoundary("h", 13), "survivor:0"), 16.0)
+    assert coordinator.deadline() == 25.0, "the cutover deadline counts from the first rank at S"
+    coordinator.on(ev.Received(ms.Captured("h", "d"), "source:1"), 17.0)
+    written = coordinator.on(ev.Received(ms.Restored("h", "d"), "target:1"), 17.0)
     assert isinstance(written[0], ev.Record)
-    assert chair.deadline() is None, "a record that is being written cannot time out"
-    chair.on(ev.Recorded(written[0].entry), 18.0)
-    assert chair.deadline() == 23.0
+    assert coordinator.deadline() is None, "a record that is being written cannot time out"
+    coordinator.on(ev.Recorded(written[0].entry), 18.0)
+    assert coordinator.deadline() == 23.0
 
 
 def test_a_tick_before_the_deadline_changes_nothing() -> None:
@@ -143,10 +145,10 @@ def test_a_tick_before_the_deadline_changes_nothing() -> None:
 def test_messages_of_another_handover_are_ignored() -> None:
     armed = member(SURVIVOR, ARM)
     assert armed.on(ev.Received(ms.Abort("other", "-")), 0.0) == []
-    chair = Coordinator(plan())
-    chair.on(ev.Start(10), 0.0)
-    assert chair.on(ev.Received(ms.TooLate("other", "-"), "source:1"), 0.0) == []
-    assert chair.phase == Phase.ARMED
+    coordinator = Coordinator(plan())
+    coordinator.on(ev.Start(10), 0.0)
+    assert coordinator.on(ev.Received(ms.TooLate("other", "-"), "source:1"), 0.0) == []
+    assert coordinator.phase == Phase.ARMED
 
 
 @pytest.mark.parametrize(
@@ -160,9 +162,9 @@ def test_messages_of_another_handover_are_ignored() -> None:
     ],
 )
 def test_a_message_that_is_invalid_for_its_sender_aborts(party: str, msg: ms.Message) -> None:
-    chair = Coordinator(plan())
-    chair.on(ev.Start(10), 0.0)
-    effects = chair.on(ev.Received(msg, party), 0.0)
+    coordinator = Coordinator(plan())
+    coordinator.on(ev.Start(10), 0.0)
+    effects = coordinator.on(ev.Received(msg, party), 0.0)
     assert [e.entry.kind for e in effects if isinstance(e, ev.Record)] == ["abort"]
 
 

@@ -65,13 +65,13 @@ def test_larger_explorations(survivors: int, pairs: int, faults: int, lean: bool
 # Broken machines
 
 
-class CommitsBeforeAllStand(Coordinator):
+class CommitsBeforeAllStopped(Coordinator):
     def _pause_began(self, now_s: float) -> None:
         super()._pause_began(now_s)
         self.phase = Phase.PREPARED
 
 
-class TellsBeforeItIsDurable(Coordinator):
+class AnnouncesBeforeDurable(Coordinator):
     def _write(self, kind: str) -> list[Effect]:
         effects = super()._write(kind)
         assert self._writing is not None
@@ -89,7 +89,7 @@ class RunsBeforeAllGathered(Coordinator):
         return self._write("run")
 
 
-class AnswersNoObjection(Coordinator):
+class IgnoresTooLate(Coordinator):
     def _on_message(self, party: str, msg: Message, now_s: float) -> list[Effect]:
         return [] if isinstance(msg, TooLate) else super()._on_message(party, msg, now_s)
 
@@ -107,12 +107,12 @@ class TrustsItsOwnRecord(Coordinator):
         return effects
 
 
-class GoesOnAloneAfterAtBoundary(Member):
+class ContinuesAloneAfterAtBoundary(Member):
     def _on_deadline(self) -> list[Effect]:
         return self._leave("tired") if self.phase == Phase.PREPARED else super()._on_deadline()
 
 
-class GoesOnAloneWhenTheChannelBreaks(Member):
+class ContinuesAloneWhenTheChannelBreaks(Member):
     def _on_coordinator_lost(self) -> list[Effect]:
         return self._leave("alone") if self.phase == Phase.PREPARED else super()._on_coordinator_lost()
 
@@ -152,35 +152,35 @@ class KeepsWhatItRestored(Member):
         return [e for e in super()._resume_old(phase, why) if not isinstance(e, Discard)]
 
 
-class HearsThingsAfterItsEnd(Member):
+class HandlesEventsAfterAbort(Member):
     def on(self, event: MemberEvent, now_s: float) -> list[Effect]:
         over = self.phase == Phase.ABORTED and not isinstance(event, Tick)
         return [ContinueOld(self.boundary)] if over else super().on(event, now_s)
 
 
 BROKEN: list[tuple[type[Coordinator] | type[Member], str]] = [
-    (CommitsBeforeAllStand, "may train in e.0, the records say generation (1|-1)"),
-    (TellsBeforeItIsDurable, "before its record was durable"),
+    (CommitsBeforeAllStopped, "may train in e.0, the records say generation (1|-1)"),
+    (AnnouncesBeforeDurable, "before its record was durable"),
     (CommitsWhateverWasRestored, "target:2: ContinueNew.* at the wrong time"),
     (RunsBeforeAllGathered, "dies without a kill|stuck"),
-    (AnswersNoObjection, "stuck|dies without"),
+    (IgnoresTooLate, "stuck|dies without"),
     (TrustsItsOwnRecord, "return was sent before its record was durable"),
-    (GoesOnAloneAfterAtBoundary, "may train in e.0, the records say generation"),
-    (GoesOnAloneWhenTheChannelBreaks, "may train in e.0, the records say generation"),
+    (ContinuesAloneAfterAtBoundary, "may train in e.0, the records say generation"),
+    (ContinuesAloneWhenTheChannelBreaks, "may train in e.0, the records say generation"),
     (ForgetsThatItLeft, "may train in e.0, the records say generation|at the wrong time"),
     (TakesItsRankBack, "may train in e.0, the records say generation"),
     (WaitsForEver, "stuck in PREPARED|stuck in COMMITTED|stuck in READY"),
     (ArmsTooLate, "StopAt.* at the wrong time"),
     (TrainsOnceItHasGathered, "may train in e.1, the records say generation"),
     (KeepsWhatItRestored, "keeps what it restored"),
-    (HearsThingsAfterItsEnd, "ABORTED is final|at the wrong time"),
+    (HandlesEventsAfterAbort, "ABORTED is final|at the wrong time"),
 ]
 
 
 @pytest.mark.parametrize(("broken", "found"), BROKEN, ids=[broken.__name__ for broken, _ in BROKEN])
 def test_a_broken_machine_is_found(broken: type, found: str) -> None:
-    chair = broken if issubclass(broken, Coordinator) else Coordinator
+    coordinator = broken if issubclass(broken, Coordinator) else Coordinator
     member = broken if issubclass(broken, Member) else Member
     with pytest.raises(Violation, match=found) as caught:
-        Explorer(Model(2, 1, chair=chair, member=member)).explore(1)
+        Explorer(Model(2, 1, coordinator=coordinator, member=member)).explore(1)
     print("\n".join([*caught.value.trace, str(caught.value)]))

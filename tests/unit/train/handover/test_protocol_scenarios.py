@@ -56,17 +56,19 @@ REPORTS: dict[str, Callable[[str], MemberEvent]] = {
 }
 
 
-def shown(value: object) -> str:
+def format_effect(value: object) -> str:
     """Format an effect or message, without the handover id."""
     if isinstance(value, ev.Send):
-        return f"send {value.party} {shown(value.msg)}"
+        return f"send {value.party} {format_effect(value.msg)}"
     if not is_dataclass(value):
         return repr(value)
-    parts = [f"{f.name}={shown(getattr(value, f.name))}" for f in fields(value) if f.name != "handover"]
+    parts = [
+        f"{f.name}={format_effect(getattr(value, f.name))}" for f in fields(value) if f.name != "handover"
+    ]
     return f"{type(value).__name__}({', '.join(parts)})"
 
 
-class Stage:
+class Simulation:
     """Machines, queues and a clock, driven by commands; every effect becomes a line."""
 
     def __init__(self, survivors: int, pairs: int) -> None:
@@ -74,7 +76,7 @@ class Stage:
         members = [Party(SURVIVOR if rank < survivors else SOURCE, rank) for rank in ranks]
         members += [Party(TARGET, rank) for rank in ranks[survivors:]]
         self.plan = Plan("h1", 4, tuple(members), 20.0, 10.0, 5.0, 3)
-        self.chair: Coordinator | None = Coordinator(self.plan)
+        self.coordinator: Coordinator | None = Coordinator(self.plan)
         self.members = {party.id: Member(self.plan, party) for party in members}
         self.begun = dict.fromkeys(self.members, 9)
         self.down: dict[str, list[Message]] = {name: [] for name in self.members}
@@ -91,25 +93,25 @@ class Stage:
             self._report(word, *rest.partition(" ")[::2])
         else:
             handlers: dict[str, Callable[[str], None]] = {
-                "start": lambda step: self._chair(ev.Start(int(step))),
+                "start": lambda step: self._to_coordinator(ev.Start(int(step))),
                 "to": self._to,
                 "from": self._from,
                 "deliver": lambda _: self._deliver(),
                 "durable": lambda _: self._durable(),
                 "time": self._time,
                 "tick": self._tick,
-                "cancel": lambda reason: self._chair(ev.Cancel(reason)),
+                "cancel": lambda reason: self._to_coordinator(ev.Cancel(reason)),
                 "kill": self._kill,
-                "cut": self._cut,
-                "fold": lambda _: self.lines.append(f"records: {shown(fold_records(self.disk, 4))}"),
+                "cut": self._disconnect,
+                "fold": lambda _: self.lines.append(f"records: {format_effect(fold_records(self.disk, 4))}"),
             }
             handlers[word](rest)
 
-    def _chair(self, event: CoordinatorEvent) -> None:
-        if self.chair is None:
+    def _to_coordinator(self, event: CoordinatorEvent) -> None:
+        if self.coordinator is None:
             return
-        effects = self.chair.on(event, self.now_s)
-        self._note(COORDINATOR, self.chair.phase, effects)
+        effects = self.coordinator.on(event, self.now_s)
+        self._note(COORDINATOR, self.coordinator.phase, effects)
         for effect in effects:
             if isinstance(effect, ev.Send) and effect.party not in self.broken:
                 self.down[effect.party].append(effect.msg)
@@ -125,7 +127,7 @@ class Stage:
             self._kill(name)
 
     def _note(self, name: str, phase: ev.Phase, effects: list[Effect]) -> None:
-        self.lines += [f"{name} {phase.name}: {shown(effect)}" for effect in effects]
+        self.lines += [f"{name} {phase.name}: {format_effect(effect)}" for effect in effects]
         if not effects:
             self.lines.append(f"{name} {phase.name}: -")
 
@@ -140,7 +142,7 @@ class Stage:
         self._member(name, ev.Received(msg, begun=self.begun[name]))
 
     def _from(self, name: str) -> None:
-        self._chair(ev.Received(from_wire(to_wire(self.up[name].pop(0))), name))
+        self._to_coordinator(ev.Received(from_wire(to_wire(self.up[name].pop(0))), name))
 
     def _deliver(self) -> None:
         while any(self.down.values()) or any(self.up.values()):
@@ -151,36 +153,36 @@ class Stage:
 
     def _durable(self) -> None:
         self.disk.append(self.writing.pop(0))
-        self._chair(ev.Recorded(self.disk[-1]))
+        self._to_coordinator(ev.Recorded(self.disk[-1]))
 
     def _time(self, now_s: str) -> None:
         self.now_s = float(now_s)
 
     def _tick(self, name: str) -> None:
-        machine = self.chair if name == COORDINATOR else self.members[name]
+        machine = self.coordinator if name == COORDINATOR else self.members[name]
         due_s = machine.deadline() if machine else None
         assert due_s is not None, f"{name} has no deadline"
         self.now_s = max(self.now_s, due_s)
         self.lines.append(f"clock: {self.now_s:g} s")
         if name == COORDINATOR:
-            self._chair(ev.Tick())
+            self._to_coordinator(ev.Tick())
         else:
             self._member(name, ev.Tick())
 
     def _kill(self, name: str) -> None:
         if name == self.plan.members[0].id:
-            self.chair = None
+            self.coordinator = None
             for other in self.members:
                 if other != name:
                     self._break(other)
                     self._member(other, ev.Lost())
         self._break(name)
-        self._chair(ev.Lost(name))
+        self._to_coordinator(ev.Lost(name))
 
-    def _cut(self, name: str) -> None:
+    def _disconnect(self, name: str) -> None:
         self._break(name)
         self._member(name, ev.Lost())
-        self._chair(ev.Lost(name))
+        self._to_coordinator(ev.Lost(name))
 
     def _break(self, name: str) -> None:
         self.broken.add(name)
@@ -190,7 +192,7 @@ class Stage:
 
 def blocks(text: str) -> Iterator[str]:
     """Yield the scenario's blocks with the effects that the commands produce now."""
-    stage: Stage | None = None
+    stage: Simulation | None = None
     for block in text.strip().split("\n\n"):
         commands = block.partition("\n----")[0].splitlines()
         if all(line.startswith("#") for line in commands):
@@ -200,7 +202,7 @@ def blocks(text: str) -> Iterator[str]:
             word, _, rest = line.partition(" ")
             if word == "plan":
                 survivors, pairs = map(int, rest.split())
-                stage = Stage(survivors, pairs)
+                stage = Simulation(survivors, pairs)
             elif not line.startswith("#"):
                 assert stage is not None, "a scenario begins with its plan"
                 stage.command(line)

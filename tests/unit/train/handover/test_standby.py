@@ -36,7 +36,7 @@ class Rank:
         self.name, self.step, self.rank = name, 0, 0
         tables = [nn.Embedding(rows, 64, sparse=name == "SparseAdam") for rows in (200, 100, 70)]
         self.model = nn.ModuleList(tables)
-        groups = [{"params": its.parameters(), "lr": 0.01 / (at + 1)} for at, its in enumerate(tables)]
+        groups = [{"params": item.parameters(), "lr": 0.01 / (at + 1)} for at, item in enumerate(tables)]
         self.optimizer = getattr(torch.optim, name)(
             self.model.parameters() if name == "LBFGS" else groups, **options
         )
@@ -129,7 +129,7 @@ def test_a_number_in_the_spares_optimizer_is_replaced_by_a_tensor() -> None:
     with pair() as it:
         next(iter(it.spare.optimizer.state.values()))["step"] = 1
         it.spare.state.apply_optimizers({entry.name: entry for entry in it.rank.state.inventory()})
-        assert all(torch.is_tensor(its["step"]) for its in it.spare.optimizer.state.values())
+        assert all(torch.is_tensor(item["step"]) for item in it.spare.optimizer.state.values())
 
 
 def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +163,7 @@ def test_a_digest_finds_a_change_that_checksums_miss() -> None:
 
 
 def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
-    def void(*_: object) -> None:
+    def abort_step(*_: object) -> None:
         raise InterruptedError
 
     with pair() as it:
@@ -171,7 +171,7 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
         before = it.spare.digests()["parameters"]
         hooks = it.rank.optimizer._optimizer_step_pre_hooks
         commit = next(reversed(hooks))
-        vote = it.rank.optimizer.register_step_pre_hook(void)
+        vote = it.rank.optimizer.register_step_pre_hook(abort_step)
         hooks.move_to_end(commit)
         with pytest.raises(InterruptedError):
             it.rank.train()
@@ -186,20 +186,20 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
 
 @given(st.integers(1, 40_000), st.integers(0, 7), st.data())
 def test_a_checksum_depends_on_every_bit_but_not_on_alignment(size: int, offset: int, data: Any) -> None:
-    def of(tensor: torch.Tensor) -> dict[str, str]:
+    def checksums_of(tensor: torch.Tensor) -> dict[str, str]:
         return partial.checksums([Entry("m/w", "parameters", tensor)], size)
 
     tensor = torch.randint(256, (offset + size,), dtype=torch.uint8)[offset:]
     other = tensor.clone()
-    assert of(other) == of(tensor)
+    assert checksums_of(other) == checksums_of(tensor)
     other[data.draw(st.integers(0, size - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert of(other) != of(tensor)
+    assert checksums_of(other) != checksums_of(tensor)
 
 
 WANTED = wire.Snapshot("0123abcd", rank=1, epoch=0, step=5)
 
 
-def written(*values: float) -> bytes:
+def snapshot_bytes(*values: float) -> bytes:
     file = io.BytesIO()
     snapshots.write(
         file, WANTED, [Entry("m/w", "parameters", torch.tensor(values)), Entry("l", "other", b"at")]
@@ -208,17 +208,17 @@ def written(*values: float) -> bytes:
 
 
 def test_a_snapshot_reads_back_intact_or_is_refused() -> None:
-    whole = written(1.0, 2.0)
+    whole = snapshot_bytes(1.0, 2.0)
     head, _ = snapshots.read(io.BytesIO(whole), WANTED)
     for at in range(len(whole)):
         with pytest.raises(StateError):
             snapshots.read(io.BytesIO(whole[:at]), WANTED)
         with suppress(StateError):
-            _, came = snapshots.read(
+            _, entries = snapshots.read(
                 io.BytesIO(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :]), WANTED
             )
-            assert digests(list(came.values())) == head.digests
+            assert digests(list(entries.values())) == head.digests
     with pytest.raises(StateError, match="a different snapshot"):
         snapshots.read(io.BytesIO(whole), wire.Snapshot("0123abcd", rank=2, epoch=0, step=5))
     with pytest.raises(StateError, match="NaN"):
-        snapshots.read(io.BytesIO(written(float("nan"))), WANTED)
+        snapshots.read(io.BytesIO(snapshot_bytes(float("nan"))), WANTED)

@@ -186,7 +186,7 @@ def become(value: Any) -> Callable[[Any], None]:
     return lambda module: setattr(module, "it", value)
 
 
-TOLD: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
+REPORTED: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "array in place": (lambda: np.ones(3), lambda m: m.it.__iadd__(1)),
     "array of objects": (lambda: np.array([[1], "a"], dtype=object), lambda m: m.it[0].append(2)),
     "numpy's generator": (lambda: np.random.default_rng(0), lambda m: m.it.random()),
@@ -260,11 +260,11 @@ class Private(Holder):
 
 
 @pytest.mark.parametrize("holder", [Holder, Private])
-@pytest.mark.parametrize("kind", TOLD)
+@pytest.mark.parametrize("kind", REPORTED)
 def test_a_value_that_does_not_move_is_reported_once_it_changes(
     kind: str, holder: Callable[[Any], nn.Module]
 ) -> None:
-    make, change = TOLD[kind]
+    make, change = REPORTED[kind]
     module = nn.Sequential(holder(make()))
     attributes = Attributes(module)
     assert not attributes.untransferred_changes()
@@ -281,8 +281,8 @@ def test_a_class_attribute_that_changed_is_reported(monkeypatch: pytest.MonkeyPa
 
 def test_a_value_too_large_to_compare_is_reported() -> None:
     module = Holder(list(range(300_000)))
-    told = Attributes(module).untransferred_changes()
-    assert "is too large to check for changes" in told["it"]
+    changes = Attributes(module).untransferred_changes()
+    assert "is too large to check for changes" in changes["it"]
     module.it.append(1)
 
 

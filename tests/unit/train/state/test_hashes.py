@@ -56,7 +56,7 @@ def test_any_bit_of_any_tensor_changes_the_checksum_of_all(shapes: list[Any], da
         torch.ones(3) > 0,
     ]
     before = checksum_of_all([*tensors, *odd])
-    assert before == checksum_of_all([its.clone() for its in (*tensors, *odd)])
+    assert before == checksum_of_all([tensor.clone() for tensor in (*tensors, *odd)])
     content = data.draw(st.sampled_from(tensors)).view(torch.uint8)
     content[data.draw(st.integers(0, len(content) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     assert checksum_of_all([*tensors, *odd]) != before

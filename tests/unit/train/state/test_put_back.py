@@ -349,11 +349,11 @@ def test_a_parameter_in_a_dict_is_not_overwritten(followed: bool) -> None:
         nn.init.constant_(model.weight, value)
         return model, {"best": model.weight.detach()}
 
-    (model, own), (other, its) = rank(0.0), rank(1.0)
+    (model, own), (other, values) = rank(0.0), rank(1.0)
     if not followed:
-        its["best"] = torch.full((2, 2), 0.5)
-    expected = its["best"].clone()
-    move(registered(model=other, own=its), registered(model=model, own=own))
+        values["best"] = torch.full((2, 2), 0.5)
+    expected = values["best"].clone()
+    move(registered(model=other, own=values), registered(model=model, own=own))
     assert model.weight.tolist() == [[1, 1], [1, 1]]
     assert torch.equal(own["best"], expected)
     assert (own["best"].data_ptr() == model.weight.data_ptr()) == followed
@@ -393,17 +393,17 @@ def test_an_object_moves_only_if_it_rebuilds_its_own_types() -> None:
 def test_torch_schedulers_a_scaler_and_an_ema_move() -> None:
     def objects(steps: int) -> dict[str, Any]:
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)
-        its: dict[str, Any] = {
+        values: dict[str, Any] = {
             "multi": torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4]),
             "cosine": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 10),
             "plateau": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer),
         }
         for _ in range(steps):
             optimizer.step()
-            its["multi"].step()
-            its["cosine"].step()
-            its["plateau"].step(1.0)
-        return {**its, "scaler": torch.amp.GradScaler("cpu", growth_interval=5), "ema": Ema(steps)}
+            values["multi"].step()
+            values["cosine"].step()
+            values["plateau"].step(1.0)
+        return {**values, "scaler": torch.amp.GradScaler("cpu", growth_interval=5), "ema": Ema(steps)}
 
     source, target = objects(3), objects(1)
     sent, received = move(registered(**source), registered(**target))

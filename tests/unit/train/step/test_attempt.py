@@ -75,7 +75,7 @@ class Rank:
         for name, value in objects.items():
             self.state.register(name, value)
         self.window = Window(self.state)
-        self.keeper = Buddy(self.state)
+        self.buddy = Buddy(self.state)
 
     def forward_backward(self, step: int) -> None:
         """Gradients are equal on both ranks, all else differs."""
@@ -90,67 +90,67 @@ class Rank:
         self.optimizer.step()
         self.schedule.step()
         self.optimizer.zero_grad()
-        self.keeper.check_tail(loaders=True)
+        self.buddy.check_tail(loaders=True)
         self.window.ended()
 
 
-def step_of(ward: Rank, deputy: Rank, step: int, tail: Callable[[], None] = lambda: None) -> Rng:
+def step_of(peer: Rank, donor: Rank, step: int, tail: Callable[[], None] = lambda: None) -> Rng:
     """Step both ranks, sending the first one's buddy state. Return its random states at the vote."""
-    for rank in (ward, deputy):
+    for rank in (peer, donor):
         rank.window.begin()
         rank.forward_backward(step)
     torch.manual_seed(step)
     random.seed(step)
-    rng = Rng.read(ward.state.generators)
-    letter = ward.keeper.write(step)
+    rng = Rng.read(peer.state.generators)
+    buddy_state = peer.buddy.write(step)
     torch.manual_seed(99)
-    own = Rng.read(deputy.state.generators)
-    deputy.keeper.write(step)
-    deputy.keeper.take(step, letter)
-    deputy.keeper.applied(step)
+    own = Rng.read(donor.state.generators)
+    donor.buddy.write(step)
+    donor.buddy.take(step, buddy_state)
+    donor.buddy.applied(step)
     own.put_back()
-    deputy.tail()
+    donor.tail()
     rng.put_back()
     tail()
-    ward.tail()
+    peer.tail()
     return rng
 
 
-def assembled(deputy: Rank, step: int) -> list[Entry]:
-    entries, live_rng = assemble(deputy.state, deputy.window, deputy.keeper, deputy.keeper.peer_states[step])
+def assembled(donor: Rank, step: int) -> list[Entry]:
+    entries, live_rng = assemble(donor.state, donor.window, donor.buddy, donor.buddy.peer_states[step])
     assert digests(live_rng())["rng"] == digests(entries)["rng"]
     return entries
 
 
 def test_a_donor_replica_rebuilds_its_peers_state_exactly() -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(4):
-        rng = step_of(ward, deputy, step)
+        rng = step_of(peer, donor, step)
         if step == 0:
             continue
-        entries = assembled(deputy, step + 1)
+        entries = assembled(donor, step + 1)
         rng.put_back()
-        truth = ward.state.inventory()
+        truth = peer.state.inventory()
         assert sorted(e.name for e in entries) == sorted(e.name for e in truth)
         assert digests(entries) == digests(truth)
-        assert digests(entries)["buffers"] != digests(deputy.state.inventory())["buffers"]
+        assert digests(entries)["buffers"] != digests(donor.state.inventory())["buffers"]
 
 
 def test_state_is_rebuilt_during_an_aborted_step_and_after_a_scheduler_step() -> None:
     """The scheduler stepped at the end of an epoch; the peer's replacement will repeat that."""
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(3):
-        rng = step_of(ward, deputy, step)
+        rng = step_of(peer, donor, step)
     rng.put_back()
-    truth = digests(ward.state.inventory())
-    deputy.schedule.step()
-    rate = deputy.optimizer.param_groups[0]["lr"]
-    deputy.window.begin()
-    deputy.forward_backward(3)
-    deputy.own["rank"] = 77
-    deputy.window.rewind()
-    assert digests(assembled(deputy, 3)) == truth
-    assert deputy.optimizer.param_groups[0]["lr"] == rate
+    truth = digests(peer.state.inventory())
+    donor.schedule.step()
+    rate = donor.optimizer.param_groups[0]["lr"]
+    donor.window.begin()
+    donor.forward_backward(3)
+    donor.own["rank"] = 77
+    donor.window.rewind()
+    assert digests(assembled(donor, 3)) == truth
+    assert donor.optimizer.param_groups[0]["lr"] == rate
 
 
 def test_a_rank_rebuilds_its_own_state_during_an_aborted_step() -> None:
@@ -170,19 +170,19 @@ def test_a_rank_rebuilds_its_own_state_during_an_aborted_step() -> None:
     rank.window.begin()
     rank.forward_backward(2)
     rank.window.rewind()
-    assert rank.keeper.ended is not None
-    entries, _ = state_at_boundary(rank.state, rank.window, rank.keeper, rank.keeper.ended)
+    assert rank.buddy.ended is not None
+    entries, _ = state_at_boundary(rank.state, rank.window, rank.buddy, rank.buddy.ended)
     assert sorted(e.name for e in entries) == sorted(e.name for e in truth)
     assert digests(entries) == wanted
 
 
 def test_buddy_state_is_unusable_until_a_step_has_finished() -> None:
-    ward, deputy = Rank(0), Rank(1)
-    step_of(ward, deputy, 0)
+    peer, donor = Rank(0), Rank(1)
+    step_of(peer, donor, 0)
     with pytest.raises(StateError, match="no step has finished"):
-        assembled(deputy, 1)
-    step_of(ward, deputy, 1)
-    assert deputy.keeper.peer_states.keys() == {1, 2}
+        assembled(donor, 1)
+    step_of(peer, donor, 1)
+    assert donor.buddy.peer_states.keys() == {1, 2}
 
 
 @pytest.mark.parametrize(
@@ -197,134 +197,134 @@ def test_buddy_state_is_unusable_until_a_step_has_finished() -> None:
     ],
 )
 def test_a_change_to_sent_state_after_the_vote_is_reported(change: Callable[[Rank], Any], named: str) -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(2):
-        step_of(ward, deputy, step, lambda: change(ward))
+        step_of(peer, donor, step, lambda: change(peer))
     with pytest.raises(StateError, match=f"changes {named}.* between the vote and end_step"):
-        assembled(deputy, 2)
+        assembled(donor, 2)
 
 
 @pytest.mark.parametrize("name", ["model/0.mask", "model/1.running_mean"])
 def test_a_rank_local_buffer_changed_after_the_vote_cannot_be_recovered(name: str) -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
 
     def tail() -> None:
-        for rank in (ward, deputy):
-            rank.keeper.buffers.live(rank.keeper.buffers.names.index(name)).add_(1)
+        for rank in (peer, donor):
+            rank.buddy.buffers.live(rank.buddy.buffers.names.index(name)).add_(1)
 
     for step in range(2):
-        step_of(ward, deputy, step, tail)
+        step_of(peer, donor, step, tail)
     with pytest.raises(StateError, match=f"{name} is rank-local and changed after the vote"):
-        assembled(deputy, 2)
+        assembled(donor, 2)
 
 
 def test_a_buffer_that_all_ranks_change_alike_after_the_vote_comes_from_the_donor() -> None:
     """The counter of an exponential moving average, say."""
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
 
     def tail() -> None:
-        for rank in (ward, deputy):
+        for rank in (peer, donor):
             rank.model[1].num_batches_tracked.add_(1)
 
     for step in range(3):
-        rng = step_of(ward, deputy, step, tail)
+        rng = step_of(peer, donor, step, tail)
     rng.put_back()
-    assert digests(assembled(deputy, 3)) == digests(ward.state.inventory())
+    assert digests(assembled(donor, 3)) == digests(peer.state.inventory())
 
 
 def test_parameters_changed_between_end_step_and_the_next_batch_are_reported() -> None:
     """The peer's replacement would change them again."""
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(2):
-        step_of(ward, deputy, step)
-    nn.init.zeros_(deputy.model[0].weight)
+        step_of(peer, donor, step)
+    nn.init.zeros_(donor.model[0].weight)
     with pytest.raises(StateError, match="parameters were changed between end_step and the next batch"):
-        assembled(deputy, 2)
+        assembled(donor, 2)
 
 
 def test_the_donor_detects_an_occasional_change_after_the_vote_in_its_own_state() -> None:
     """The peer reports it only with its next buddy state, and may die before that."""
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(3):
-        step_of(ward, deputy, step)
-    step_of(ward, deputy, 3, lambda: torch.randn(1, generator=deputy.noise))
-    deputy.keeper.check_tail(loaders=True)
+        step_of(peer, donor, step)
+    step_of(peer, donor, 3, lambda: torch.randn(1, generator=donor.noise))
+    donor.buddy.check_tail(loaders=True)
     with pytest.raises(StateError, match="in step 3 the script changed"):
-        assembled(deputy, 4)
-    step_of(ward, deputy, 4)
-    assembled(deputy, 5)
+        assembled(donor, 4)
+    step_of(peer, donor, 4)
+    assembled(donor, 5)
 
 
 def test_a_rank_local_object_changed_after_the_vote_cannot_be_recovered() -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
 
     def tail() -> None:
-        for rank in (ward, deputy):
+        for rank in (peer, donor):
             rank.own["best"] = rank.number
 
     for step in range(2):
-        step_of(ward, deputy, step, tail)
-    assembled(deputy, 2)
-    deputy.own["best"] = 5
-    deputy.window.ended()
+        step_of(peer, donor, step, tail)
+    assembled(donor, 2)
+    donor.own["best"] = 5
+    donor.window.ended()
     with pytest.raises(StateError, match="own is rank-local and changed after the vote"):
-        assembled(deputy, 2)
+        assembled(donor, 2)
 
 
 def test_different_buffers_on_the_peer_are_reported() -> None:
-    ward, deputy = Rank(0), Rank(1)
-    ward.model[0].register_buffer("more", torch.ones(2))
-    ward.keeper = Buddy(ward.state)
-    ward.keeper.unusable = ""
-    step_of(ward, deputy, 0)
+    peer, donor = Rank(0), Rank(1)
+    peer.model[0].register_buffer("more", torch.ones(2))
+    peer.buddy = Buddy(peer.state)
+    peer.buddy.unusable = ""
+    step_of(peer, donor, 0)
     with pytest.raises(StateError, match="its buffers do not match this rank's"):
-        assembled(deputy, 1)
+        assembled(donor, 1)
 
 
 def test_large_buffers_are_sent_only_when_they_change() -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     sizes = []
     for step in range(4):
         if step == 2:
-            ward.model[0].mask.add_(1)
-        for rank in (ward, deputy):
+            peer.model[0].mask.add_(1)
+        for rank in (peer, donor):
             rank.window.begin()
-        letter = ward.keeper.write(step)
-        deputy.keeper.write(step)
-        deputy.keeper.take(step, letter)
-        sizes.append(len(letter) > 160_000)
+        buddy_state = peer.buddy.write(step)
+        donor.buddy.write(step)
+        donor.buddy.take(step, buddy_state)
+        sizes.append(len(buddy_state) > 160_000)
     assert sizes == [True, False, True, False]
-    names = deputy.keeper.buffers.names
-    kept = dict(deputy.keeper.buffers.parts(deputy.keeper.peer_states[4].copy))
-    assert torch.equal(kept[names.index("model/0.mask")], ward.model[0].mask)
+    names = donor.buddy.buffers.names
+    kept = dict(donor.buddy.buffers.parts(donor.buddy.peer_states[4].copy))
+    assert torch.equal(kept[names.index("model/0.mask")], peer.model[0].mask)
 
 
 def test_an_object_with_unreadable_state_does_not_stop_training() -> None:
-    ward, deputy = Rank(0), Rank(1)
+    peer, donor = Rank(0), Rank(1)
     for step in range(3):
         if step == 1:
-            ward.own["odd"] = {1, 2}
-        step_of(ward, deputy, step)
+            peer.own["odd"] = {1, 2}
+        step_of(peer, donor, step)
     with pytest.raises(
         StateError,
         match=r"cannot read the state of a registered object: StateError: own\.odd: set cannot be moved",
     ):
-        assembled(deputy, 3)
+        assembled(donor, 3)
     with pytest.raises(StateError, match="cannot read the state of a registered object"):
-        ward.window.rewind()
-    del ward.own["odd"]
-    rng = step_of(ward, deputy, 3)
+        peer.window.rewind()
+    del peer.own["odd"]
+    rng = step_of(peer, donor, 3)
     rng.put_back()
-    assert digests(assembled(deputy, 4)) == digests(ward.state.inventory())
+    assert digests(assembled(donor, 4)) == digests(peer.state.inventory())
 
 
 def test_damaged_buddy_state_is_refused() -> None:
     rank = Rank(0)
-    letter = rank.keeper.write(3)
+    buddy_state = rank.buddy.write(3)
     with pytest.raises(StateError, match="damaged"):
-        rank.keeper.take(3, letter[:-5])
+        rank.buddy.take(3, buddy_state[:-5])
     with pytest.raises(SessionError, match="this rank is at step 4, another at step 3"):
-        rank.keeper.take(4, letter)
+        rank.buddy.take(4, buddy_state)
 
 
 # ------------------------------------------------------------------------------------------ the window
@@ -402,14 +402,16 @@ def test_random_states_are_restored_and_survive_packing(seed: int, draws: int, g
         random.gauss(), np.random.standard_normal()
     rng = Rng.read(state.generators)
     assert rng.same(Rng.read(state.generators))
-    told = state.rng_entries()
-    assert digests(unpack_rng_entries(rng.pack())) == digests(told)
-    assert [entry.name for entry in unpack_rng_entries(rng.pack())] == [entry.name for entry in told]
+    expected_entries = state.rng_entries()
+    assert digests(unpack_rng_entries(rng.pack())) == digests(expected_entries)
+    assert [entry.name for entry in unpack_rng_entries(rng.pack())] == [
+        entry.name for entry in expected_entries
+    ]
     for _ in range(draws):
         torch.randn(1), random.random(), np.random.rand(), torch.randn(1, generator=state.generators["noise"])
     assert rng.same(Rng.read(state.generators)) == (draws == 0)
     rng.put_back()
-    assert digests(state.rng_entries()) == digests(told)
+    assert digests(state.rng_entries()) == digests(expected_entries)
 
 
 def test_packed_random_states_that_are_damaged_are_refused() -> None:
@@ -436,12 +438,12 @@ def test_the_caller_is_identified_from_the_stack_frames(inside: str) -> None:
     collective = _caller(str(torch_at / "distributed" / "distributed_c10d.py"))
     machinery = _caller(str(torch_at / inside))
 
-    def look() -> bool:
+    def is_script_caller() -> bool:
         return called_by_script(sys._getframe())
 
-    assert look()
-    assert collective(look)
-    assert not machinery(lambda: collective(look))
+    assert is_script_caller()
+    assert collective(is_script_caller)
+    assert not machinery(lambda: collective(is_script_caller))
 
 
 def test_outputs_that_no_peer_sent_are_zeroed_and_inputs_are_kept() -> None:
