@@ -138,13 +138,11 @@ def forecasts(outcomes: list[Outcome]) -> list[str]:
         "| class | forecasts | faults | Brier | Brier of the base rate | skill | verdict |",
         "|---|---|---|---|---|---|---|",
     ]
-    for class_skill in skills(outcomes):
-        if class_skill.events:
-            skill = "-" if class_skill.skill is None else f"{class_skill.skill:.3f}"
-            scores = f"{class_skill.brier:.3g} | {class_skill.brier_base:.3g} | {skill}"
-            lines.append(
-                f"| {class_skill.name} | {class_skill.forecasts} | {class_skill.events} | {scores} | {class_skill.verdict} |"
-            )
+    for row in skills(outcomes):
+        if row.events:
+            skill = "-" if row.skill is None else f"{row.skill:.3f}"
+            scores = f"{row.brier:.3g} | {row.brier_base:.3g} | {skill}"
+            lines.append(f"| {row.name} | {row.forecasts} | {row.events} | {scores} | {row.verdict} |")
     bins = skills([msgspec.structs.replace(o, name="") for o in outcomes])[0].calibration if outcomes else []
     calibration = [
         f"{one.p_mean:.2g} predicted, {one.happened:.2g} observed ({one.forecasts})" for one in bins

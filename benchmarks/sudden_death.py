@@ -76,7 +76,7 @@ def death(fleet: CrashFleet, share: float, *, standby: bool) -> tuple[float, flo
         killed_unix_s = time.time()
         it.kill(1)
         wait_for("the next step", lambda: len(times(it)) > step)
-        it.goes_on()
+        it.wait_recovered()
         steps = [
             r
             for r in read(it.home.journal)

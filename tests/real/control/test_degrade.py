@@ -40,7 +40,7 @@ def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(crash
         it.hold()
         it.kill(2)
         it.release()
-        it.stands()
+        it.wait_stalled()
         it.do(runbook="recover-rank")
         assert shares(it)[-1] == [5, 2, 5]
         gridctl(*command, "--restore", *YES)

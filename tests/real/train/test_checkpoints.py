@@ -105,7 +105,7 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
         wait_resumed(it, checkpoint.step)
         name = f"whole-{checkpoint.step}-0"
         assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
-        assert (taken(it).world_size, it.told().state) == (world, "training")
+        assert (taken(it).world_size, it.job_view().state) == (world, "training")
 
 
 @pytest.mark.parametrize("how", ["collapsed", *in_full("nan", "unlike")])
@@ -151,7 +151,7 @@ def test_timed_checkpoints_continue_after_a_swap_and_a_killed_server(fleet: Chec
         assert {checkpoint.series for checkpoint in listed(it)} == {first.series}
         it.release()
         do(it, "advise", "--mtti", "1h", "--stall", "6s", "--restart", "0s", "--apply", *YES)
-        wait_for("it is applied", lambda: 170 < it.told().checkpointing.schedule.every_s < 240)
+        wait_for("it is applied", lambda: 170 < it.job_view().checkpointing.schedule.every_s < 240)
         do(it, "stop", *YES)
         do(it, "pin", "--remove", *YES, name=pinned)
         do(it, "gc", "--keep", "1", *YES)
@@ -169,7 +169,7 @@ def test_a_hung_checkpoint_server_stalls_training_once_and_is_reported(fleet: Ch
         try:
             wait_for(
                 "some are missed",
-                lambda: (checkpoint := it.told().ranks[0].protection.saving) and checkpoint.missed > 2,
+                lambda: (checkpoint := it.job_view().ranks[0].protection.saving) and checkpoint.missed > 2,
             )
             shown = gridctl(it.home.state, "jobs", it.run.name).stdout
             assert "training waited" in shown
@@ -198,7 +198,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         assert {r.data["state"] for r in read(it.home.journal) if r.data.get("what") == "key-release"} == {
             "refused"
         }
-        assert it.told().state == "resuming"
+        assert it.job_view().state == "resuming"
 
 
 def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet: CheckpointFleet) -> None:
@@ -212,7 +212,7 @@ def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet
         requeue(it)
         assert "NOT bit-identical" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
         wait_resumed(it, early.step)
-        assert (taken(it).step < late.step, it.told().checkpointing.schedule.keep) == (True, 100)
+        assert (taken(it).step < late.step, it.job_view().checkpointing.schedule.keep) == (True, 100)
         requeue(it)
         do(it, "restore", *YES, name=late.id)
         assert [checkpoint.abandoned for checkpoint in listed(it)] == [its.epoch == 1 for its in listed(it)]

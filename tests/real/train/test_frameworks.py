@@ -119,7 +119,7 @@ def test_the_job_rolls_back_to_a_snapshot(fleet, row):
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(4))
         it.strike(1, phase=1)
-        it.stands()
+        it.wait_stalled()
         assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
         it.assert_identical(repeats=True)
 

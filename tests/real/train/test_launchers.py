@@ -43,7 +43,7 @@ def launch(
 
 def recover(it: Drill, rank: int, **request_fields: object) -> None:
     kill_rank(it, rank)
-    it.stands()
+    it.wait_stalled()
     plan = it.do(runbook="recover-rank", **request_fields)
     assert plan.bit_identical != ("shrink" in request_fields), str(plan.blockers)
 
@@ -58,7 +58,7 @@ def test_c10d_with_restarts_keeps_siblings_and_its_rendezvous_host(fleet: Launch
         assert it.do(node="n2").bit_identical
         # Now no rank is left that a launcher has started, and n1 has none at all.
         kill_rank(it, 0)
-        it.stands()
+        it.wait_stalled()
         assert "Keep n1 up" in " ".join(it.do(node="n1").notes)
         with pytest.raises(Refused) as refused:
             it.client.plan(Request(runbook="reset", node="n1", who="ann", waiver="a test"))
@@ -88,7 +88,7 @@ def test_a_kill_a_swap_and_a_standby(fleet: LaunchedFleet, name: str) -> None:
         it.park(4)
         it.do(runbook="standby-add", rank=1)
         kill_rank(it, 1)
-        it.goes_on(epoch=3)
+        it.wait_recovered(epoch=3)
         ends_well(it)
 
 
@@ -119,7 +119,7 @@ def test_a_node_dies_with_its_launcher(fleet: LaunchedFleet) -> None:
         it.hold()
         power_off(it, 3)
         it.release()
-        it.stands()
+        it.wait_stalled()
         it.do(node="n3")
         ends_well(it)
 

@@ -83,7 +83,7 @@ def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
         if kind not in REPLICATED:
             gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
         it.strike(1, more=EVERY + 2)
-        it.stands()
+        it.wait_stalled()
         plan = it.do(runbook="recover-rank")
         assert chosen(plan) == ["replica" if kind in REPLICATED else "memory"]
         assert it.finish() == plan.cost.steps_lost <= EVERY
@@ -93,7 +93,7 @@ def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFlee
     with drill(crashing, Job("fsdp-eval", script="parallel.py"), "late:0") as it:
         it.do(runbook="standby-add", rank=0)
         it.strike(0)
-        assert (it.goes_on().cost.steps_lost, it.finish()) == (0, 0)
+        assert (it.wait_recovered().cost.steps_lost, it.finish()) == (0, 0)
 
 
 @kinds()
@@ -102,7 +102,7 @@ def test_standby(crashing: CrashFleet, kind: str, cell: Record) -> None:
     with drill(crashing, job_of(kind), "late:0") as it:
         it.do(runbook="standby-add", rank=0)
         it.strike(0)
-        plan = it.goes_on()
+        plan = it.wait_recovered()
         assert (chosen(plan), plan.cost.steps_lost, it.finish()) == (["standby"], 0, 0)
 
 

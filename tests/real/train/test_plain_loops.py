@@ -55,7 +55,7 @@ def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(2))
         it.strike(1, "tail")
-        it.stands()
+        it.wait_stalled()
         with pytest.raises(Refused, match="running_mean is rank-local and changed after the vote"):
             it.plan(runbook="recover-rank", source="replica")
         plan = it.do(runbook="recover-rank")
@@ -69,7 +69,7 @@ def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, kille
         it.spare()
         if killed:
             it.strike(1)
-            it.stands()
+            it.wait_stalled()
         turned_back = it.apply(it.plan(node="n2"))
         assert (turned_back.state, "gives a different batch" in turned_back.text) == ("aborted", True)
         it.replace_spares(1)

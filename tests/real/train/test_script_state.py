@@ -71,7 +71,7 @@ def test_the_findings_hold_while_the_job_is_stalled(crashing: CrashFleet, kind: 
     with drill(crashing, job_of(kind), "late:1") as it:
         wait_for("the second epoch", lambda: it.step(1) > MID_EPOCH)
         it.strike(1)
-        it.stands()
+        it.wait_stalled()
         plan = it.plan(node="n2")
         assert [b.code for b in plan.blockers] == (["unregistered-control"] if kind == "counter" else [])
         if kind == "logged":

@@ -38,7 +38,7 @@ def stored(it: Drill) -> None:
         moments = [name.partition("-")[2] for name in names]
         return any(moments.count(item) == 2 * it.job.world for item in moments)
 
-    series = wait_for("it takes snapshots", lambda: (job := it.told()) and job.replication).series
+    series = wait_for("it takes snapshots", lambda: (job := it.job_view()) and job.replication).series
     wait_for("snapshots are stored", poll)
 
 
@@ -47,7 +47,7 @@ def stored(it: Drill) -> None:
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:
         it.strike(1)
-        it.stands()
+        it.wait_stalled()
         plan = it.do(runbook="recover-rank")
         assert (chosen(plan), plan.moves[0].source.node) == (["replica"], "n4")
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
@@ -59,16 +59,16 @@ def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment
     with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:
         gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
         it.strike(0, more=EVERY + 2)
-        it.stands()
+        it.wait_stalled()
         crashing.agents["n1"].end(signal.SIGKILL)
         first = planned(it, "node", "n1", "--assume-dead")
         assert it.apply(first).state == "done"
         it.home.policy_file.write_text(f"auto = true\nauto_steps_lost_max = {EVERY}\n")
-        it.told()  # a view makes the controller read its files
+        it.job_view()  # a view makes the controller read its files
         it.hold(EVERY + 2)
         it.kill(2)
         it.release()
-        second = it.goes_on(epoch=2)
+        second = it.wait_recovered(epoch=2)
         assert chosen(first) == chosen(second) == ["memory"]
         assert max(first.cost.steps_lost, second.cost.steps_lost) <= EVERY
         assert it.finish() == first.cost.steps_lost + second.cost.steps_lost
@@ -91,7 +91,7 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         it.hold()
         it.kill(1, 2)
         it.release()
-        it.stands()
+        it.wait_stalled()
         for folder in crashing.root.glob("n[23]/gridagent-*/*"):
             shutil.rmtree(folder)
         for path in crashing.root.glob("n2/snapshots/*/1-*.snapshot"):
@@ -123,10 +123,10 @@ def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: Cras
         gridctl(it.home.state, "recover", "apply", plan.id, *YES)
         back = next(step for step in plan.steps if step.name == "join").calls[0].args["back_to"]["step"]
         it.do(runbook="replicate", cadence=EVERYWHERE)
-        assert wait_for("it is reported", lambda: (job := it.told()) and job.replication).rewinds == [
+        assert wait_for("it is reported", lambda: (job := it.job_view()) and job.replication).rewinds == [
             [0, back]
         ]
-        disk = next(crashing.root.glob(f"n2/snapshots/{it.told().replication.series}"))
+        disk = next(crashing.root.glob(f"n2/snapshots/{it.job_view().replication.series}"))
         wait_for(
             "a file is in the folder's place",
             lambda: shutil.rmtree(disk, True) or disk.touch() or disk.is_file(),
@@ -147,14 +147,14 @@ def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
 ) -> None:
     with drill(crashing, job, f"late:{rank}", spares=0) as it:
         step = it.strike(rank)
-        it.stands()
+        it.wait_stalled()
         with pytest.raises(Refused) as refused:
             it.plan(runbook="recover-rank")
         assert any("--shrink" in blocker.text for blocker in refused.value.blockers)
         assert not it.do(runbook="recover-rank", shrink=True).bit_identical
         with pytest.raises(Refused, match="has shrunk"):
             it.plan(node="n3")
-        assert (told := it.told())
+        assert (told := it.job_view())
         assert (told.state, told.absent) == ("training", [rank])
         trace, control = it.traces()
         for left in it.run.ranks:
@@ -193,7 +193,7 @@ def test_a_recovery_outlives_its_controller_twice(crashing: CrashFleet, runbook:
         stored(it)
         if runbook != ROLLBACK:
             it.strike(1)
-            it.stands()
+            it.wait_stalled()
         plan = it.plan(runbook=runbook, node="n2" * (runbook == "recover-node"))
         health, gate = it.client.health(), Gate(digest=plan.digest, who="ann", reason="drill", yes=True)
         journal, run = records(Tail(it.home.journal, health["journal_seq"])), it.client.apply(plan.id, gate)

@@ -49,7 +49,7 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: 
     with drill(crashing, job, f"{moment}:0") as it:
         it.do(runbook="standby-add", rank=0)
         it.strike(0)
-        plan = it.goes_on()
+        plan = it.wait_recovered()
         assert [source.name for source in plan.sources if source.chosen] == ["standby"]
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
@@ -62,7 +62,7 @@ def test_the_nodes_of_a_takeover_are_connected_in_advance(crashing: CrashFleet) 
         pairs = [("n1", "n3"), (spare, "n3"), ("n3", spare)]
         wait_for("they connect", lambda: all(connections(agents[one], agents[other]) for one, other in pairs))
         it.strike(1)
-        plan = it.goes_on()
+        plan = it.wait_recovered()
         assert [call.node for step in plan.steps if step.name == "open" for call in step.calls] == ["n3"]
         assert it.finish() == 0
 
@@ -75,7 +75,7 @@ def test_a_standby_survives_another_swap_and_replaces_a_lost_node(crashing: Cras
         crashing.agents["n2"].end(signal.SIGKILL)
         it.kill(1)
         it.release()
-        assert it.goes_on(epoch=2).assume_dead
+        assert it.wait_recovered(epoch=2).assume_dead
         assert it.finish() == 0
 
 
@@ -112,7 +112,7 @@ def test_a_frozen_standby_is_dropped(crashing: CrashFleet) -> None:
         it.hold()
         it.kill(1)
         it.release()
-        assert [source.name for source in it.goes_on().sources if source.chosen] == ["replica"]
+        assert [source.name for source in it.wait_recovered().sources if source.chosen] == ["replica"]
         assert it.finish() == 0
         assert "rank 1 lost its hot standby" in it.run.logs()
 
@@ -134,7 +134,7 @@ def test_an_unresponsive_agent_of_a_survivor_only_delays_the_takeover(crashing: 
             wait_for("no plan can be made", refused)
         finally:
             coordinator.send_signal(signal.SIGCONT)
-        it.goes_on()
+        it.wait_recovered()
         assert it.finish() == 0
 
 
@@ -150,7 +150,7 @@ def test_a_standby_also_tracks_state_outside_any_state_dict(crashing: CrashFleet
         it.run.pace(0.02)
         it.release()
         it.bury(1)
-        it.goes_on()
+        it.wait_recovered()
         assert it.finish() == 0
 
 
@@ -160,9 +160,9 @@ def test_a_freeze_blocks_a_takeover(crashing: CrashFleet) -> None:
         gridctl(it.home.state, "freeze", it.run.name, *YES)
         it.strike(1)
         wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
-        it.stands()
+        it.wait_stalled()
         gridctl(it.home.state, "thaw", it.run.name, *YES)
-        it.goes_on()
+        it.wait_recovered()
         assert it.finish() == 0
 
 
@@ -181,7 +181,7 @@ def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: C
         wait_for("it copies", copies)
         it.kill(1)
         it.run.pace(0.02)
-        it.goes_on()
+        it.wait_recovered()
         assert it.finish() == 0
 
 
@@ -202,7 +202,7 @@ def test_a_second_death_before_the_cutover_keeps_the_first_standby_usable(
         it.hold()
         it.kill(1)
         it.release()
-        it.stands()
+        it.wait_stalled()
         it.run.ranks[3].process.send_signal(signal.SIGSTOP)
         gridctl(it.home.state, "thaw", it.run.name, *YES)
         wait_for("the standby joins", lambda: ".join" in standbys[0].agent.client().status().running_op)

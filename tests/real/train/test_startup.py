@@ -36,7 +36,7 @@ def test_rank_0_moves_twice_and_a_rank_whose_node_is_gone_is_recovered(crashing:
         crashing.agents["n2"].end(signal.SIGKILL)
         it.kill(1)
         it.release()
-        it.stands()
+        it.wait_stalled()
         it.do(node="n2", assume_dead=True)
         assert received(it, 1, 3) == received(it, 1, 0)
         assert checkpoint_files(it) == files

@@ -29,7 +29,7 @@ def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: i
     with drill(crashing, FOUR, f"{share:.4f}:{rank}") as it:
         it.run.pace(0.0)
         it.strike(rank, more=6)
-        it.stands()
+        it.wait_stalled()
         it.run.pace(0.02)
         plan = it.do(runbook="recover-rank")
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
@@ -45,13 +45,13 @@ def test_a_death_in_the_middle_of_a_message_does_not_hang_the_peer(how: str) -> 
 def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, "start:0", "start:2", spares=3) as it:
         it.strike(0, 2)
-        it.stands()
+        it.wait_stalled()
         chair = it.do(runbook="recover-rank").chair
         assert chair is not None
         it.hold()
         it.kill(chair.rank)
         it.release()
-        it.stands()
+        it.wait_stalled()
         it.do(runbook="recover-rank")
         assert it.finish() == 0
 
@@ -67,7 +67,7 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
     job = Job("ddp", world=4, env=(("GRIDAGENT_DAMAGE", f"hold:{party}"),))
     with drill(crashing, job, "late:1") as it:
         it.strike(1)
-        it.stands()
+        it.wait_stalled()
         plan = it.plan(runbook="recover-rank")
         run = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
         victim = it.run.left[0] if party.startswith("target") else it.run.ranks[3]
@@ -83,7 +83,7 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
             return
         it.run.job = FOUR  # new spares have no injected pause
         it.replace_spares(len(it.dead))
-        it.stands()
+        it.wait_stalled()
         it.do(runbook="recover-rank")
         assert it.finish() == 0
 
@@ -96,14 +96,14 @@ def test_a_frozen_process_is_fenced_and_its_rank_stays_on_the_node(crashing: Cra
         it.release()
         assert it.apply(fence_plan(it, "n2")).state == "done"
         it.bury(1)
-        it.stands()
+        it.wait_stalled()
         assert it.do(runbook="recover-rank").moves[0].target.node == "n2"
         assert it.finish() == 0
 
 
 def test_ranks_whose_connections_broke_need_no_spare(crashing: CrashFleet) -> None:
     with drill(crashing, Job("fsdp", ("fault=drop:backward:9:1",)), spares=0) as it:
-        it.stands()
+        it.wait_stalled()
         assert not it.do(runbook="recover-rank").moves
         assert it.finish() == 0
 

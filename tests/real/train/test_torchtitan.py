@@ -134,7 +134,7 @@ def test_the_job_rolls_back_to_a_snapshot(fleet, titan, supports, moment, phase)
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(4))
         it.strike(1, moment, phase)
-        it.stands()
+        it.wait_stalled()
         it.do(runbook="recover-rank", source="memory")
 
 
@@ -158,7 +158,7 @@ def test_other_parallelisms_lose_a_rank_in_both_ways(fleet, titan, degree):
         it.spare(node=4)
         it.do(runbook="standby-add", rank=0)
         it.strike(0)
-        it.goes_on(epoch=2)
+        it.wait_recovered(epoch=2)
 
 
 def test_saving_in_the_background_warns_and_trains_on(fleet, titan):

@@ -27,7 +27,7 @@ def taken(it: Drill, *tiers: str, more: int = 12, every: int = 10) -> Checkpoint
     """Pause the job after its next checkpoint, and return that checkpoint once these tiers have it."""
     step = it.hold(more)
     step = step if step % every else it.hold(1)
-    wanted = (it.told().epoch, step - step % every)
+    wanted = (it.job_view().epoch, step - step % every)
 
     def poll() -> Checkpoint | None:
         return next(
@@ -42,11 +42,11 @@ def requeue(it: Drill, *options: str, first: int = 1, world: int = 0) -> None:
     old = it.run
     for process in old.processes():
         process.kill()
-    wait_for("all are lost", lambda: {rank.state for rank in it.told().ranks} <= {"lost", "unknown"})
+    wait_for("all are lost", lambda: {rank.state for rank in it.job_view().ranks} <= {"lost", "unknown"})
     job = replace(old.job, world=world or old.job.world, options=("--resume", *options))
     it.run = it.fleet.start(job, hold=0, name=old.name, first=first)
     it.run.pace(0.02)
-    wait_for("they wait", lambda: it.run.alive() and it.told().state in ("resuming", "training"))
+    wait_for("they wait", lambda: it.run.alive() and it.job_view().state in ("resuming", "training"))
 
 
 def wait_resumed(it: Drill, step: int) -> None:

@@ -3,7 +3,7 @@
 with drill(crashing, Job("fsdp"), "late:1") as it:     # rank 1 will kill itself in its backward pass
     it.do(runbook="standby-add", rank=1)
     it.strike(1)
-    it.goes_on()
+    it.wait_recovered()
     assert it.finish() == 0                            # steps done twice; every loss and digest is compared
 """
 
@@ -55,7 +55,7 @@ class Drill:
         for _ in range(count):
             self.park()
 
-    def told(self) -> model.Job | None:
+    def job_view(self) -> model.Job | None:
         """Return the controller's view of the job."""
         return next(
             (item for item in self.client.view("jobs", model.Job) if item.name == self.run.name), None
@@ -78,7 +78,7 @@ class Drill:
         assert found.state == "done", found.text
         return plan
 
-    def goes_on(self, epoch: int = 1) -> Plan:
+    def wait_recovered(self, epoch: int = 1) -> Plan:
         """Wait until an automatic run has brought the job to that generation; return its plan."""
 
         def poll() -> OperatorRun | None:
@@ -149,11 +149,11 @@ class Drill:
             self.dead.append(self.run.ranks.pop(rank))
             assert self.dead[-1].process.wait(DEADLINE_S) == -signal.SIGKILL
 
-    def stands(self) -> None:
+    def wait_stalled(self) -> None:
         """Wait until the controller reports all surviving ranks as stalled."""
 
         def poll() -> bool:
-            job = self.told()
+            job = self.job_view()
             standing = [rank.rank for rank in job.ranks if rank.state == "standing"] if job else []
             return bool(job and job.state == "standing" and standing == sorted(self.run.ranks))
 

@@ -53,17 +53,19 @@ def main(who: str, pid: int) -> None:
         with drill(fleet, Job("ddp", world=4)) as it:
             if who == "standby":
                 it.do(runbook="standby-add", rank=1)
-            wait_for("the controller knows the job", lambda: (job := it.told()) and job.state == "training")
+            wait_for(
+                "the controller knows the job", lambda: (job := it.job_view()) and job.state == "training"
+            )
             ip("link set far down", inside=inside)
             try:
                 old = it.run.ranks.pop(1)
                 it.run.left.append(old)
                 it.dead.append(old)
                 if who == "standby":
-                    it.goes_on()
+                    it.wait_recovered()
                 else:
                     assert it.apply(fence_plan(it, "n2")).state == "done"
-                    it.stands()
+                    it.wait_stalled()
                     it.do(runbook="recover-node", node="n2", assume_dead=True)
             finally:
                 ip("link set far up", inside=inside)

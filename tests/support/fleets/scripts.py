@@ -150,7 +150,7 @@ class ScriptDrill(Drill):
     def recover(self, rank: int, moment: str = "step", phase: int = 3, node: int = 0) -> Plan:
         self.spare(node)
         self.strike(rank, moment, phase)
-        self.stands()
+        self.wait_stalled()
         plan = self.do(runbook="recover-rank")
         assert (plan.cost.steps_lost, plan.bit_identical) == (0, True), (plan.blockers, plan.unverified)
         return plan
@@ -159,7 +159,7 @@ class ScriptDrill(Drill):
         self.spare()
         self.do(runbook="standby-add", rank=rank)
         self.strike(rank, moment, phase)
-        assert [source.name for source in self.goes_on().sources if source.chosen] == ["standby"]
+        assert [source.name for source in self.wait_recovered().sources if source.chosen] == ["standby"]
 
     def restore(self) -> None:
         """Take a checkpoint, verify it, kill all ranks, and go on from it in a new folder."""
@@ -178,9 +178,11 @@ class ScriptDrill(Drill):
         )
         assert [trial["outcome"] for trial in data(home, "checkpoint", "verify", name)] == ["verified"]
         self.kill(*list(self.run.ranks))
-        wait_for("all are lost", lambda: {rank.state for rank in self.told().ranks} <= {"lost", "unknown"})
+        wait_for(
+            "all are lost", lambda: {rank.state for rank in self.job_view().ranks} <= {"lost", "unknown"}
+        )
         self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=10**6)
-        wait_for("they wait", lambda: self.run.alive() and self.told().state == "resuming")
+        wait_for("they wait", lambda: self.run.alive() and self.job_view().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
         expected = ("changed since the checkpoint was taken: arguments", "no loss was probed")
         notes = [note for note in trial["notes"] if not note.startswith(expected)]
