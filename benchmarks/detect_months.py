@@ -18,8 +18,8 @@ from typing import Any
 
 import msgspec
 
+from gridctl.assess.brier_score import Outcome, skills
 from gridctl.assess.rates import tables
-from gridctl.assess.skill import Outcome, skills
 from gridctl.cli.commands.detect import as_row
 from gridctl.detect.node import NodeWatch
 from gridctl.ports.recording.reader import Job, job_members

@@ -30,7 +30,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from gridagent import identity
-from gridagent.folder import sync_folder
+from gridagent.fsync import sync_folder
 from gridagent.identity import IdentityError, Peer, write_file
 
 _PREFIX = "gridjoin1."

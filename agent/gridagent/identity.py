@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from gridagent.errors import AgentError
-from gridagent.folder import sync_folder
+from gridagent.fsync import sync_folder
 
 ROLES = ("node", "operator", "viewer")
 #: Fleet, node and operator names are DNS-like, so that they are safe in a URI, a path and a terminal.

@@ -28,7 +28,7 @@ from typing import Any
 import msgspec
 
 from gridagent.errors import GridagentError
-from gridagent.folder import make_folder, sync_folder
+from gridagent.fsync import make_folder, sync_folder
 
 GENESIS = "0" * 64
 SEGMENT_BYTES = 16 << 20

@@ -8,8 +8,8 @@ import msgspec
 
 from gridagent.journal import Journal, JournalError, JournalFull, JournalLocked, Record, Tail, read, verify
 from gridctl.assess.checkpoints import Marks
+from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
-from gridctl.assess.record import FleetRecord
 from gridctl.detect.job.dead_ranks import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home

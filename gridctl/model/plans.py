@@ -5,30 +5,13 @@ from typing import Annotated, Any
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
+from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.topology import Ranked
 
 #: An agent's refusal to end a spare that is parked or belongs to another run: this run never held it.
 NOT_TAKEN = "not-taken"
 #: The requester of plans that the controller proposes by itself.
 PROPOSER = "gridctl"
-ROLLBACK = "rollback-to-checkpoint"
-#: Runbooks that start a new generation of a job.
-HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
-#: Runbook -> the command that plans it, and what it does.
-RUNBOOKS = {
-    "hot-swap": ("swap plan {node}", "{job} leaves {node}"),
-    "evacuate-device": ("recover device {node} {gpu}", "{job} leaves gpu:{gpu} of {node}"),
-    "recover-rank": ("recover rank {job}", "{job} resumes from its stalled step"),
-    "recover-node": ("recover node {node}", "{job} leaves {node}"),
-    ROLLBACK: ("recover rollback {job}", "{job} rolls back to a snapshot"),
-    "fence": ("recover fence {node}", "{job} stops waiting for {node}"),
-    "standby-add": ("standby add {job} {rank}", "rank {rank} of {job} gets a standby"),
-    "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
-    "replicate": ("replicate {job} --every {every}", "{job} changes its snapshot settings"),
-    "checkpoint": ("checkpoint start {job}", "{job} changes its checkpoint settings"),
-    "shares": ("degrade shares {job}", "{job} redistributes its micro-batches"),
-    "power-cap": ("degrade power {node}", "GPUs of {node} get a new power limit"),
-}
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

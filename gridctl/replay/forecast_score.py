@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gridagent.wire import StreamRecord
+from gridctl.assess.brier_score import Outcome
+from gridctl.assess.fault_history import Entry, hindcast
 from gridctl.assess.rates import Tables
-from gridctl.assess.record import Entry, hindcast
-from gridctl.assess.skill import Outcome
 from gridctl.model.findings import WatchedNode
 from gridctl.model.truth import Truth
 

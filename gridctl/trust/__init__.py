@@ -8,7 +8,7 @@ from gridagent.identity import (
     peer_of,
     permission_warnings,
 )
-from gridctl.trust.acts import read_acts
+from gridctl.trust.action_log import read_acts
 from gridctl.trust.authority import Authority
 from gridctl.trust.errors import (
     KeyringIsLocked,

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent.checkpoint import keys
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.folder import make_folder
+from gridagent.fsync import make_folder
 from gridagent.identity import NAME, write_file
 from gridagent.wire import Shard, Terms
 from gridctl.errors import Refused

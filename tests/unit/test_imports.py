@@ -94,7 +94,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     foreign = {name for name in new if name.split(".")[0] not in sys.stdlib_module_names}
     allowed = (
         "gridagent.train", "gridagent.wire", "gridagent.framing", "gridagent.names", "gridagent.environment",
-        "gridagent.errors", "gridagent.plural", "gridagent.folder", "gridagent.redact",
+        "gridagent.errors", "gridagent.plural", "gridagent.fsync", "gridagent.redact",
         "gridagent.script", "torch", "msgspec", "cryptography",
         "gridagent.launcher.detect", "gridagent.launcher.notices",
     )  # fmt: skip

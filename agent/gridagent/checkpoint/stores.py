@@ -22,7 +22,7 @@ import msgspec
 
 from gridagent import identity
 from gridagent.checkpoint.keys import Bytes
-from gridagent.folder import sync_folder
+from gridagent.fsync import sync_folder
 from gridagent.wire import Holder, Refusal
 
 _NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"

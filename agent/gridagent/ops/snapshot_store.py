@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from gridagent.errors import OpFailed
-from gridagent.folder import sync_folder
+from gridagent.fsync import sync_folder
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
 from gridagent.wire import Snapshot

@@ -9,7 +9,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.outputs import OUTPUTS, Protected
+from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError
 

@@ -28,7 +28,7 @@ from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
-from gridagent.train.outputs import OUTPUTS, Protected
+from gridagent.train.output_guard import OUTPUTS, Protected
 
 _WARM_TIMEOUT_S = 600.0
 _SETTLE_S = 2.0

@@ -39,7 +39,7 @@ from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.outputs import OUTPUTS, Protected
+from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import build_hello, describe
 from gridagent.train.runtime import Runtime

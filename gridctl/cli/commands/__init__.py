@@ -1,1 +1,1 @@
-"""The commands, one module per group; `gridctl.cli.app` lists them."""
+"""The commands, one module per group; registry.py lists them."""

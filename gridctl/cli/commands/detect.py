@@ -41,7 +41,7 @@ def score(
     output: Output = Format.table,
 ) -> None:
     """Replay recordings and compare findings with ground truth."""
-    from gridctl.assess.skill import skills
+    from gridctl.assess.brier_score import skills
     from gridctl.replay.score import total
 
     results = [_score_recording(file) for file in files]

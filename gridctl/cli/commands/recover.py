@@ -10,7 +10,8 @@ from gridctl.cli.commands import swap
 from gridctl.cli.commands.swap import AssumeDead, JobOption, To, propose
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output
-from gridctl.model.plans import ROLLBACK, Request
+from gridctl.model.plans import Request
+from gridctl.model.runbooks import ROLLBACK
 
 app = typer.Typer(
     no_args_is_help=True,

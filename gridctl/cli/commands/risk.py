@@ -141,9 +141,9 @@ def _format_probabilities(found: Any) -> str:
 def _skills(console: Console) -> list[Any]:
     """Score the forecasts from the journal in this process: a year's takes too long for the controller."""
     from gridagent.journal import read as records
+    from gridctl.assess.brier_score import skills
+    from gridctl.assess.fault_history import Entry, hindcast
     from gridctl.assess.rates import tables
-    from gridctl.assess.record import Entry, hindcast
-    from gridctl.assess.skill import skills
     from gridctl.model.fleet import Node
 
     folder = console.home.journal

@@ -26,7 +26,7 @@ from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.trust.acts import ActionKind
+    from gridctl.trust.action_log import ActionKind
 
 ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
 
@@ -247,7 +247,7 @@ def _record_action(
     home: Home, what: "ActionKind", target: str, by: str = "", reason: str = "", serials: Sequence[str] = ()
 ) -> None:
     """Record an action in the trust directory, from which the controller copies it to the journal."""
-    from gridctl.trust.acts import TrustAction, note
+    from gridctl.trust.action_log import TrustAction, note
 
     act = TrustAction(
         what=what,

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridctl.cli.commands.recordings import open_player
 from gridctl.cli.confirm import who
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.output import on_terminal, print_notice
+from gridctl.cli.recordings import open_player
 from gridctl.control import ensure
 from gridctl.errors import UsageError
 from gridctl.home import Home

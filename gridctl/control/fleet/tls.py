@@ -21,7 +21,7 @@ from gridctl.trust import (
     peer_of,
     read_acts,
 )
-from gridctl.trust.acts import FILE as ACTS_FILE
+from gridctl.trust.action_log import FILE as ACTS_FILE
 
 RENEW_CHECK_S = 3600.0
 

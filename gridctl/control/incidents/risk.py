@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import NodeStatus
-from gridctl.assess.caps import DAY_S, HandoverRecord, exceeded_limits
 from gridctl.assess.decide import Case, Choice
 from gridctl.assess.forecast import Forecast, NodeHistory, forecast
+from gridctl.assess.handover_limits import DAY_S, HandoverRecord, exceeded_limits
 from gridctl.assess.outlook import NodeRisk, outlook
 from gridctl.assess.rates import Base, base_of
 from gridctl.assess.risk import Known, indices, weights

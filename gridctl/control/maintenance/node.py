@@ -108,7 +108,7 @@ class NodeMaintenance:
                 try:
                     in_fleet = self._name in self._fleet.nodes
                     following = (
-                        await phases[phase]() if in_fleet else ("left", "it is not in the fleet any more")
+                        await phases[phase]() if in_fleet else ("left", "it is no longer in the fleet")
                     )
                 except GridctlError as error:
                     if not (instead := self._phase_after_timeout(phase, error)):

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.plural import plural
-from gridctl.assess.caps import DAY_S
+from gridctl.assess.handover_limits import DAY_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.operations import operate_with_lease

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridctl.assess.caps import HOUR_S
+from gridctl.assess.handover_limits import HOUR_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import Refused
@@ -19,7 +19,7 @@ from gridctl.model.plans import Gate
 from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook import maintenance
 from gridctl.runbook.maintenance import FleetView
-from gridctl.runbook.quarantine import hardware_of, not_replaced
+from gridctl.runbook.serials import hardware_of, not_replaced
 
 
 class MaintenancePlans:

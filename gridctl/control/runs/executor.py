@@ -14,6 +14,7 @@ from gridctl.errors import Refused
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
+from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (
     Arm,
     Deadline,
@@ -34,7 +35,6 @@ from gridctl.runbook.engine.events import (
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, resolve
 from gridctl.runbook.engine.watch import RankReport, describe_pending
-from gridctl.runbook.registry import CHECKS
 
 RETRY_S = 0.5
 #: Added to a call's deadline, so that the agent's own deadline fires before its silence fails the call.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from gridctl.assess.caps import DAY_S
+from gridctl.assess.handover_limits import DAY_S
 from gridctl.assess.spares import Candidate
 from gridctl.assess.topology import pairs, places
 from gridctl.control.fleet.state import FleetState
@@ -17,7 +17,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.hostlist import expand
 from gridctl.model.topology import Latency, Place
 from gridctl.ports.agents import AgentError
-from gridctl.runbook import quarantine
+from gridctl.runbook import serials
 from gridctl.runbook.swap.spares import candidate
 
 _PROBES, _CONCURRENT_MAX = 5, 64
@@ -32,7 +32,7 @@ def node_places(fleet: FleetState) -> list[Place]:
     switch_by_node = {name: node.switches[0] for name, node in slurm.nodes.items() if node.switches}
     switch_by_node |= {name: switch.name for switch in config.switch for name in expand(switch.nodes)}
     samples = {node.name: fleet.devices.samples_for(node.name) for node in nodes}
-    renamed = quarantine.renamed(fleet.state.maintenance.cases.values(), fleet.nodes)
+    renamed = serials.renamed(fleet.state.maintenance.cases.values(), fleet.nodes)
     return [
         replace(place, barred=renamed.get(place.node) or slurm.why_barred(place.node, now_unix_s))
         for place in places(nodes, samples, switch_by_node, config.switch, config.zone)

@@ -23,7 +23,8 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
-from gridctl.model.plans import HANDOVER_RUNBOOKS, RUNBOOKS, Move, Plan, Request
+from gridctl.model.plans import Move, Plan, Request
+from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby

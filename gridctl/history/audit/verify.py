@@ -7,7 +7,7 @@ import msgspec
 
 from gridagent.journal import GENESIS, Verification, read, verify
 from gridagent.plural import plural
-from gridctl.history.audit.copies import first_mismatch
+from gridctl.history.audit.archive_check import first_mismatch
 from gridctl.history.query.reader import History, HistoryError
 from gridctl.history.storage.base import LocalStore
 from gridctl.history.storage.catalog import Catalog, CatalogError

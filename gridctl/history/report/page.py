@@ -6,7 +6,7 @@ from functools import cache
 
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, markup
-from gridctl.history.report.plot import legend, svg
+from gridctl.history.report.svg import legend, svg
 
 
 def write(document: Document) -> str:

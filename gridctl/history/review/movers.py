@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
-from gridctl.assess.record import FleetRecord
 from gridctl.assess.risk import NODE, Known, Part, indices, weights
 from gridctl.history.review.facts import Mover
 

@@ -267,7 +267,9 @@ def settled(context: Context, *, final: bool) -> Problem | None:
         if any(_is_training(rank, plan.epoch_to) for rank in survivors):
             return Problem("committed", "the survivors are training in the new generation: cutover committed")
         if all(_is_training(rank, plan.epoch_from) for rank in sources):
-            return Problem("cut-aborted", "the old members are still in the old generation: cutover aborted")
+            return Problem(
+                "cut-aborted", "the old members are still training in the old generation: cutover aborted"
+            )
         if plan.standing and all(rank and rank.state == "standing" for rank in survivors):
             return Problem("cut-aborted", "the other ranks are still stalled: cutover aborted")
         if all(_status(context, m.node) for m in plan.members) and not any(

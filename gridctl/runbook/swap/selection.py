@@ -9,8 +9,9 @@ from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, join_names, ranks_of
-from gridctl.model.plans import ROLLBACK, Move, Request
+from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
+from gridctl.model.runbooks import ROLLBACK
 from gridctl.model.topology import Ranked
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight

@@ -12,7 +12,8 @@ from gridagent.plural import plural
 from gridagent.wire import TIERS, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank, Spare
-from gridctl.model.plans import ROLLBACK, Request, Source
+from gridctl.model.plans import Request, Source
+from gridctl.model.runbooks import ROLLBACK
 
 LIVE = ("standby", "replica")
 _STEPS_NAMED = 8

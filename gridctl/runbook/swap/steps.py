@@ -22,8 +22,9 @@ from gridagent.wire import (
     plain,
 )
 from gridctl.model.fleet import Node
-from gridctl.model.plans import NOT_TAKEN, ROLLBACK, Call, Move, Step
+from gridctl.model.plans import NOT_TAKEN, Call, Move, Step
 from gridctl.model.policy import Policy
+from gridctl.model.runbooks import ROLLBACK
 from gridctl.runbook import checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session
 from gridctl.runbook.engine.references import RankOverrides, launch_reference, result_reference

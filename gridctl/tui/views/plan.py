@@ -78,7 +78,7 @@ def _steps(plan: Plan, width: int) -> Iterator[str]:
         yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), width)
         yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", width)
         if step.commits:
-            text = "POINT OF NO RETURN: abort before this step; after it, only roll back"
+            text = "POINT OF NO RETURN: the run can be aborted only before this step"
             yield from hanging(" " * 17, text, width)
 
 

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 from textual.binding import Binding, BindingType
 
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.plans import ROLLBACK, RUNBOOKS, Plan, Request
+from gridctl.model.plans import Plan, Request
+from gridctl.model.runbooks import ROLLBACK, RUNBOOKS
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import PageView

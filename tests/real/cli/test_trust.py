@@ -19,7 +19,7 @@ from gridagent.enrolment import JoinToken
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.trust import Authority, own_identity
-from gridctl.trust.acts import FILE, read_acts
+from gridctl.trust.action_log import FILE, read_acts
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal, data, gridctl
 

@@ -8,7 +8,8 @@ import pytest
 from gridagent.journal import Tail
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
-from gridctl.model.plans import ROLLBACK, Gate, Plan
+from gridctl.model.plans import Gate, Plan
+from gridctl.model.runbooks import ROLLBACK
 from support.fleets import agents
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet

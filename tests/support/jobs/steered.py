@@ -20,7 +20,7 @@ from gridagent.train.auto import run_script
 from gridagent.train.frameworks.run import wrap
 from gridagent.train.handover import driver
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.between import CollectiveLog
+from gridagent.train.step.between_steps import CollectiveLog
 
 FOLDER = Path(sys.argv[1])
 #: Enough for the watch that follows a cutover.

@@ -21,6 +21,7 @@ from gridagent.wire import (
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Call, Plan, Request
 from gridctl.model.policy import Policy
+from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (
     Arm,
     Deadline,
@@ -39,7 +40,6 @@ from gridctl.runbook.engine.events import (
 )
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.progress import Progress, fold
-from gridctl.runbook.registry import CHECKS
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 

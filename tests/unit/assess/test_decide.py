@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.assess.caps import HandoverRecord, exceeded_limits, fleet_limit
+from gridctl.assess.brier_score import Outcome, skills
 from gridctl.assess.decide import AUTOMATIC, LADDER, LEAVING, Case, Choice, decide
+from gridctl.assess.fault_history import DAY_S, Entry, FleetRecord, hindcast
 from gridctl.assess.forecast import NodeHistory, forecast
-from gridctl.assess.record import DAY_S, Entry, FleetRecord, hindcast
-from gridctl.assess.skill import Outcome, skills
+from gridctl.assess.handover_limits import HandoverRecord, exceeded_limits, fleet_limit
 from gridctl.model.findings import Finding
 from gridctl.model.policy import Caps
 from support.samples.findings import BASE, FINDINGS, HISTORIES, KNOWN, finding

@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 
 from gridagent.wire import Blocker
 from gridctl.model.runs import ENDS
+from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.events import Halted, OpEnded, RollbackRequested, Started
 from gridctl.runbook.engine.machine import RunState, advance
-from gridctl.runbook.registry import CHECKS
 from support.samples.runbook_world import FakeFleet, fleet, plan_for, rank, spare
 
 PLAN = plan_for(fleet())

@@ -22,7 +22,7 @@ from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool
 from gridctl.runbook.maintenance_window import window
-from gridctl.runbook.quarantine import not_replaced, renamed
+from gridctl.runbook.serials import not_replaced, renamed
 from gridctl.runbook.slurm.drains import SlurmView, reason_of
 from support.samples.runbook_world import NOW, fleet
 

@@ -9,8 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.frameworks import notices
-from gridagent.train.frameworks.objects import ObjectState
+from gridagent.train.frameworks import support
+from gridagent.train.frameworks.object_state import ObjectState
 from gridagent.train.state.inventory import StateError, digests, tree_entries
 from gridagent.train.state.packing import pack, unpack
 
@@ -76,11 +76,11 @@ def test_other_callbacks_are_refused():
 
 
 def test_an_untested_version_and_a_missing_private_name_are_reported(monkeypatch):
-    monkeypatch.setitem(notices.TESTED, "torch", (".".join(torch.__version__.split(".")[:2]),))
-    assert notices.untested("torch", needs=[(torch, "nn")]) == ""
-    assert "has no _gone" in notices.untested("torch", needs=[(torch, "nn _gone")])
+    monkeypatch.setitem(support.TESTED, "torch", (".".join(torch.__version__.split(".")[:2]),))
+    assert support.untested("torch", needs=[(torch, "nn")]) == ""
+    assert "has no _gone" in support.untested("torch", needs=[(torch, "nn _gone")])
     for version, tested in [("0.2.2", True), ("0.2.2.post1", True), ("0.2.1", False), ("0.2.20", False)]:
-        monkeypatch.setattr(notices, "version_of", lambda _package, version=version: version)
-        assert (notices.untested("torchtitan") == "") == tested
-    monkeypatch.setitem(notices.TESTED, "torch", ("1.0",))
-    assert "is not tested with this gridagent; tested: 1.0" in notices.untested("torch")
+        monkeypatch.setattr(support, "version_of", lambda _package, version=version: version)
+        assert (support.untested("torchtitan") == "") == tested
+    monkeypatch.setitem(support.TESTED, "torch", ("1.0",))
+    assert "is not tested with this gridagent; tested: 1.0" in support.untested("torch")

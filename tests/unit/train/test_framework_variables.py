@@ -6,7 +6,7 @@ import types
 import pytest
 from torch.utils.data import DataLoader
 
-from gridagent.train.frameworks.objects import ObjectState
+from gridagent.train.frameworks.object_state import ObjectState
 from gridagent.train.frameworks.variables import Unmoved, Variables
 from gridagent.train.state.packing import pack, unpack
 

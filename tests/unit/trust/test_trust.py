@@ -21,7 +21,7 @@ from gridagent.enrolment import JoinToken
 from gridagent.identity import IdentityError
 from gridctl import trust
 from gridctl.trust import Authority, TokenRefused, TrustError, certificates, tokens
-from gridctl.trust.acts import FILE, TrustAction, note, read_acts
+from gridctl.trust.action_log import FILE, TrustAction, note, read_acts
 from gridctl.trust.authority import _split
 
 DAY_S = 86400.0

@@ -16,11 +16,11 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.train.context import CONTEXT
-from gridagent.train.frameworks.notices import NOTICES
+from gridagent.train.frameworks.support import NOTICES
 
 #: The module that holds a framework's trainer -> its adapter.
 _ADAPTERS = {
-    "transformers.trainer": "trainer",
+    "transformers.trainer": "hf_trainer",
     "lightning.pytorch": "lightning",
     "pytorch_lightning": "lightning",
     "torchtitan": "torchtitan",

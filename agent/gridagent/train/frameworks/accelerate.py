@@ -7,8 +7,8 @@ import torch.distributed as dist
 
 from gridagent.train.data.loaders import LoaderSettings
 from gridagent.train.errors import SessionError
-from gridagent.train.frameworks.notices import NOTICES, untested, version_of
 from gridagent.train.frameworks.run import wrap
+from gridagent.train.frameworks.support import NOTICES, untested, version_of
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.attempt import Attempts

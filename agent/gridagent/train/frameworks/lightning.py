@@ -18,10 +18,10 @@ from torch import nn
 
 from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks.lightning_state import Fetcher, Results
-from gridagent.train.frameworks.notices import NOTICES, untested
-from gridagent.train.frameworks.objects import ObjectState, PlainValues
+from gridagent.train.frameworks.object_state import ObjectState, PlainValues
 from gridagent.train.frameworks.run import Restart, Run, is_warming, session_blocker, warn_on_train, wrap
 from gridagent.train.frameworks.start_hooks import observing
+from gridagent.train.frameworks.support import NOTICES, untested
 
 #: What Lightning and torchmetrics keep on modules for their own use.
 _MODULE_INTERNALS = (

@@ -14,10 +14,10 @@ from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import generators_of
 from gridagent.train.frameworks import start_hooks
-from gridagent.train.frameworks.notices import NOTICES, version_of
-from gridagent.train.frameworks.objects import ObjectState, is_user_defined
+from gridagent.train.frameworks.object_state import ObjectState, is_user_defined
+from gridagent.train.frameworks.support import NOTICES, version_of
 from gridagent.train.frameworks.variables import Unmoved, Variables
-from gridagent.train.outputs import OUTPUTS
+from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.session import Session
 from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.instances import instances

@@ -21,9 +21,9 @@ from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import LoaderWithEpochs
-from gridagent.train.frameworks.notices import NOTICES, untested
-from gridagent.train.frameworks.objects import ObjectState
+from gridagent.train.frameworks.object_state import ObjectState
 from gridagent.train.frameworks.run import Run, is_warming, session_blocker, wrap
+from gridagent.train.frameworks.support import NOTICES, untested
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
 

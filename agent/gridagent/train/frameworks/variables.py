@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
-from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_user_defined, is_user_module
+from gridagent.train.frameworks.object_state import PLAIN, ObjectState, is_user_defined, is_user_module
 from gridagent.train.state.change_detection import ValueDigest, digest_value
 from gridagent.train.step.undo import SMALL_BYTES
 

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from gridagent.folder import sync_folder
+from gridagent.fsync import sync_folder
 
 _SPACE_BYTES = 64 << 10
 

@@ -23,12 +23,12 @@ from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import hold_s, print_notice, requeue
-from gridagent.train.outputs import OUTPUTS
+from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
-from gridagent.train.step.between import CollectiveLog
+from gridagent.train.step.between_steps import CollectiveLog
 from gridagent.train.step.buddy import BuddyExchange
 from gridagent.train.step.ddp import add_exits, can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason

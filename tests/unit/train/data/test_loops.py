@@ -11,7 +11,7 @@ from torch import nn
 
 from gridagent.train import SessionError
 from gridagent.train.data.loops import Loops
-from gridagent.train.outputs import Outputs, Protected
+from gridagent.train.output_guard import Outputs, Protected
 from gridagent.train.state.gradients import GradientWatch
 
 

@@ -17,10 +17,10 @@ from torch import Tensor
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import PreparedLoader
-from gridagent.train.frameworks.notices import NOTICES, untested
-from gridagent.train.frameworks.objects import ObjectState, PlainValues
+from gridagent.train.frameworks.object_state import ObjectState, PlainValues
 from gridagent.train.frameworks.run import Restart, Run, is_warming, session_blocker, warn_on_train, wrap
 from gridagent.train.frameworks.start_hooks import observing
+from gridagent.train.frameworks.support import NOTICES, untested
 
 _PRIVATE = (
     "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"

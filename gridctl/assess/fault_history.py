@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from gridctl.assess.brier_score import Outcome
 from gridctl.assess.forecast import DAY_H, NodeHistory, forecast
 from gridctl.assess.rates import (
     GPUS_PER_NODE,
@@ -22,7 +23,6 @@ from gridctl.assess.rates import (
     Tables,
     base_of,
 )
-from gridctl.assess.skill import Outcome
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
 

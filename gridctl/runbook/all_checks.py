@@ -1,6 +1,6 @@
 """The checks of all runbooks, for the engine."""
 
-from gridctl.model.plans import HANDOVER_RUNBOOKS
+from gridctl.model.runbooks import HANDOVER_RUNBOOKS
 from gridctl.runbook import reset
 from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.machine import Checks
