@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports ci matrix support bench pictures clean
+.PHONY: demo test lint types imports wheels ci matrix support bench pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -18,6 +18,8 @@ FRAMEWORKS := trainer lightning accelerate
 FRAMEWORK := $(filter $(FRAMEWORKS),$(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS))))))
 INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 comma := ,
+# The test tools are installed uncompiled, because few of their modules are ever imported; those are cached on first use.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Without a terminal the swap cannot be confirmed interactively. --yes is safe: it only affects the demo's own fleet.
 demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
@@ -56,6 +58,9 @@ types: .venv/ready
 imports: .venv/ready
 	$(BIN)/lint-imports
 
+wheels: .venv/ready
+	bash .ci/wheels
+
 ci:
 	bash .ci/run
 
@@ -80,7 +85,7 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 # What every other target needs: the demo's packages, the frameworks and the test tools.
 .venv/ready: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing the test tools and frameworks into .venv: the first time takes a few minutes" >&2
-	$(INSTALL) -e '.[demo,nvml,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
+	$(INSTALL) --no-compile -e '.[demo,nvml,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
 	@touch .venv/with-demo $(FRAMEWORKS:%=.venv/with-%) $@
 
 .venv/with-torchtitan: .venv/ready

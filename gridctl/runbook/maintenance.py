@@ -298,7 +298,7 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     if any(v.work in POWERS_OFF and fleet.jobs_on[v.node] for v in maintenance.visits):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"
         if fleet.holds:
-            yield "if that job is still training, the node then joins the spare pool until `gridctl spares release`"
+            yield "if that job is still training, the node is then a spare until `gridctl spares release`"
     if maintenance.terms.deferred:
         yield "nodes that the watchdog defers before the window opens are included: rebooted or quarantined"
     if not maintenance.terms.soak_s:

@@ -146,7 +146,7 @@ class Dispatcher:
         """Return an operation's status once it has ended or `wait_s` has passed. Raises `Refused`."""
         entry = self._log.entries.get(op)
         if entry is None:
-            raise Refused("not-found", f"operation {op!a} not found on this node")
+            raise Refused("not-found", f"operation {op!a} was never accepted on this node")
         task = self._tasks.get(op)
         if task:
             await asyncio.wait([task], timeout=wait_s)

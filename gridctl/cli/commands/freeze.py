@@ -110,7 +110,7 @@ def _send_freeze(
             )
         if scope != FLEET and scope not in {job.name for job in console.controller.view("jobs", Job)}:
             print_notice(
-                f"no job named {scope} is known; the freeze applies to any job that starts with that name"
+                f"no job named {scope} is known; the freeze will apply to a job started under that name"
             )
         return answers, retry_hint
     except Refused:

@@ -19,6 +19,7 @@ if __name__ == "__main__":
         found = compact(HistoryPaths.for_home(home, retention), retention)
     except GridctlError as error:
         sys.exit(f"gridctl: the history was not compacted: {error}")
-    for text in (found.problem, *(f"{path} was damaged and is being rebuilt" for path in found.damaged)):
+    effect = "copies of the journal are rebuilt, telemetry is lost"
+    for text in (found.problem, *(f"{path} was damaged: {effect}" for path in found.damaged)):
         if text:
             logging.getLogger("gridctl.history").warning("%s", text)

@@ -37,7 +37,7 @@ def _unfinished(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
         )
     if incident.state == "open":
         owner = (
-            f"; handled by {incident.assigned_to or incident.acked_by}"
+            f"; owner: {incident.assigned_to or incident.acked_by}"
             if incident.assigned_to or incident.acked_by
             else ""
         )
@@ -61,7 +61,7 @@ def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
             cordoned.pop(str(data.get("node", "")), None)
     for node, run in cordoned.items():
         yield FollowUp(
-            what=f"{node} was cordoned by run {run}, and its repair is not confirmed",
+            what=f"{node} has been cordoned since run {run}, and its repair is not confirmed",
             command=f"gridctl uncordon {node}",
         )
 

@@ -161,7 +161,7 @@ def test_hostile_text_is_escaped_everywhere(source: Source) -> None:
 def test_follow_ups_are_listed_until_they_are_done(source: Source, tmp_path: Path) -> None:
     open_ones = [found.what for found in report(source).follow_ups]
     assert open_ones == [
-        "n2 was cordoned by run r-55ee66ff, and its repair is not confirmed",
+        "n2 has been cordoned since run r-55ee66ff, and its repair is not confirmed",
         "the incident has no verdict yet",
     ]
     verdict = {**STORY[3][2], "state": "closed", "who": "ann", "reason": "it was", "verdict": "true_fault"}

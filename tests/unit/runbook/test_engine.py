@@ -112,7 +112,7 @@ def test_a_cutover_that_never_started_aborts_after_its_deadlines() -> None:
     fake.drive(START)
     found = fake.progress()
     assert (found.state, found.code) == ("aborted", "cut-aborted")
-    assert "old members are still in the old generation" in found.text
+    assert "old members are still training in the old generation" in found.text
 
 
 def test_a_refused_cutover_is_rolled_back_at_once() -> None:
