@@ -453,11 +453,9 @@ def test_a_spare_that_cannot_start_reports_why(world: Fleet) -> None:
     broken = agent.home / "broken"
     broken.mkdir()
     (broken / "torch.py").write_text("raise ImportError('no torch on this node')")
-    os.environ["PYTHONPATH"] = str(broken)
-    try:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(broken), prepend=os.pathsep)
         agent.start()
-    finally:
-        del os.environ["PYTHONPATH"]
     agent.client().lease()
     status = agent.client().op("spare.park", {"count": 1}, deadline_s=DEADLINE_S)
     assert (status.state, "no torch on this node" in status.error) == ("failed", True)

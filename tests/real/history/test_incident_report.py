@@ -302,7 +302,7 @@ def test_keys_and_attestation_are_omitted_if_absent_and_escaped_if_hostile(
 def test_an_unknown_incident_is_refused(tmp_path: Path) -> None:
     write(tmp_path)
     for name in ("i-zz", HOSTILE, "' OR 1=1 --", ""):
-        with pytest.raises(Refused, match="knows no incident") as no:
+        with pytest.raises(Refused, match="has no incident") as no:
             read(History(tmp_path), name)
         assert no.value.code == "unknown-incident"
 
