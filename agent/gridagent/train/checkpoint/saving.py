@@ -186,7 +186,7 @@ class Saver:
         else:
             self.taken.append((shard.step, shard.checkpoint))
             write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.tier_errors)
-            self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, last_error=trouble)
+            self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
         self._free.set()
 
     def _connect(self) -> RpcConnection:
@@ -202,7 +202,7 @@ class Saver:
         return self._connection
 
     def _missed(self, step: int, error: BaseException) -> None:
-        self._update_status(missed=1, last_error=f"step {step} has no checkpoint: {error}")
+        self._update_status(missed=1, trouble=f"step {step} has no checkpoint: {error}")
 
     def _update_status(self, missed: int = 0, waited_s: float = 0.0, **changes: Any) -> None:
         with self._lock:
