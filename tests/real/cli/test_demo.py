@@ -156,6 +156,7 @@ def taken_port() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
+@pytest.mark.matrix  # the next test also restarts a job on another port
 def test_a_job_whose_port_is_taken_starts_on_another(
     agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

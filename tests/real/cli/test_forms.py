@@ -113,7 +113,6 @@ def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> No
         all_forms(command)
 
 
-@pytest.mark.quick
 def test_every_command_prints_real_values_in_every_format(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

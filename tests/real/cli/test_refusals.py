@@ -75,7 +75,6 @@ def agent_states(fleet: SwapFleet) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("spare", "policy", "words"),
     [

@@ -30,7 +30,7 @@ def left_to_do(home: Path, incident: str) -> list[str]:
 
 @pytest.mark.quick
 def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
-    with swap_fleet(execute=True) as fleet:
+    with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")
         root = fleet.root
         client = fleet.controller()

@@ -67,7 +67,6 @@ def untouched(fleet: SwapFleet, client: Client) -> None:
     assert fleet.agents["n2"].client().status().cordoned is False
 
 
-@pytest.mark.quick
 def test_a_controller_killed_three_times_in_one_run_does_nothing_twice(fleet: SwapFleet) -> None:
     client = fleet.controller()
     second = client.plan(Request(node="n3", who="bob"))
@@ -139,6 +138,7 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     fleet.finish_job()
 
 
+@pytest.mark.matrix  # test_crash_sample.py also kills a spare
 @pytest.mark.parametrize("fleet", [True], indirect=True, ids=["executed"])  # as the agent starts a spare
 def test_the_death_of_the_spare_rolls_the_run_back_and_the_next_plan_works(fleet: SwapFleet) -> None:
     client = fleet.controller()

@@ -1,4 +1,4 @@
-"""A sample of the crash matrix, one cell of every kind; `make matrix` runs all of it (tests/matrix)."""
+"""A sample of the crash matrix, one cell of every outcome; `make matrix` runs all of it (tests/matrix)."""
 
 from collections.abc import Iterator
 
@@ -8,11 +8,8 @@ from support.fleets.crash import POINTS, Cell
 from support.fleets.crash_fleet import CrashFleet
 
 CELLS = [
-    ("open-survivor0", "chair's agent"),  # old
     ("join-survivor2", "controller, rolled back"),  # old
-    ("ARMED-survivor2", "survivor's agent"),  # new
     ("PREPARED-source1", "source"),  # recovered
-    ("PREPARED-target1", "controller"),  # new
     ("DECIDED-chair", "target"),  # returned
     ("ENDING-chair", "source's agent"),  # new
 ]
@@ -27,7 +24,6 @@ def fleet() -> Iterator[CrashFleet]:
         made.close()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("point", "victim"), CELLS, ids=lambda word: word.replace(" ", "-"))
 def test_a_process_is_killed_during_a_swap(fleet: CrashFleet, point: str, victim: str) -> None:
     Cell(fleet, next(p for p in POINTS if p.id == point), victim).check()

@@ -2,8 +2,6 @@
 
 import signal
 
-import pytest
-
 from gridctl.cli.exits import Exit
 from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
@@ -25,7 +23,6 @@ def shares(it: Drill) -> list[list[int]]:
     return [[int(line.split()[1]) for line in step] for step in zip(*ranks, strict=True)]
 
 
-@pytest.mark.quick
 def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(crashing: CrashFleet) -> None:
     with drill(crashing, Job("-", script="portioned.py"), spares=2, policy="watch_steps = 2\n") as it:
         command = (it.home.state, "degrade", "shares", it.run.name)

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
-import pytest
-
 from gridagent.journal import read
 from support.fleets.swap_fleet import swap_fleet, wait_for
 
@@ -22,7 +20,6 @@ def nobody_at(url: str) -> Iterator[None]:
         yield
 
 
-@pytest.mark.quick
 def test_a_dead_machine_is_declared_failed_and_a_dead_agent_is_not() -> None:
     with swap_fleet() as fleet:
         witness, _, alive, dead = fleet.nodes("n1", "n2", "n3", "n4")

@@ -68,7 +68,6 @@ def node(client: Client, name: str) -> Node:
     return next(node for node in client.view("nodes", Node) if node.name == name)
 
 
-@pytest.mark.quick
 def test_a_silent_node_is_polled_with_backoff_and_does_not_delay_the_others(fleet: SwapFleet) -> None:
     mute = Mute("127.0.0.201")
     with contextlib.closing(mute), beside(fleet, x1=mute.url) as client:

@@ -61,7 +61,6 @@ def fill(journal: Path, count: int) -> None:
             )
 
 
-@pytest.mark.quick
 def test_signed_and_verified_on_another_machine(keyring: dict[str, str], tmp_path: Path) -> None:
     home, there = tmp_path / "home", tmp_path / "there"
     fill(home / "journal", 10)

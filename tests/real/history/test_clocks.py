@@ -37,7 +37,6 @@ def write(folder: Path, first: int, by_s: float) -> None:
             )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("first", [*(pytest.param(first, marks=pytest.mark.matrix) for first in (3, 8)), 16])
 @pytest.mark.parametrize("by_s", SET.values(), ids=SET)
 def test_every_query_works_and_no_duration_is_negative(tmp_path: Path, first: int, by_s: float) -> None:

@@ -57,7 +57,6 @@ def fill(place: HistoryPaths) -> None:
         writer.close()
 
 
-@pytest.mark.quick
 def test_commands_in_all_forms(tmp_path: Path) -> None:
     fill(place_in(tmp_path))
     assert json.loads(gridctl(tmp_path, "compact", "-o", "json"))["sealed_seq"] == 50

@@ -55,7 +55,6 @@ def texts(history: History) -> tuple[str, str]:
     return markdown.write(made), page.write(made)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("how", DAMAGE)
 def test_a_file_damaged_during_a_report_loses_no_journal_data(home: Path, how: str) -> None:
     sound = texts(History(home / "journal"))

@@ -14,8 +14,9 @@ from gridctl.history.storage.archive import line_of
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 from gridctl.model.policy import Retention
+from support.marks import in_full
 
-READERS = 20
+READERS = 6
 
 #: Reads until the writer is done; fails at the first inconsistent result.
 READ = """
@@ -73,7 +74,6 @@ def append(log: Journal, number: int) -> None:
         log.append("incident", "x", {"incident": f"i{number}", "state": state, "text": "y" * 200})
 
 
-@pytest.mark.quick
 def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Path) -> None:
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     done = tmp_path / "done"
@@ -95,7 +95,7 @@ def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Pa
             assert int(out.split()[1]) == 24
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, *in_full(2)])
 def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())

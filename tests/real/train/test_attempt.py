@@ -13,7 +13,7 @@ from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
 from support.marks import in_full
 
 #: Where one of three ranks loses its groups.
-MOMENTS = [*("start", "backward", "vote", "voted"), *in_full("forward", "late", "memory", "tail")]
+MOMENTS = ["backward", "vote", "voted", *in_full("start", "forward", "late", "memory", "tail")]
 
 
 def disturbed(job: Job, *words: str, **environment: str) -> Job:
@@ -22,7 +22,6 @@ def disturbed(job: Job, *words: str, **environment: str) -> Job:
     return replace(job, args=args, env=tuple(environment.items()))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_broken_process_groups_lose_no_step_and_stay_bit_identical(
     trained: TrainingFleet, moment: str
@@ -38,7 +37,7 @@ def test_broken_process_groups_lose_no_step_and_stay_bit_identical(
         assert log.count(f"rank {rank} is blocked") == 2, log
 
 
-@pytest.mark.parametrize("moment", ["backward", "voted", *in_full("forward", "vote")])
+@pytest.mark.parametrize("moment", ["backward", *in_full("voted", "forward", "vote")])
 def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment: str) -> None:
     """An accumulation window has three batches and may span two epochs; one step overflows."""
     job = Job("mixed", steps=24)
@@ -47,7 +46,7 @@ def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment:
     assert_same(run, run.finish(), trained.control(job))
 
 
-@pytest.mark.parametrize("args", [(), ("between",)], ids=str)
+@pytest.mark.parametrize("args", [("between",), *in_full(((),))], ids=str)
 def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
     trained: TrainingFleet, args: tuple[str, ...]
 ) -> None:
@@ -90,8 +89,8 @@ KINDS = [
     Job("scaler", ("float16",), steps=24),
     Job("fsdp", steps=24),
     Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
-    Job("twice", steps=24, script="reducers.py"),
     *in_full(
+        Job("twice", steps=24, script="reducers.py"),
         Job("seldom", steps=24, script="reducers.py"),
         Job("compiled", steps=24, script="reducers.py"),
         Job("ema", steps=24),

@@ -4,14 +4,13 @@ import pytest
 
 from gridagent.train.transport.transfer import CHUNK_BYTES
 from support.fleets.fleet import Job, TrainingFleet, assert_same
+from support.marks import in_full
 
 WIDE = Job("wide", steps=24)
 
 #: damage -> job, what must be named in `found`
 DAMAGE = {
     "bit=0": (WIDE, ("does not match the source's hash",)),
-    "bit=middle": (WIDE, ("does not match the source's hash",)),
-    "bit=last": (WIDE, ("does not match the source's hash",)),
     "truncate=middle": (WIDE, ("truncated", "(optimizer)")),
     "manifest": (Job("ddp"), ("model/0.weight", "in the manifest")),
     "moment": (Job("ddp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest")),
@@ -19,20 +18,22 @@ DAMAGE = {
     "rng": (Job("ddp"), ("rng: received digest",)),
     "nan": (Job("ddp"), ("model/0.weight (parameters)", "NaN")),
 }
-SHARDED = {
-    "bit": (Job("fsdp"), ("does not match the source's hash",)),
-    "moment": (Job("fsdp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest")),
+SHARDED = {"moment": (Job("fsdp"), ("optimizer/0/exp_avg (optimizer)", "not in the manifest"))}
+MORE = {
+    "bit=middle": ("bit=middle", *DAMAGE["bit=0"]),
+    "bit=last": ("bit=last", *DAMAGE["bit=0"]),
+    "fsdp-bit": ("bit", Job("fsdp"), ("does not match the source's hash",)),
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("damage", "job", "named"),
     [
         *((damage, *rest) for damage, rest in [*DAMAGE.items(), *SHARDED.items()]),
         ("", Job("stubborn"), ("cannot load the received state: AssertionError: not in this room",)),
+        *in_full(*MORE.values()),
     ],
-    ids=[*DAMAGE, *(f"fsdp-{damage}" for damage in SHARDED), "the-script-refuses"],
+    ids=[*DAMAGE, *(f"fsdp-{damage}" for damage in SHARDED), "the-script-refuses", *MORE],
 )
 def test_damage_is_found(trained: TrainingFleet, damage: str, job: Job, named: tuple[str, ...]) -> None:
     run = trained.start(job)

@@ -9,9 +9,11 @@ from gridagent.wire import Cadence
 from gridctl.model.plans import Plan
 from support.fleets.forkserver import JOBS
 from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+from support.marks import in_full
 
+PLAIN = "Plain loop, stock DataLoader"  # test_plain_loops.py has more of these
 ROWS = {
-    "Plain loop, stock DataLoader": Script(EXAMPLES / "train_plain.py"),
+    PLAIN: Script(EXAMPLES / "train_plain.py"),
     "transformers.Trainer": Script(EXAMPLES / "train_trainer.py", auto=True),
     "Lightning": Script(EXAMPLES / "train_lightning.py", auto=True),
     "Accelerate": Script(EXAMPLES / "train_accelerate.py"),
@@ -38,8 +40,7 @@ def supports(record_property, row):
     return note
 
 
-@pytest.mark.quick
-@rows
+@pytest.mark.parametrize("row", [*in_full(PLAIN), *(row for row in ROWS if row != PLAIN)])
 def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
     supports("swap", "kill")
     with script(fleet, ROWS[row]) as it:

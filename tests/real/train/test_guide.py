@@ -3,8 +3,6 @@
 import re
 from pathlib import Path
 
-import pytest
-
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
 
@@ -13,7 +11,6 @@ SEED = "torch.manual_seed(100 + rank)"
 LOOP = "    for batch in session.batches(loader):"
 
 
-@pytest.mark.quick
 def test_the_guides_script(trained: TrainingFleet, tmp_path: Path) -> None:
     (text,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     script = tmp_path / "train.py"

@@ -3,37 +3,39 @@
 import pytest
 
 from support.fleets.fleet import Job, TrainingFleet, assert_same
+from support.marks import in_full
 
 KINDS = [
     Job("ddp"),
     Job("ddp", ("torchdata",)),
-    Job("ddp", ("wrapped",)),
     Job("fsdp"),
     Job("ema"),
     Job("accumulate"),
     Job("scaler", ("bfloat16",)),
-    Job("scaler", ("float16",)),
-    Job("optimizers", ("fused",)),
     Job("optimizers", ("tensor_lr",)),
     Job("buckets"),
-    Job("two_ddp"),
     Job("unused"),
     Job("seldom", script="reducers.py"),
     Job("compiled", script="reducers.py"),
-    Job("static"),
     Job("late_group", ("3",)),
     Job("functional"),
-    Job("attributes"),
     Job("held"),
 ]
-#: More optimizers, which only add state of the same kind. Run by `make matrix`.
-MORE_KINDS = [Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop")]
+#: Variants of the kinds above, for `make matrix`.
+MORE_KINDS = [
+    *(Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop", "fused")),
+    Job("ddp", ("wrapped",)),
+    Job("scaler", ("float16",)),
+    Job("two_ddp"),
+    Job("static"),
+    Job("attributes"),
+]
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
-    [*KINDS, *(pytest.param(job, marks=pytest.mark.matrix) for job in MORE_KINDS)],
+    [*KINDS, *in_full(*MORE_KINDS)],
     ids=lambda job: "-".join((job.kind, *job.args)),
 )
 def test_a_rank_moves_and_nothing_else_changes(trained: TrainingFleet, job: Job) -> None:
@@ -57,7 +59,9 @@ def test_rank_0_leaves_and_a_group_is_made_afterwards(trained: TrainingFleet) ->
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.parametrize("job", [Job("ddp", world=4), Job("hsdp", world=4)], ids=lambda job: job.kind)
+@pytest.mark.parametrize(
+    "job", [Job("hsdp", world=4), *in_full(Job("ddp", world=4))], ids=lambda job: job.kind
+)
 def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Job) -> None:
     run = trained.start(job)
     report = trained.handover(run, [0, 3]).swap()
@@ -66,7 +70,7 @@ def test_two_of_four_ranks_leave_at_one_boundary(trained: TrainingFleet, job: Jo
     assert_same(run, run.finish(), trained.control(run.job))
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.parametrize("kind", ["ddp", *in_full("fsdp")])
 def test_a_second_swap_moves_the_coordinator_of_the_first(trained: TrainingFleet, kind: str) -> None:
     """Rank 0 hosted the store of generation 1 and leaves in the swap to generation 2."""
     run = trained.start(Job(kind))
@@ -103,6 +107,7 @@ def test_cancelled_after_it_was_prepared(trained: TrainingFleet) -> None:
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix  # the demo starts its processes in the same way
 def test_through_gridagent_exec_and_park(trained: TrainingFleet) -> None:
     """Every process starts as an operator starts it, without the fork server. Training is never paused."""
     run = trained.start(Job("ddp", steps=400), execute=True)

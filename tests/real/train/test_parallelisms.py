@@ -66,7 +66,6 @@ def fleet() -> Iterator[CheckpointFleet]:
         yield made
 
 
-@pytest.mark.quick
 @kinds("zero")
 def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("swap")

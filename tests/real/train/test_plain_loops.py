@@ -22,7 +22,6 @@ def fleet():
     made.close()
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
 def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
     with script(fleet, loop(kind)) as it:
@@ -34,8 +33,8 @@ def test_a_stateful_loader_resumes_in_the_ranks_epoch(fleet, kind):
 @pytest.mark.parametrize(
     ("which", "moment", "phase"),
     [
-        (loop("ema"), "step", 0),
         (loop("steps"), "step", 0),
+        pytest.param(loop("ema"), "step", 0, marks=matrix),
         pytest.param(loop("ema", "buffers"), "step", 3, marks=matrix),
         pytest.param(loop("ema"), "ended", 6, marks=matrix),
         pytest.param(loop("steps"), "ended", 6, marks=matrix),

@@ -13,11 +13,11 @@ from support.fleets.recoveries import apply, ended_run, wait_stalled, watched
 from support.fleets.swap_fleet import wait_for
 
 CASES = [
-    (Job("ddp", steps=24), "kill:late:9:1"),
     (Job("attributes", steps=24), "kill:backward:9:1"),  # a custom optimizer, numpy scalars
     (Job("ddp", world=4, steps=24), "kill:tail:9:0"),  # rank 0, the host of the first store
 ]
 MORE_CASES = [
+    (Job("ddp", steps=24), "kill:late:9:1"),
     (Job("mixed", steps=24), "kill:backward:9:1"),
     (Job("ddp", steps=24), "kill:vote:9:2"),
     (Job("ddp", world=4, steps=24), "kill:start:9:1"),

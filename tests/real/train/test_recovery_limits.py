@@ -57,7 +57,6 @@ MORE_CASES = [
 CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("job", "fault", "ends", "why"), CASES, ids=lambda case: getattr(case, "kind", case))
 def test_recovery_is_bit_identical_or_reports_why_not(
     crashing: CrashFleet, job: Job, fault: str, ends: str, why: str

@@ -15,6 +15,7 @@ from support.fleets.agents import Refused, free_port, wait_for
 from support.fleets.driver import OpRefused
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
+from support.marks import in_full
 
 AGENT = Path(__file__).parents[3] / "agent"
 
@@ -23,7 +24,6 @@ def log(run: Run, rank: int) -> str:
     return Path(run.folder, f"rank-{rank}.log").read_text()
 
 
-@pytest.mark.quick
 def test_without_an_agent_a_script_runs_as_before_with_one_warning(trained: TrainingFleet) -> None:
     run = trained.start_alone(Job("ddp"))
     assert_same(run, run.finish(), trained.control(run.job))
@@ -78,7 +78,7 @@ def test_a_preflight_finds_every_blocker(trained: TrainingFleet) -> None:
     run.finish()
 
 
-@pytest.mark.parametrize("args", [(), ("torchdata",)], ids=["own", "torchdata"])
+@pytest.mark.parametrize("args", [(), *in_full((("torchdata",),))], ids=["own", "torchdata"])
 def test_the_loader_ends_exactly_at_the_boundary(trained: TrainingFleet, args: tuple[str, ...]) -> None:
     """Eleven batches an epoch, boundary 22: the target opens the next epoch of the data."""
     run = trained.start(Job("ddp", args))

@@ -43,7 +43,6 @@ def stored(it: Drill) -> None:
     wait_for("snapshots are stored", poll)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("moment", ["backward", *in_full(*(item for item in MOMENTS if item != "backward"))])
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:

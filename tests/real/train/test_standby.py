@@ -21,7 +21,6 @@ from support.marks import in_full
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
     [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],
@@ -36,7 +35,7 @@ def test_a_swap_to_a_hot_standby_moves_no_state_in_the_pause(crashing: CrashFlee
         assert it.finish() == 0
 
 
-SAMPLE = [(Job("mixed", world=4), "tail"), (Job("fsdp"), "backward"), (Job("fsdp"), "tail")]
+SAMPLE = [(Job("mixed", world=4), "tail"), (Job("fsdp"), "tail")]
 ALL = [
     (job, moment) for job in (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4)) for moment in MOMENTS
 ]

@@ -21,8 +21,7 @@ from support.marks import in_full
 FOUR = Job("ddp", world=4)
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("seed", [0, 1, *in_full(*range(2, 50))])
+@pytest.mark.parametrize("seed", [1, *in_full(0, *range(2, 50))])
 def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
     """A kernel timer kills the rank at a random fraction of a step."""
     rank, share = seed % FOUR.world, random.Random(seed).random()

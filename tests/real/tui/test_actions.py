@@ -32,7 +32,6 @@ def incidents(client: Client) -> list[str]:
     return [incident.id for incident in client.view("open-incidents", Incident)]
 
 
-@pytest.mark.quick
 def test_incidents_are_acknowledged_together_and_closed_one_by_one(fleet: SwapFleet, client: Client) -> None:
     both = incidents(client)
     assert len(both) == 2

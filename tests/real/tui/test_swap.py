@@ -2,8 +2,6 @@
 
 import signal
 
-import pytest
-
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import OnTerminal, data
 from support.fleets.console_person import Person, sit
@@ -20,7 +18,6 @@ async def recoveries_are_refused(person: Person, job: str) -> None:
         await person.presses("escape")
 
 
-@pytest.mark.quick
 def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
     async def play(person: Person) -> None:
         assert "read-only" in person.top()

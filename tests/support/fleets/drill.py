@@ -27,7 +27,7 @@ from support.fleets.swap_fleet import controller_of, ended, wait_for
 ENDLESS = 100_000
 PACE_S = 0.05
 #: Jobs end at a multiple of this, so that many share one undisturbed run.
-ROUND_STEPS = 50
+ROUND_STEPS = 25
 
 _controls: dict[tuple[Job, int], Trace] = {}
 

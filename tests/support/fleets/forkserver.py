@@ -38,6 +38,10 @@ PR_SET_PDEATHSIG = 1
 SYS_PIDFD_OPEN = 434  # on every architecture; conda-forge's Python has no os.pidfd_open
 #: What a training script and its session import sooner or later.
 TRAINING = (
+    "blake3",
+    "gridagent.cli",
+    "gridagent.wire",
+    "torch.profiler",
     "cryptography.hazmat.primitives.ciphers.aead",
     "torch._dynamo",
     "torch._inductor",
