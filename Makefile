@@ -5,7 +5,7 @@
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
 BIN := .venv/bin
-# Number of test files that run in parallel. Tests start their own processes, so two workers keep two cores busy.
+# Test files that run in parallel. Tests also wait for deadlines, so it takes three to keep two cores busy.
 WORKERS ?= 3
 # A real Secret Service on a private bus, for the tests of the CA's key; a compiler, for the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;

@@ -1,4 +1,4 @@
-"""Simulate 64 nodes for a day at 60 times the usual fault and noise rates, and check detection delays."""
+"""Simulate 64 nodes with sixty days of faults and noise in one day or less, and check detection delays."""
 
 import pytest
 
