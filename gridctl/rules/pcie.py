@@ -2,7 +2,7 @@
 
 from gridagent.signals.pcie import PcieLine
 
-_PORTS_MAX = 4096
+_PORTS_MAX = 1024
 
 
 class ErrorSources:

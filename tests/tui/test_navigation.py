@@ -115,9 +115,11 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         await types(world, pilot, ":columns name,risk")
         heading = world.lines_of("nodes").splitlines()[0].split()
         assert heading == ["NAME", "RIS▼"]
-        for wrong in (":sort grue", ":sort risk state", ":columns name,grue"):
+        for wrong in (":sort grue", ":columns name,grue"):
             await types(world, pilot, wrong)
             assert "invalid column" in world.text("foot"), wrong
+        await types(world, pilot, ":sort risk state")
+        assert "sort takes one column" in world.text("foot")
             assert "choose from name verdict" in " ".join(world.text("foot").split()), wrong
         await pilot.press("1")
         await types(world, pilot, ":sort risk")

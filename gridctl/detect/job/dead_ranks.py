@@ -171,8 +171,8 @@ def _alive(job: Job) -> frozenset[str]:
     return frozenset(rank.session for rank in job.ranks if rank.state in _ALIVE)
 
 
-def _has_died(told: Finding | None) -> bool:
-    return told is not None and told.kind == RANK_DIED
+def _has_died(finding: Finding | None) -> bool:
+    return finding is not None and finding.kind == RANK_DIED
 
 
 def _silence_finding(job: Job, rank: Rank, now_unix_s: float) -> Finding:

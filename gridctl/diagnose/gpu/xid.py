@@ -23,7 +23,7 @@ class Judged(msgspec.Struct):
     """Incidents of one GPU with the same meaning."""
 
     group: Group
-    told: Meaning
+    classified: Meaning
     count: int
 
 
@@ -78,17 +78,17 @@ def _failing_memory(history: History, before: Past) -> bool:
     return 1 + before.memory_incidents + before.fresh_row >= limit("repeat", "memory_incidents")
 
 
-def _replacement(told: Meaning) -> Meaning:
+def _replacement(classified: Meaning) -> Meaning:
     row = hardware().rules["memory.repeat"]
-    if "replace" in told.action:
-        return told
+    if "replace" in classified.action:
+        return classified
     return msgspec.structs.replace(
-        told,
-        severity=worse(told.severity, row.severity),
+        classified,
+        severity=worse(classified.severity, row.severity),
         action=row.action,
-        when=told.when if told.preempt else row.when,
-        rule=f"{told.rule}+{row.rule}",
-        meaning=f"{told.meaning}; {row.meaning}",
+        when=classified.when if classified.preempt else row.when,
+        rule=f"{classified.rule}+{row.rule}",
+        meaning=f"{classified.meaning}; {row.meaning}",
         source=row.source,
     )
 
@@ -118,7 +118,7 @@ def _suspect_gpu(group: Group, history: History, incidents: Incidents) -> bool:
 
 def _merge_key(entry: Judged) -> tuple[str, ...]:
     """Return the merge key: the same kind and action on one node, or on any node for application faults."""
-    meaning = entry.told
+    meaning = entry.classified
     if meaning.kind == "nvlink_error":
         return (entry.group.host, meaning.kind)
     return ("" if meaning.fault == "app" else entry.group.host, meaning.kind, meaning.action)
@@ -126,18 +126,19 @@ def _merge_key(entry: Judged) -> tuple[str, ...]:
 
 def _finding(several: list[Judged], window_s: float) -> Diagnosis:
     head = max(
-        several, key=lambda item: (item.told.weight[:2], _origin(item), address(item.group.pci) is not None)
+        several,
+        key=lambda item: (item.classified.weight[:2], _origin(item), address(item.group.pci) is not None),
     )
     events = [event for item in several for event in item.group.events]
     hosts = {item.group.host for item in several}
     times = [begin for item in several for begin in item.group.begins]
     count = sum(item.count for item in several)
-    if all(base_rule(item.told).endswith("caused_by") for item in several):
+    if all(base_rule(item.classified).endswith("caused_by") for item in several):
         count = clusters(times, window_s)
-    elif len(hosts) > 1 and head.told.fault == "app":
+    elif len(hosts) > 1 and head.classified.fault == "app":
         count = clusters(times, _JOB_GAP_S)  # the same error on many nodes at once is one job that ended
     return build_diagnosis(
-        head.told,
+        head.classified,
         head.group.head.evidence,
         pci=head.group.pci,
         count=count,
@@ -147,25 +148,27 @@ def _finding(several: list[Judged], window_s: float) -> Diagnosis:
 
 
 def _origin(entry: Judged) -> int:
-    number = entry.told.xid
-    return int(entry.told.kind != "nvlink_error" or number not in NVLINK5 or number in _ORIGINS)
+    number = entry.classified.xid
+    return int(entry.classified.kind != "nvlink_error" or number not in NVLINK5 or number in _ORIGINS)
 
 
 def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
     """Return a summary diagnosis for GPUs that need different actions; None if all need the same."""
     eligible = [
-        item for item in judged if item.told.action != "none" and not _is_consequence(item, judged, window_s)
+        item
+        for item in judged
+        if item.classified.action != "none" and not _is_consequence(item, judged, window_s)
     ]
     devices = {
-        (item.group.host, "nvlink" if item.told.kind == "nvlink_error" else item.group.pci)
+        (item.group.host, "nvlink" if item.classified.kind == "nvlink_error" else item.group.pci)
         for item in eligible
     }
-    if len(devices) < 2 or len({item.told.action for item in eligible}) < 2:
+    if len(devices) < 2 or len({item.classified.action for item in eligible}) < 2:
         return None
-    head = max(eligible, key=lambda item: item.told.weight)
-    severity = max((item.told.severity for item in eligible), key=SEVERITIES.index)
+    head = max(eligible, key=lambda item: item.classified.weight)
+    severity = max((item.classified.severity for item in eligible), key=SEVERITIES.index)
     name = "xid.mixed" if len({host for host, _ in devices}) == 1 else "xid.mixed_nodes"
-    meaning = msgspec.structs.replace(by_rule(hardware().rules[name], head.told.xid), severity=severity)
+    meaning = msgspec.structs.replace(by_rule(hardware().rules[name], head.classified.xid), severity=severity)
     return build_diagnosis(
         meaning,
         [item.group.head.evidence[0] for item in eligible if item.group.head.evidence],
@@ -178,12 +181,12 @@ def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
 
 def _is_consequence(entry: Judged, judged: list[Judged], window_s: float) -> bool:
     """Return whether an application failed just after a GPU of its node did, and so needs no action."""
-    if entry.told.fault != "app":
+    if entry.classified.fault != "app":
         return False
     begins = [
         begin
         for other in judged
-        if other.told.fault != "app" and other.group.host == entry.group.host
+        if other.classified.fault != "app" and other.group.host == entry.group.host
         for begin in other.group.begins
     ]
     return any(
@@ -196,7 +199,7 @@ def _is_consequence(entry: Judged, judged: list[Judged], window_s: float) -> boo
 
 
 def _summary_event(entry: Judged) -> dict[str, object]:
-    meaning = entry.told
+    meaning = entry.classified
     summary: dict[str, object] = {"pci": address(entry.group.pci), "xid": meaning.xid, "kind": meaning.kind}
     summary |= {
         "action": meaning.action,

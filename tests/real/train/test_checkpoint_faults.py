@@ -78,8 +78,8 @@ def stored(rank: Rank, tier: str) -> dict[Any, bytes]:
     if tier != "object":
         return {path: path.read_bytes() for path in rank.fleet.files(rank.job, tier)}
     keys = [
-        its["Key"]
-        for its in rank.fleet.s3.list_objects_v2(Bucket=BUCKET, Prefix=f"a/{rank.job}/")["Contents"]
+        item["Key"]
+        for item in rank.fleet.s3.list_objects_v2(Bucket=BUCKET, Prefix=f"a/{rank.job}/")["Contents"]
     ]
     return {key: rank.fleet.s3.get_object(Bucket=BUCKET, Key=key)["Body"].read() for key in keys}
 
@@ -97,10 +97,10 @@ def store(rank: Rank, file: Path | str, content: bytes | None) -> None:
 def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
     before = rank.spread(*FURTHER)
     shared = stored(rank, tier)
-    its = rank.spread(*FURTHER)
+    item = rank.spread(*FURTHER)
     files = stored(rank, tier)
     whole = manifest.read(
-        (rank.fleet.node(1).home / "checkpoints" / (path := its.shards[0].path)).read_bytes(),
+        (rank.fleet.node(1).home / "checkpoints" / (path := item.shards[0].path)).read_bytes(),
         path,
         rank.fleet.node(1).trust,
     )
@@ -113,23 +113,23 @@ def test_each_file_damaged_in_each_way(rank: Rank, tier: str) -> None:
             key=lambda one: abs(len(one) - len(files[file])),
         )
         store(rank, file, harm(files[file], alike))
-        assert ("is lost" in rank.load(its, tier)) == (tier != "erasure"), (file, name)
-        assert rank.load(its, tier, "disk" if tier == "object" else "object") == ""
+        assert ("is lost" in rank.load(item, tier)) == (tier != "erasure"), (file, name)
+        assert rank.load(item, tier, "disk" if tier == "object" else "object") == ""
         assert file in shared or rank.load(before, tier) == ""
         store(rank, file, files[file])
 
 
 @pytest.mark.parametrize("gone", [(1, 2), *in_full([1, 3], [1, 4], [2, 3], [2, 4], [3, 4])], ids=str)
 def test_erasure_coding_survives_as_many_lost_hosts_as_it_has_parity(rank: Rank, gone: Any) -> None:
-    its = rank.spread("erasure")
+    item = rank.spread("erasure")
     hosts = [rank.fleet.node(number) for number in (*gone, min({1, 2, 3, 4} - set(gone)))]
     try:
         for host in hosts[:2]:
             host.end(signal.SIGKILL)
         assert "erasure" in rank.catalog()[-1].tiers
-        assert rank.load(its, "erasure") == ""
+        assert rank.load(item, "erasure") == ""
         hosts[2].end(signal.SIGKILL)
-        assert "only 1 of 2 required fragments" in rank.load(its, "erasure")
+        assert "only 1 of 2 required fragments" in rank.load(item, "erasure")
         assert rank.catalog()[-1].state == "damaged"
     finally:
         for host in hosts:
@@ -155,8 +155,8 @@ def test_a_hung_object_store_is_reported_and_loses_only_its_own_copies(rank: Ran
 def test_a_failing_object_store_is_reported_and_gets_all_chunks_once_it_is_back(rank: Rank) -> None:
     first, s3 = rank.spread("object"), rank.fleet.s3
     while found := s3.list_objects_v2(Bucket=BUCKET).get("Contents"):
-        for its in found:
-            s3.delete_object(Bucket=BUCKET, Key=its["Key"])
+        for item in found:
+            s3.delete_object(Bucket=BUCKET, Key=item["Key"])
     s3.delete_bucket(Bucket=BUCKET)
     try:
         rank.save("object")
@@ -179,7 +179,7 @@ def test_a_write_that_fails_within_a_file_leaves_nothing_behind(rank: Rank) -> N
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
     assert stored(rank, "disk") == before
     rank.save()
-    assert [(its.step, rank.load(its)) for its in rank.catalog()] == [(1, ""), (3, "")]
+    assert [(item.step, rank.load(item)) for item in rank.catalog()] == [(1, ""), (3, "")]
 
 
 def test_a_full_disk_keeps_its_existing_checkpoints(rank: Rank) -> None:
@@ -191,10 +191,10 @@ def test_a_full_disk_keeps_its_existing_checkpoints(rank: Rank) -> None:
         with pytest.raises(CheckpointError, match="space left"):
             rank.save()
         found = rank.catalog()
-        assert [rank.load(its) for its in found] == ["", ""]
+        assert [rank.load(item) for item in found] == ["", ""]
         assert rank.line.call("drop", [rank.job, {"disk": [found[0].id]}], int) > 500_000
         rank.save()
-        assert [(its.step, rank.load(its)) for its in rank.catalog()] == [(2, ""), (4, "")]
+        assert [(item.step, rank.load(item)) for item in rank.catalog()] == [(2, ""), (4, "")]
     finally:
         subprocess.run(["umount", "--lazy", folder], check=True)
 
@@ -219,13 +219,13 @@ def test_kill_9_at_every_write_of_two_saves_and_a_removal(rank: Rank, stride: in
                 for _ in range(2):
                     rank.save()
                     promised = rank.step
-                old = [its.id for its in rank.catalog(bucket=False) if first < its.step < promised]
+                old = [item.id for item in rank.catalog(bucket=False) if first < item.step < promised]
                 survived = rank.line.call("drop", [rank.job, {"disk": old}], int) > 0
             except CheckpointError:
                 assert rank.line.broken
         found = rank.catalog(bucket=False)
         assert found[-1].step >= promised
-        assert {its.state for its in found} == {"written"}
+        assert {item.state for item in found} == {"written"}
         assert not any(map(rank.load, found[-3:]))
         if survived:
             break
@@ -246,7 +246,7 @@ def test_unchanged_chunks_are_not_rewritten_and_nothing_is_stored_unencrypted(ra
         assert not any(bytes(memory_of(frozen)[:32]) in content for content in stored(rank, tier).values())
         assert rank.load(second, tier) == ""
     rank.line.call("drop", [rank.job, {"disk": [first.id, second.id], "object": [first.id]}], int)
-    assert [its.tiers for its in rank.catalog()] == [["memory", "erasure"], list(FURTHER), ["disk"]]
+    assert [item.tiers for item in rank.catalog()] == [["memory", "erasure"], list(FURTHER), ["disk"]]
     assert rank.load(rank.catalog()[-1]) == rank.load(second, "object") == ""
 
 
@@ -264,7 +264,7 @@ def test_a_listing_shows_empty_and_temporary_chunks_and_what_one_host_alone_has(
     assert "is missing" in rank.catalog()[-1].why
     chunk.touch()
     assert "wrong size, 0 bytes" in rank.catalog()[-1].why
-    assert [its.state for its in rank.catalog()] == ["written", "written", "damaged"]
+    assert [item.state for item in rank.catalog()] == ["written", "written", "damaged"]
 
 
 def test_only_its_own_node_signs_a_manifest_or_sends_its_files(rank: Rank, tmp_path: Path) -> None:
@@ -289,15 +289,15 @@ def test_only_its_own_node_signs_a_manifest_or_sends_its_files(rank: Rank, tmp_p
 
 
 def test_a_stale_foreign_or_expired_key_is_refused_with_the_reason(rank: Rank) -> None:
-    its = rank.spread()
+    item = rank.spread()
     with (
         closing(connect_server(rank.fleet.node(5))) as line,
         closing(connect_server(rank.fleet.node(4))) as elsewhere,
     ):
         good, late, longer = (
-            rank.release(line, its),
-            rank.release(line, its, expires_unix_s=1.0),
-            rank.release(line, its),
+            rank.release(line, item),
+            rank.release(line, item, expires_unix_s=1.0),
+            rank.release(line, item),
         )
         line.call("redeem", [good], type(None))
         for where, release, why in (
@@ -315,15 +315,15 @@ def test_a_stale_foreign_or_expired_key_is_refused_with_the_reason(rank: Rank) -
         with pytest.raises(CheckpointError, match="foreign key: it belongs to tenant"):
             line.call("manifests", [good.terms.offer, "other"], list)
     with pytest.raises(Refused, match="foreign key"):
-        Escrow(rank.fleet.authority.trust_dir, "other").release(its.shards, good.terms)
+        Escrow(rank.fleet.authority.trust_dir, "other").release(item.shards, good.terms)
     with pytest.raises(Refused, match="foreign key"):
-        rank.escrow.release([replace(its.shards[0], job="other")], good.terms)
+        rank.escrow.release([replace(item.shards[0], job="other")], good.terms)
     rank.order = replace(rank.order, escrow=rank.escrow.rotate())
-    assert rank.load(its) == ""
+    assert rank.load(item) == ""
     rank.escrow.retire()
     with pytest.raises(Refused, match="stale key"):
-        rank.load(its)
-    assert (new := rank.spread()).shards[0].key_id != its.shards[0].key_id
+        rank.load(item)
+    assert (new := rank.spread()).shards[0].key_id != item.shards[0].key_id
     assert rank.load(new) == ""
 
 
@@ -335,4 +335,4 @@ def test_the_next_save_repairs_a_damaged_frozen_layer_and_junk_files_are_ignored
     for name in ("junk", "99.manifest"):
         file.with_name(name).symlink_to(name)
     rank.save(train=False)
-    assert [rank.load(its) for its in rank.catalog()] == ["", ""]
+    assert [rank.load(item) for item in rank.catalog()] == ["", ""]

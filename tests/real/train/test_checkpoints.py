@@ -126,7 +126,7 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         assert "disk of n2: decryption failed" in broken["why"]
         assert (good["checkpoint"], good["outcome"]) == (damaged.parent, "restored")
         assert [checkpoint.abandoned for checkpoint in listed(it)] == [
-            its.step >= damaged.step for its in listed(it)
+            item.step >= damaged.step for item in listed(it)
         ]
         is_identical(it, damaged.step - 10)
 
@@ -215,7 +215,7 @@ def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet
         assert (taken(it).step < late.step, it.job_view().checkpointing.schedule.keep) == (True, 100)
         requeue(it)
         do(it, "restore", *YES, name=late.id)
-        assert [checkpoint.abandoned for checkpoint in listed(it)] == [its.epoch == 1 for its in listed(it)]
+        assert [checkpoint.abandoned for checkpoint in listed(it)] == [item.epoch == 1 for item in listed(it)]
         assert do(it, "show")["id"] == late.id
 
 

@@ -40,7 +40,9 @@ Record = Callable[..., None]
 
 
 def kinds(*default: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("kind", [*default, *in_full(*(its for its in ROWS if its not in default))])
+    return pytest.mark.parametrize(
+        "kind", [*default, *in_full(*(item for item in ROWS if item not in default))]
+    )
 
 
 def job_of(kind: str) -> Job:
@@ -111,11 +113,11 @@ def test_checkpoint(fleet: CheckpointFleet, kind: str, cell: Record) -> None:
     cell("checkpoint", "no `verify`" if inferred else "")
     with drill(fleet, job_of(kind), spares=0, attempts=False) as it:
         do(it, "start", "--every", "10", *YES)
-        its = taken(it)
+        item = taken(it)
         if inferred:
             assert "PipeliningMetadataError" in refused(it, "verify", code=Exit.NOT_VERIFIED)
         else:
             assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
         requeue(it)
-        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(its.id, "restored")]
-        is_identical(it, its.step)
+        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(item.id, "restored")]
+        is_identical(it, item.step)

@@ -109,34 +109,36 @@ class Rank:
         """Saves, and waits for all copies."""
         self.save(*tiers)
         copies = 1 + len(tiers) + 3 * ("erasure" in tiers)
-        return wait_for("it is everywhere", lambda: len((its := self.catalog()[-1]).copies) == copies and its)
+        return wait_for(
+            "it is everywhere", lambda: len((item := self.catalog()[-1]).copies) == copies and item
+        )
 
     def catalog(self, *, bucket: bool = True) -> list[Checkpoint]:
         asked = [(agent, "node") for agent in self.fleet.agents.values() if agent.process.poll() is None]
         asked += [(self.fleet.node(5), "object")] * bucket
         told = [agent.client().get(f"/v1/checkpoints/{where}?job={self.job}") for agent, where in asked]
-        return assemble((c for its in told for c in msgspec.convert(its, wire.Holdings).copies), Marks())
+        return assemble((c for item in told for c in msgspec.convert(item, wire.Holdings).copies), Marks())
 
-    def release(self, line: RpcConnection, its: Checkpoint, **other: Any) -> wire.Release:
+    def release(self, line: RpcConnection, item: Checkpoint, **other: Any) -> wire.Release:
         terms = wire.Terms(
-            line.call("offer", [], str), "n5", self.job, its.id, time.time() + 600, "not_attested"
+            line.call("offer", [], str), "n5", self.job, item.id, time.time() + 600, "not_attested"
         )
         terms = msgspec.structs.replace(terms, **other)
         urls = {name: agent.url for name, agent in self.fleet.agents.items()}
-        return wire.Release(terms, self.escrow.release(its.shards, terms), its.shard_locations(urls))
+        return wire.Release(terms, self.escrow.release(item.shards, terms), item.shard_locations(urls))
 
-    def load(self, its: Checkpoint, *tiers: str) -> str:
+    def load(self, item: Checkpoint, *tiers: str) -> str:
         """Load, from these tiers only if any are given. Return "" if the bytes are exact, else the error."""
-        its = msgspec.structs.replace(its, copies=[c for c in its.copies if c.tier in tiers or not tiers])
+        item = msgspec.structs.replace(item, copies=[c for c in item.copies if c.tier in tiers or not tiers])
         with closing(RpcConnection(os.fspath(self.fleet.node(5).home / "vault.sock"))) as line:
-            release = self.release(line, its)
+            release = self.release(line, item)
             try:
                 line.call("redeem", [release], type(None))
                 loaded = LoadedState(CheckpointReader(line, release.terms.offer, self.job), self.state, 0, 1)
             except CheckpointError as error:
                 refusal = str(error)
             else:
-                assert digests(list(loaded.entries.values())) == self.truth[its.step]
+                assert digests(list(loaded.entries.values())) == self.truth[item.step]
                 return ""
         assert "report" not in refusal
         return refusal

@@ -30,7 +30,7 @@ class SplitFleet(CrashFleet):
         return agent
 
     def _environments(self, job: Job) -> Iterator[dict[str, str]]:
-        return ({**its, "MASTER_ADDR": f"{NET}.1"} for its in super()._environments(job))
+        return ({**item, "MASTER_ADDR": f"{NET}.1"} for item in super()._environments(job))
 
     def _fork(self, run: Run, what: str, argv: list[str], environment: dict[str, str]) -> Process:
         if what == "rank-1" and "FORKSERVER_NO_AGENT" not in environment:

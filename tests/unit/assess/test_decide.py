@@ -130,10 +130,10 @@ def test_a_second_death_at_the_same_step_goes_to_an_operator_with_all_reasons() 
 
 def test_costs_worked_example() -> None:
     """512 GPUs, a pause of half a second, a window in 6 h, one pending remap."""
-    its = case(PENDING, window_h=6.0, spare_gpus=8, usd_per_gpu_h=2.0)
-    p, q = its.forecast.p, SPARE.p
+    item = case(PENDING, window_h=6.0, spare_gpus=8, usd_per_gpu_h=2.0)
+    p, q = item.forecast.p, SPARE.p
     lost, pause = 1.13 * 512, 0.5 / 3600 * 512
-    costs = {a.action: a.cost for a in decide(its).alternatives}
+    costs = {a.action: a.cost for a in decide(item).alternatives}
     assert costs["watch"].gpu_h == pytest.approx(p(24) * lost)
     assert costs["swap_in_window"].gpu_h == pytest.approx(p(6) * lost + (1 - p(6)) * (pause + q(18) * lost))
     assert costs["swap_now"].gpu_h == pytest.approx(pause + 8 * 6 + q(24) * lost)
@@ -171,23 +171,23 @@ CASES = st.builds(
 
 
 @given(CASES)
-def test_invariants_of_every_choice(its: Case) -> None:
-    found = decide(its)
-    assert decide(its) == found
+def test_invariants_of_every_choice(item: Case) -> None:
+    found = decide(item)
+    assert decide(item) == found
     assert msgspec.json.decode(msgspec.json.encode(found), type=Choice) == found
     assert LADDER.index(found.action) <= LADDER.index(found.wanted) or found.action == "ask"
     if found.automatic:
-        sure = its.verdict == "faulty" or any(f.preempt_job and f.fault != "app" for f in its.findings)
+        sure = item.verdict == "faulty" or any(f.preempt_job and f.fault != "app" for f in item.findings)
         assert sure
-        assert its.armed
+        assert item.armed
         assert found.action in AUTOMATIC
-        assert not its.held
-        assert not its.caps
+        assert not item.held
+        assert not item.caps
     if found.action in LEAVING:
-        assert not its.held
-        assert not its.caps
+        assert not item.held
+        assert not item.caps
         assert next(a for a in found.alternatives if a.action == found.action).refused == ""
-    if not its.findings and its.verdict == "healthy":
+    if not item.findings and item.verdict == "healthy":
         assert found.wanted == "none"
     for option in found.alternatives:
         assert option.cost.gpu_h == pytest.approx(math.fsum(part.gpu_h for part in option.cost.parts))
@@ -203,23 +203,23 @@ def test_the_ladder_is_a_total_order() -> None:
 
 
 @given(CASES, FINDINGS)
-def test_more_evidence_never_lowers_the_action(its: Case, more: list[Finding]) -> None:
-    findings = [*its.findings, *more]
+def test_more_evidence_never_lowers_the_action(item: Case, more: list[Finding]) -> None:
+    findings = [*item.findings, *more]
     node = NodeHistory()
     less = msgspec.structs.replace(
-        its, forecast=forecast(BASE, its.findings, node=node, faulty=its.verdict == "faulty")
+        item, forecast=forecast(BASE, item.findings, node=node, faulty=item.verdict == "faulty")
     )
     all_of_it = msgspec.structs.replace(
-        its, findings=findings, forecast=forecast(BASE, findings, node=node, faulty=its.verdict == "faulty")
+        item, findings=findings, forecast=forecast(BASE, findings, node=node, faulty=item.verdict == "faulty")
     )
     assert LADDER.index(decide(less).wanted) <= LADDER.index(decide(all_of_it).wanted)
 
 
 @given(CASES, st.randoms(use_true_random=False))
-def test_the_order_of_findings_changes_no_choice(its: Case, chance: Any) -> None:
-    shuffled = list(its.findings)
+def test_the_order_of_findings_changes_no_choice(item: Case, chance: Any) -> None:
+    shuffled = list(item.findings)
     chance.shuffle(shuffled)
-    one, other = decide(its), decide(msgspec.structs.replace(its, findings=shuffled))
+    one, other = decide(item), decide(msgspec.structs.replace(item, findings=shuffled))
     assert (one.wanted, one.action, one.automatic, one.cheapest) == (
         other.wanted,
         other.action,
@@ -306,13 +306,13 @@ OUTCOMES = st.lists(
 @given(OUTCOMES)
 def test_scores_match_a_reference_and_the_murphy_decomposition(outcomes: list[Outcome]) -> None:
     for found in skills(outcomes):
-        its = [o for o in outcomes if o.name == found.name]
-        brier = sum((o.p - (1 if o.happened else 0)) ** 2 for o in its) / len(its)
+        item = [o for o in outcomes if o.name == found.name]
+        brier = sum((o.p - (1 if o.happened else 0)) ** 2 for o in item) / len(item)
         assert found.brier == pytest.approx(brier)
         assert found.brier == pytest.approx(
             found.reliability - found.resolution + found.uncertainty, abs=1e-9
         )
-        assert sum(b.forecasts for b in found.calibration) == found.forecasts == len(its)
+        assert sum(b.forecasts for b in found.calibration) == found.forecasts == len(item)
         assert found.gain_low <= found.brier_base - found.brier + 1e-12
 
 
@@ -337,8 +337,8 @@ def entry(t_h: float, record: str, **data: Any) -> Entry:
 
 
 def finding_entry(t_h: float, node: str, kind: str) -> Entry:
-    its = msgspec.to_builtins(finding(kind, node=node))
-    return entry(t_h, "finding", **{**its, "key": ["x"], "incident": ""})
+    item = msgspec.to_builtins(finding(kind, node=node))
+    return entry(t_h, "finding", **{**item, "key": ["x"], "incident": ""})
 
 
 def test_the_record_counts_faults_repairs_and_what_followed_a_signal() -> None:
@@ -357,8 +357,8 @@ def test_the_record_counts_faults_repairs_and_what_followed_a_signal() -> None:
         entry(62, "finding", node="n2", type="finding", severity=3),
     ]
     record = FleetRecord(KNOWN)
-    for its in journal:
-        record.take(its.kind, its.data, its.t_unix_s)
+    for item in journal:
+        record.take(item.kind, item.data, item.t_unix_s)
     now = 100 * 3600.0
     own = record.node("n1", now)
     assert (own.watched_h, own.faults, own.repaired_h_ago) == (100, 2, 60)
@@ -370,7 +370,7 @@ def test_the_record_counts_faults_repairs_and_what_followed_a_signal() -> None:
     assert record.fleet(60 * 3600.0, {}).signals["row_remap_pending"].seen == 1  # the second is not over yet
     assert [f.kind for f in record.live("n2")] == ["row_remap_pending"]
     # n1 was opened at 40 h and failed 20 h later: at risk for 20 h of its first day, with 8 GPUs
-    assert [(its.gpu_h, its.faults) for its in fleet.repeats] == [(160, 1), (0, 0), (0, 0)]
+    assert [(item.gpu_h, item.faults) for item in fleet.repeats] == [(160, 1), (0, 0), (0, 0)]
     assert record.fleet(50 * 3600.0, {}).repeats[0].gpu_h == 80
 
 
@@ -430,7 +430,7 @@ def synthetic_journal(seed: int, nodes: int, days: int) -> Iterator[Entry]:
 @pytest.mark.parametrize("seed", [1, 2])
 def test_forecasts_on_a_synthetic_fleet_have_skill_where_precursors_exist(seed: int) -> None:
     outcomes = list(hindcast(synthetic_journal(seed, 60, 90), KNOWN, {}))
-    found = {its.name: its for its in skills(outcomes)}
+    found = {item.name: item for item in skills(outcomes)}
     assert found["gpu_memory"].events > 50
     assert found["gpu_memory"].verdict == "better than the base rate"
     assert found["gpu_lost"].skill is not None

@@ -101,7 +101,7 @@ def test_the_ranking_matches_a_reference_for_any_input_order(
     ranked = rank(SOURCE, found)
     assert rank(SOURCE, chance.sample(found, len(found))) == ranked
     assert [item.node for item in ranked] == [
-        its.place.node for its in sorted(found, key=cmp_to_key(reference_order))
+        entry.place.node for entry in sorted(found, key=cmp_to_key(reference_order))
     ]
 
 

@@ -82,7 +82,7 @@ def test_a_large_fleet_takes_several_ticks(home: Home) -> None:
     journal_facts(ledger, devices, nodes)
     assert len(facts(home)) == WRITES_PER_TICK
     journal_facts(ledger, devices, nodes)
-    assert {item["node"] for item in facts(home)} == {its.name for its in nodes}
+    assert {item["node"] for item in facts(home)} == {entry.name for entry in nodes}
 
 
 def test_device_identity_is_kept_between_reports(home: Home) -> None:

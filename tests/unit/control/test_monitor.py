@@ -141,7 +141,7 @@ class Watching:
         """Give n1 the first ranks, n2 the next, and so on. The `silent` node has not reported yet."""
         reported = [
             node(status(name, ranks=item), reachable=name != unreachable)
-            for name, item in ((f"n{i}", its) for i, its in enumerate(ranks, 1))
+            for name, item in ((f"n{i}", entry) for i, entry in enumerate(ranks, 1))
         ]
 
         async def change() -> None:

@@ -236,7 +236,7 @@ class _TrainerRun(Run):
         self._feed = self.session.feeds.open(self._loader)
 
     def _run_epoch(self, run_epoch: Callable[..., None], arguments: dict[str, Any], *, resumed: bool) -> None:
-        """Run the rest of the epoch, entering Trainer's loop anew after each take-over or aborted step."""
+        """Run the rest of the epoch, entering Trainer's loop again after each takeover or aborted step."""
         trainer, position, restored = self._trainer, self._position, False
         self._reentered = not resumed
         while True:

@@ -23,7 +23,7 @@ class Iteration(Marker):
     """
 
     kind: str
-    finite: bool = False  #: it runs out after a number of items that a new process would count anew
+    finite: bool = False  #: it runs out after a number of items that a new process would count again
     length: int | None = None
     parts: tuple["Iteration", ...] = ()
 

@@ -272,4 +272,4 @@ def test_the_state_machines_import_no_io_modules() -> None:
                 imported |= {alias.name for alias in node.names}
     assert {name.partition(".")[0] for name in imported} <= allowed
     inside = {name for name in imported if name.startswith("gridagent")}
-    assert inside <= {f"gridagent.train.handover.{name}" for name in machines}
+    assert inside <= {"gridagent.errors", *(f"gridagent.train.handover.{name}" for name in machines)}
