@@ -118,9 +118,9 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         for wrong in (":sort grue", ":columns name,grue"):
             await types(world, pilot, wrong)
             assert "invalid column" in world.text("foot"), wrong
+            assert "choose from name verdict" in " ".join(world.text("foot").split()), wrong
         await types(world, pilot, ":sort risk state")
         assert "sort takes one column" in world.text("foot")
-            assert "choose from name verdict" in " ".join(world.text("foot").split()), wrong
         await pilot.press("1")
         await types(world, pilot, ":sort risk")
         assert "only lists have columns" in world.text("foot")
