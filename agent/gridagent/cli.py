@@ -69,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
-    join = add("join", _join, "Enrol this node with a one-time token.")
+    join = add("join", _join, "Enroll this node with a one-time token.")
     join.add_argument(
         "token", metavar="TOKEN", help="the output of `gridctl enroll NODE`; - reads it from stdin"
     )

@@ -84,7 +84,7 @@ def join_command(arguments: argparse.Namespace) -> int:
 
 
 def join(token_text: str, home: Path) -> Peer:
-    """Enrol this node. Afterwards `home/trust` is complete or, on any error, still absent.
+    """Enroll this node. Afterwards `home/trust` is complete or, on any error, still absent.
 
     Writes `home/agent.toml` (node and listen) if there is none. Raises `IdentityError`.
     """

@@ -101,9 +101,15 @@ def take_lock(home: Home, timeout_s: float = 0.0) -> int:
             if time.monotonic() < until_s:
                 time.sleep(POLL_S)
                 continue
+            pid = os.pread(fd, 16, 0).strip()
             os.close(fd)
+            stop = (
+                f". Commands start one when none runs; stop it with `kill {int(pid)}`"
+                if pid.isdigit()
+                else ""
+            )
             raise GridctlError(
-                f"another controller is running in {home.state}; only one is allowed"
+                f"another controller is running in {home.state}; only one is allowed{stop}"
             ) from None
     with contextlib.suppress(OSError):  # the lock works without the pid, e.g. on a full disk
         os.ftruncate(fd, 0)

@@ -90,7 +90,7 @@ def _run(options: Options, carry_out: ApplyPlan, fleet: Any, progress: Progress)
     plan = client.get("plan", ended.plan, Plan)  # the user may have applied a plan of their own
     cutover = _cutover_report(ended)
     ended_s = time.time()
-    progress.at(62, f"the handover ended: {ended.state}")
+    progress.at(62, f"swap: {ended.state}")
     _check_outcome(ended, options, cutover)
     stop = fleet.step("demo") + STEPS_AFTER
     fleet.stop_job("demo", stop)

@@ -232,7 +232,8 @@ def describe_record(record: Record) -> str:
         case "lease":
             return f"lease with fence {data['fence']} from {plural(len(data['granted']), 'agent')}"
         case "note" if "phase" in data:
-            return f"{data['phase']}: rank {data['rank']} on {data['node']}"
+            who = "spare" if data["rank"] == -1 else f"rank {data['rank']}"
+            return f"{data['phase']}: {who} on {data['node']}"
     return str(data.get("text", "")) or record.kind
 
 

@@ -107,7 +107,7 @@ class Supervisor:
             if last is not None and now_s - probed_s > _PROBE_S:
                 if announced != last:
                     announced = last
-                    self._log(f"has no process (status {last[0]}); waiting while the job can recover it")
+                    self._log(f"exited with status {last[0]}; waiting while the job can recover it")
                 self._probe()
                 probed_s = time.monotonic()
 

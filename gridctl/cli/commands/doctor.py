@@ -120,7 +120,11 @@ def _check_signature(found: "AuditResult") -> Check:
     from gridctl.control.archive.signer import EVERY_S
 
     if found.signed_unix_s is None:
-        return Check(what="signed", state="warn", text="never: run `gridctl audit checkpoint`")
+        return Check(
+            what="signed",
+            state="warn",
+            text="the journal has never been signed: run `gridctl audit checkpoint`",
+        )
     age_s = time.time() - found.signed_unix_s
     # A signature made by the controller adds one journal record itself.
     later = found.records - found.covered_seq - 1

@@ -112,7 +112,12 @@ RANKS = (
     Column("state", lambda r: "resuming" if r.protection.resuming and r.state == "training" else r.state),
     Column("epoch", lambda r: r.epoch, label="generation"),
     Column("step", lambda r: r.step),
-    Column("step_s_median", lambda r: r.step_s_median, lambda s: f"{s * 1000:.0f} ms" if s else "-"),
+    Column(
+        "step_s_median",
+        lambda r: r.step_s_median,
+        lambda s: f"{s * 1000:.0f} ms" if s else "-",
+        label="step time",
+    ),
     Column("loss", lambda r: r.loss, lambda loss: "-" if loss is None else f"{loss:.4f}"),
     Column("pid", lambda r: r.pid),
     Column("session", lambda r: r.session),
@@ -165,10 +170,22 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
     fetch_and_present(fetch, _fleet_page, output, watch)
 
 
+_FLEET_LABELS = {
+    "journal_owed": "freezes not journaled",
+    "runs_in_hand": "active runs",
+    "runs_not_ended": "unfinished runs",
+}
+
+
 def _fleet_page(found: dict[str, Any]) -> Page:
     columns = [Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None) for key in found]
     shown = [
-        Column(column.title, column.value, join_names) if isinstance(found[column.title], list) else column
+        Column(
+            column.title,
+            column.value,
+            join_names if isinstance(found[column.title], list) else column.show,
+            label=_FLEET_LABELS.get(column.title, ""),
+        )
         for column in columns
         if column.title != "followed"
     ]

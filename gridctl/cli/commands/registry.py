@@ -28,7 +28,7 @@ TASKS = {
         "recover": ("recover:app", "Recover a job that lost a rank, hangs or diverged."),
         "degrade": ("degrade:app", "Keep a slow or hot node in its job, with less load."),
         "reset": ("reset:app", "Reset an idle GPU or reboot an idle node."),
-        "run": ("run:app", "Follow, abort, roll back or resume a run."),
+        "run": ("run:app", "Follow, abort, roll back or resume an applied plan."),
         "freeze": ("freeze:freeze", "Stop all actions on the fleet or on a job."),
         "thaw": ("freeze:thaw", "End a freeze."),
     },

@@ -29,7 +29,12 @@ NODES = (
     Column("p_1h", lambda r: r.forecast.p_1h, PROBABILITY),
     Column("p_6h", lambda r: r.forecast.p_6h, PROBABILITY),
     Column("p_24h", lambda r: r.forecast.p_24h, PROBABILITY),
-    Column("remaining_h", lambda r: r.forecast.remaining_h, lambda hours: duration(hours * 3600)),
+    Column(
+        "remaining_h",
+        lambda r: r.forecast.remaining_h,
+        lambda hours: duration(hours * 3600),
+        label="expected uptime",
+    ),
     Column("action", lambda r: r.choice.action),
     Column("basis", lambda r: r.forecast.basis, wraps=True),
 )

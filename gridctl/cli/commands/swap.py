@@ -35,7 +35,7 @@ STEPS = (
 BLOCKERS = (Column("code", lambda b: b.code), Column("text", lambda b: b.text, wraps=True))
 RANKING = (
     Column("node", lambda r: r.node),
-    Column("behind_for", lambda r: r.behind, label="why lower"),
+    Column("behind_for", lambda r: r.behind, label="ranked lower because"),
     Column("reasons", lambda r: ", ".join(r.reasons), wraps=True),
 )
 SOURCES = (

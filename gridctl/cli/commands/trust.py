@@ -94,7 +94,8 @@ def init(
         _record_action(home, "init", made.fleet, serials=made.serials())
     if not home.fleet_file.exists():
         _write(home.fleet_file, f"[fleet]\nname = {_toml(made.fleet)}\n")
-    print_notice(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}. Next: gridctl enroll NODE")
+    print_notice(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}")
+    print_notice("Next: `gridctl watch --listen HOST:PORT`, then `gridctl enroll NODE`")
 
 
 def enroll(

@@ -168,14 +168,15 @@ def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
         ("first decision to first run", times.act_s, report.runs, "no run started"),
         ("first symptom to end of last run", times.resolve_s, done, "no run completed"),
     ):
-        yield what, _seconds(seconds, CLOCK_CHANGED if took_place and report.evidence else fallback)
+        unmeasured = CLOCK_CHANGED if report.evidence else "not applicable: no findings"
+        yield what, _seconds(seconds, unmeasured if took_place else fallback)
     yield "handover pause", _seconds(times.pause_s, "no handover")
     if times.stood_s is not None:
         yield "job stalled (first symptom to resumption)", _seconds(times.stood_s, "")
     if cost is None:
-        yield "cost of waiting", "unknown: no handover"
+        yield "GPU time lost", "unknown: no handover"
         return
-    yield "cost of waiting", f"{cost.gpu_h:.3g} GPU-h ({cost.how})"
+    yield "GPU time lost", f"{cost.gpu_h:.3g} GPU-h ({cost.how})"
     known = "price unknown" if cost.usd is None else f"{cost.usd:.3g} USD"
     at = "" if cost.usd_per_gpu_h is None else f", at {cost.usd_per_gpu_h:.2f} USD per GPU-hour"
     yield "cost in USD", known + at

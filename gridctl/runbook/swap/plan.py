@@ -210,7 +210,7 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
         f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)},"
         " and the other ranks are stalled in the aborted step; parameters and optimizer come from donor"
         f" replica rank {selection.donor(move).rank}, and the loader position, random state and buffers"
-        " from that rank's memory"
+        " from the donor's memory"
         for move in selection.moves
         if move.dead and not move.source.state_from
     ]
@@ -240,7 +240,7 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
         if there.version != here.version:
             notes.append(f"agent versions differ: {there.version} on {name}, {here.version} on {here.node}")
         if there.attestation != "attested":
-            notes.append(f"{name} is {there.attestation}")
+            notes.append(f"{name} is {there.attestation.replace('_', ' ')}")
     if here.cordoned:
         owner = here.cordon_owner or "somebody"
         notes.append(f"{here.node} is already cordoned by {owner} and stays cordoned whatever the outcome")

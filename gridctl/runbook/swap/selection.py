@@ -91,7 +91,9 @@ def resolve_request(request: Request, nodes: Mapping[str, Node]) -> tuple[Reques
     """Fill in the request's missing node or job, and return it with the job. Raises `Refused`."""
     for name in filter(None, (request.node, request.to)):
         if name not in nodes:
-            raise Refused("unknown-node", f"the fleet has no node {name}; it has {join_names(nodes)}")
+            raise Refused(
+                "unknown-node", f"the fleet has no node {name}; it has {join_names(nodes) or 'none'}"
+            )
     if request.node:
         job = _job(request, nodes[request.node], nodes)
         return replace(request, job=job.name), job

@@ -148,7 +148,7 @@ def _not_needed(job: Job) -> Iterator[Source]:
             tier,
             False,
             None,
-            f"not checked: one every {plural(steps, 'step')}" if steps else "no snapshots are stored there",
+            f"not checked: one every {plural(steps, 'step')}" if steps else "no snapshots",
         )
 
 

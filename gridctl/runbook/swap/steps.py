@@ -108,7 +108,7 @@ class Steps:
             return None
         return Step(
             name="preflight",
-            text="query the source sessions again and compare with the plan",
+            text="check with the ranks that the plan is still valid",
             calls=[self._call(move.source, "job.describe", {}) for move in self.selection.moves],
             verify="reports-hold",
             deadline_s=45.0,
@@ -351,7 +351,7 @@ class Steps:
         steps = self.policy.watch_steps
         return Step(
             name="watch",
-            text=f"compare {plural(steps, 'step')} with the last {self.policy.band_steps}",
+            text=f"compare the next {plural(steps, 'step')} with the last {self.policy.band_steps}",
             watch_steps=steps,
             deadline_s=self.watch_s,
         )
