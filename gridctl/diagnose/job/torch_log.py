@@ -157,8 +157,8 @@ def _timeout(watch: Watch) -> Diagnosis:
         # Lines without a group name may come from different groups.
         odd = _odd_operation(ranks) if group or len(named) < 2 else []
         if odd:
-            named = _format_ranks(odd)
-            what = f"group {group or 'default'}: {named} used a different operation or size than others"
+            outliers = _format_ranks(odd)
+            what = f"group {group or 'default'}: {outliers} used a different operation or size than others"
             return diagnosis_for_rule(
                 "torch.mismatch-in-log", [what, watch.first], events=_ranks(odd), raw_lines=count
             )
