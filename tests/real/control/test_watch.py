@@ -82,7 +82,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert cost["kwh_per_recovered_gpu_h"] == pytest.approx(kwh)
         assert made.cost.gpu_h == 3 * cutover.pause_s / 3600
         assert {phase.phase for phase in made.phases} >= {"armed", "prepared", "committed", "running"}
-        assert made.follow_ups[0].what.startswith("n2 was cordoned")
+        assert made.follow_ups[0].what.startswith("n2 has been cordoned")
         assert made.unread == 0
 
 

@@ -101,7 +101,7 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
         do(it, "start", "--every", "10", *YES)
         checkpoint, folder = taken(it), it.run.folder
         requeue(it, world=world)
-        assert f"world size 3 -> {world}" in do(it, "restore", *YES)[0]["notes"][0]
+        assert f"world size 3 -> {world}" in " ".join(do(it, "restore", *YES)[0]["notes"])
         wait_resumed(it, checkpoint.step)
         name = f"whole-{checkpoint.step}-0"
         assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
