@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 # Hundreds of processes import our modules; without bytecode files each would compile them again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# Two tests at a time share the cores, and busy-waiting OpenMP threads would starve them.
+# Parallel tests share the cores, and busy-waiting OpenMP threads would starve them.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -87,7 +87,7 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
 
     Raises:
         typer.Exit: the run did not complete, or the wait was interrupted.
-        ControllerUnavailable: the controller stopped responding.
+        NoResponse: the controller stopped responding.
     """
     if detach:
         present(run_page(run), form)

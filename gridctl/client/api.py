@@ -82,7 +82,7 @@ class Client:
 
     Raises:
         Refused: the controller refused a call.
-        ControllerUnavailable: no controller is running.
+        NoResponse: no controller is running.
         ControllerTimeout: the controller did not answer in time.
     """
 
@@ -250,7 +250,7 @@ class Client:
         if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: the backlog is full
             why = "its response was cut off" if isinstance(error, IncompleteRead) else error
             return NoResponse(f"no controller answers on {path}: {why}")
-        pid = _pid(self._home) or "PID"
+        pid = controller_pid(self._home) or "PID"
         return ControllerTimeout(
             f"the controller (process {pid}) timed out on {path}: it is suspended or hung."
             f" `kill -CONT {pid}` resumes a suspended one; after `kill -9`, the next command starts a new one"
@@ -258,7 +258,7 @@ class Client:
         )
 
 
-def _pid(home: Home) -> str:
+def controller_pid(home: Home) -> str:
     """Return the controller's pid from its lock file, or ""."""
     try:
         return home.lock.read_text(encoding="utf-8", errors="replace").strip()[:20]

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 
-from gridctl.client.api import Client, is_listening
+from gridctl.client.api import Client, controller_pid, is_listening
 from gridctl.errors import ControllerTimeout, GridctlError, NoResponse
 from gridctl.home import Home
 
@@ -20,7 +20,7 @@ def ensure_running(home: Home) -> Client:
     """Return a client of the controller, starting one if none is running.
 
     Raises:
-        ControllerUnavailable: the controller did not start.
+        NoResponse: the controller did not start.
         Hangs: a controller hangs; a second one could not get the lock.
         ConfigError: fleet.toml is invalid.
     """
@@ -101,13 +101,9 @@ def take_lock(home: Home, timeout_s: float = 0.0) -> int:
             if time.monotonic() < until_s:
                 time.sleep(POLL_S)
                 continue
-            pid = os.pread(fd, 16, 0).strip()
             os.close(fd)
-            stop = (
-                f". Commands start one when none runs; stop it with `kill {int(pid)}`"
-                if pid.isdigit()
-                else ""
-            )
+            pid = controller_pid(home)
+            stop = f". Commands start one when none runs; stop it with `kill {pid}`" if pid.isdigit() else ""
             raise GridctlError(
                 f"another controller is running in {home.state}; only one is allowed{stop}"
             ) from None

@@ -1,11 +1,12 @@
 """Load the simulated fleet's rates and shares from data files, which give the source of each."""
 
 import csv
-import tomllib
 from functools import cache
 from importlib.resources import files
 
 import msgspec
+
+from gridctl.package_data import package_toml
 
 GPU_YEAR_H = 365.25 * 24
 
@@ -66,8 +67,7 @@ class Settings(msgspec.Struct, frozen=True):
 @cache
 def settings() -> Settings:
     """Return the contents of fleet.toml."""
-    text = files("gridctl.simulate").joinpath("data", "fleet.toml").read_text(encoding="utf-8")
-    return msgspec.convert(tomllib.loads(text), Settings)
+    return package_toml("simulate/data/fleet.toml", Settings)
 
 
 @cache

@@ -1,12 +1,12 @@
 """Render a document as one HTML file that opens offline: no external scripts, fonts or images. Pure."""
 
-import pkgutil
 from collections.abc import Iterator, Sequence
 from functools import cache
 
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, markup
 from gridctl.history.report.svg import legend, svg
+from gridctl.package_data import package_text
 
 
 def write(document: Document) -> str:
@@ -34,9 +34,7 @@ def write(document: Document) -> str:
 
 @cache
 def _style() -> str:
-    style = pkgutil.get_data(__package__, "page.css")
-    assert style is not None, "page.css is missing from the package"
-    return style.decode()
+    return package_text("history/report/page.css")
 
 
 def _block(block: Block) -> str:
