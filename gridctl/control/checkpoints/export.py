@@ -4,6 +4,7 @@ import re
 
 from gridagent.wire import CHECKPOINT_TIERS
 from gridctl.assess.checkpoints import to_export
+from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
@@ -25,18 +26,11 @@ async def export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | 
     fleet.check_may_act()
     fleet.check_config_and_journal()
     gates.check_confirmed(checkpoint.job, gate)
-    record = {"what": "checkpoint-export", "id": checkpoint.id, "who": gate.who, "reason": gate.reason}
-    try:
+    purpose = f"(tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
+    with audited_release(fleet.state, checkpoint, gate, {"what": "checkpoint-export"}, purpose):
         if fleet.policy.require_attestation:
             raise Refused("not-attested", "policy.toml sets require_attestation, so no key goes to a person")
-        granted = grant_export(fleet.home.trust, checkpoint, request.offer, fleet.urls, gate.who)
-    except Refused as error:
-        fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
-        raise
-    text = f"keys of {checkpoint.id} (tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
-    key_ids = [shard.key_id for shard in checkpoint.shards]
-    fleet.state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
-    return granted
+        return grant_export(fleet.home.trust, checkpoint, request.offer, fleet.urls, gate.who)
 
 
 async def relay_file(fleet: FleetState, request: CheckpointRequest) -> bytes:

@@ -21,6 +21,7 @@ from gridctl.assess.checkpoints import (
     sanity_problem,
     schedule_of,
 )
+from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate, operate_all
@@ -283,21 +284,9 @@ async def _release_keys(
         time.time() + _read_s(checkpoint),
         status_of(node).attestation,
     )
-    record = {
-        "what": "key-release",
-        "who": gate.who,
-        "reason": gate.reason,
-        "id": checkpoint.id,
-        **plain(terms),
-    }
-    try:
+    purpose = f"(tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
+    with audited_release(fleet.state, checkpoint, gate, {"what": "key-release", **plain(terms)}, purpose):
         wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms)
-    except Refused as error:
-        fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
-        raise
-    text = f"keys of {checkpoint.id} (tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
-    key_ids = [shard.key_id for shard in checkpoint.shards]
-    fleet.state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
     release = Release(
         terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()})
     )

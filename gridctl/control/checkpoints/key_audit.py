@@ -1,0 +1,25 @@
+"""Journal each release of a checkpoint's keys, and each refusal."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from gridctl.errors import Refused
+from gridctl.journal.state import JournalState
+from gridctl.model.checkpoints import Checkpoint
+from gridctl.model.plans import Gate
+
+
+@contextmanager
+def audited_release(
+    state: JournalState, checkpoint: Checkpoint, gate: Gate, about: dict[str, Any], purpose: str
+) -> Iterator[None]:
+    """Journal the outcome of a block that wraps the keys. Send them only after it. Raises `Refused`."""
+    record = {"who": gate.who, "reason": gate.reason, "id": checkpoint.id, **about}
+    try:
+        yield
+    except Refused as error:
+        state.append("audit", {**record, "state": "refused", "text": error.text})
+        raise
+    text, key_ids = f"keys of {checkpoint.id} {purpose}", [shard.key_id for shard in checkpoint.shards]
+    state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
