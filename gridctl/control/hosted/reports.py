@@ -52,7 +52,7 @@ def write_recording(home: Home, incident: str, out: Path) -> tuple[int, list[str
 
     history = open_history(home)
     source = read(history, incident)
-    spooled, unread = _read_spool(source)
+    spooled, unread = _read_spool(source, home.evidence)
     made = excerpt(history, source, spooled)
     recorder = Recorder(out, made.header, made.start_unix_s)
     try:
@@ -67,7 +67,7 @@ def write_recording(home: Home, incident: str, out: Path) -> tuple[int, list[str
     return recorder.records, [*unread, *made.lacking]
 
 
-def _read_spool(source: Source) -> tuple[list[StreamRecord], list[str]]:
+def _read_spool(source: Source, evidence: Path) -> tuple[list[StreamRecord], list[str]]:
     """Return the spool of the newest readable evidence archive, and why newer ones could not be read."""
 
     unread: list[str] = []
@@ -77,7 +77,10 @@ def _read_spool(source: Source) -> tuple[list[StreamRecord], list[str]]:
     ]
     for audit in reversed(taken):
         try:
-            if found := archive.spooled(Path(audit["file"]), audit["sha256"]):
+            path = Path(audit["file"])
+            if not path.exists() and (evidence / path.name).exists():  # the home was restored elsewhere
+                path = evidence / path.name
+            if found := archive.spooled(path, audit["sha256"]):
                 return found, unread
         except (OSError, archive.ArchiveMismatch, KeyError) as error:
             unread.append(f"the evidence archive: {error}")

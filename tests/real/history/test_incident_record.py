@@ -153,6 +153,20 @@ def test_a_spool_replaces_the_lines_quoted_by_findings(history: Measured, tmp_pa
     assert inside == [], "the spool's period is not included twice"
 
 
+def test_evidence_is_found_in_a_home_that_was_restored_elsewhere(tmp_path: Path) -> None:
+    home = Home.at(tmp_path)
+    home.evidence.mkdir()
+    taken = {"file": str(tmp_path / "lost/a.tar.gz"), "sha256": packed(home.evidence / "a.tar.gz", spool())}
+    with Journal(home.journal, lambda: NOW) as log:
+        for _, kind, data in STORY:
+            log.append(kind, "ctl", data | taken if data.get("what") == "evidence" else data)
+    gridctl(tmp_path, "incident", "record", INCIDENT, "--out", str(tmp_path / "cut.jsonl"))
+    recording = Recording(tmp_path / "cut.jsonl")
+    beats = sum(record.kind == "beat" for record in recording.records())
+    recording.close()
+    assert beats == 30
+
+
 def test_replay_repeats_the_original_decision(tmp_path: Path) -> None:
     evidence = tmp_path / "evidence.tar.gz"
     digest = packed(evidence, spool())
