@@ -130,7 +130,10 @@ def _fleet_document(home: Home) -> Document:
     try:
         return toml_file.document(home.fleet_file)
     except FileNotFoundError:
-        raise ConfigError(f"{home.fleet_file} is missing: run `gridctl init` first") from None
+        raise ConfigError(
+            f"{home.fleet_file} is missing: run `gridctl init` first, or join a team's controller with"
+            " `gridctl context add`"
+        ) from None
 
 
 def _fleet(file: Document) -> tuple[Fleet, list[str]]:

@@ -73,7 +73,9 @@ def load(config: Path, name: str) -> Context:
         known = ", ".join([LOCAL, *names(config)])
         raise UsageError(f"there is no context {name}; `gridctl context use` takes: {known}") from None
     except (ValueError, TypeError, msgspec.MsgspecError, UsageError) as error:
-        raise ConfigError(f"{path} is damaged ({error}): remove the context and add it again") from None
+        raise ConfigError(
+            f"{path} is damaged ({error}): correct it, or remove the context and add it again"
+        ) from None
     return found
 
 

@@ -48,10 +48,13 @@ def catch_up(home: Home, backup: Summary, who: str) -> list[str]:
     with contextlib.suppress(ConfigError):
         if store := load_policy(home).history.store:
             notes.append(f"the history in {store} may be ahead of this journal: see docs/backup.md")
+    start = "start the controller with its old --listen address"
+    if backup.listen:
+        start = f"run `gridctl controller start --listen {backup.listen}` (its old address)"
     return [
         *notes,
         "this home is frozen. Add newer nodes to fleet.toml and pin checkpoints that were pinned after the"
-        " backup; then start the controller with its old --listen address, and run `gridctl thaw`",
+        f" backup; then {start}, and run `gridctl thaw`",
     ]
 
 

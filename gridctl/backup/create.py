@@ -107,6 +107,9 @@ def _manifest(home: Home, keys: dict[str, str], passphrase: str, who: str) -> Ma
         notes.append("the root key stays encrypted under its own passphrase: keep that too")
     if load_settings(home):
         notes.append("this backup restores as a single controller, without the database")
+    listen = last.listen if last else ""  # a restored home may not have listened yet
+    with contextlib.suppress(FileNotFoundError):
+        listen = home.listen_file.read_text("utf-8", "replace").strip()
     summary = Summary(
         fleet=load_fleet(home).fleet.name,
         who=who,
@@ -115,6 +118,7 @@ def _manifest(home: Home, keys: dict[str, str], passphrase: str, who: str) -> Ma
         keys={what: key for what, key in keys.items() if what not in missing},
         missing=[f"{what}: {why}" for what, why in missing.items()],
         notes=notes,
+        listen=listen,
     )
     return Manifest(summary, private)
 

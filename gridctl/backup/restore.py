@@ -14,6 +14,7 @@ from gridctl.backup.contents import unpack
 from gridctl.backup.create import LEFTOVERS
 from gridctl.errors import Refused
 from gridctl.home import Home
+from gridctl.trust import people
 
 _STAGE = ".restoring"
 
@@ -40,10 +41,11 @@ def restore(path: Path, passphrase: str, home: Home, who: str) -> status.Summary
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
         manifest = unpack(path, passphrase, staged)
         notes = keyring_keys.install(manifest.keyring, staged, home, passphrase)
-        notes += catch_up(staged, manifest.summary, who)
+        notes += catch_up(staged, manifest.summary, people.local_name(staged.trust, who))
         status.remember(staged, manifest.summary)
         entries = [entry for folder in folders for entry in folder.iterdir()]
         for entry in sorted(entries, key=lambda entry: entry == staged.fleet_file):  # a controller needs it
             entry.rename(entry.parent.parent / entry.name)
             sync_folder(entry.parent.parent)
-    return replace(manifest.summary, notes=[*manifest.summary.notes, *notes])
+    place = f"restored into {home.config}" + f" and {home.state}" * (home.state != home.config)
+    return replace(manifest.summary, notes=[place, *manifest.summary.notes, *notes])

@@ -30,6 +30,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     files: int = 0
     bytes: int = 0  #: before compression
     notes: list[str] = []
+    listen: str = ""  #: the HOST:PORT at which nodes and laptops expect the controller
 
 
 def key_ids(home: Home) -> dict[str, str]:

@@ -28,6 +28,8 @@ class TrustAction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     t_unix_s: float
     reason: str = ""
     serials: list[str] = []
+    node: str = ""  #: the target, if it is a node
+    text: str = ""  #: for `gridctl audit show`
 
 
 def note(trust_dir: Path, action: TrustAction) -> None:

@@ -21,6 +21,7 @@ from gridagent import identity
 from gridagent.identity import IdentityError, Peer
 from gridctl.errors import UsageError
 from gridctl.model.team import ADMIN, ROLES, VIEWER, Caller, Member
+from gridctl.trust.action_log import read_acts
 
 #: The journal's names for what gridctl does by itself.
 RESERVED = ("policy", "watchdog", "controller", "gridctl")
@@ -42,8 +43,8 @@ class Invitation(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Parse a token, which a chat may have wrapped. Raises `UsageError`."""
-        word = "".join(text.split())
+        """Parse a token, which a chat may have wrapped or quoted. Raises `UsageError`."""
+        word = "".join(text.split()).strip("`'\"\u201c\u201d\ufeff")
         with suppress(ValueError, msgspec.MsgspecError):
             if word.startswith(_PREFIX):
                 return msgspec.json.decode(base64.urlsafe_b64decode(word[len(_PREFIX) :] + "=="), type=cls)
@@ -82,13 +83,9 @@ def invited_role(der: bytes) -> str:
 
 def members(trust_dir: Path, *, granted: bool = False) -> list[Member]:
     """Return the invited people who hold a valid certificate; with `granted`, all other people too."""
-    path, now = trust_dir / "issued.jsonl", time.time()
-    try:
-        found = path.stat()
-    except FileNotFoundError:
-        return []
+    now = time.time()
     valid: dict[tuple[str, str], float] = {}
-    for peer, invited in reversed(_issued(path, (found.st_size, found.st_mtime_ns))):
+    for peer, invited in reversed(_issued(trust_dir)):
         wanted = (invited or granted) and (peer.name, peer.role) not in valid
         if wanted and peer.not_after_unix_s > now and not _is_revoked(peer, trust_dir):
             valid[peer.name, peer.role] = peer.not_after_unix_s
@@ -111,6 +108,30 @@ def acting(trust_dir: Path) -> set[str]:
     return invited | {owner(trust_dir).lower()}
 
 
+def is_shared(trust_dir: Path) -> bool:
+    """Return whether an invited person has ever joined. From then on, the owner is named by `owner`."""
+    return any(invited for _, invited in _issued(trust_dir))
+
+
+def local_name(trust_dir: Path, login: str) -> str:
+    """Return the journal's name for the home's owner: in a team their certificate's, else `login`."""
+    return owner(trust_dir) if is_shared(trust_dir) else login
+
+
+def aliases(trust_dir: Path) -> dict[str, str]:
+    """Return the owner's name in a team, by the `user@host` under which they created the fleet."""
+    if not is_shared(trust_dir):
+        return {}
+    return {act.who: owner(trust_dir) for _, act in read_acts(trust_dir) if act.what == "init"}
+
+
+def inviters(trust_dir: Path, name: str) -> list[str]:
+    """Return all who ever invited this name or granted it a certificate: each could have used it."""
+    known = aliases(trust_dir)
+    given = (act for _, act in read_acts(trust_dir) if act.what in ("invite", "grant"))
+    return sorted({known.get(act.who, act.who) for act in given if act.target.partition("/")[2] == name})
+
+
 def _is_revoked(peer: Peer, trust_dir: Path) -> bool:
     try:
         return identity.is_revoked(peer, trust_dir)
@@ -118,9 +139,18 @@ def _is_revoked(peer: Peer, trust_dir: Path) -> bool:
         return False
 
 
-@lru_cache(maxsize=4)
-def _issued(path: Path, stamp: object) -> list[tuple[Peer, bool]]:
+def _issued(trust_dir: Path) -> list[tuple[Peer, bool]]:
     """Return the people's certificates, each with whether it goes back to an invitation."""
+    path = trust_dir / "issued.jsonl"
+    try:
+        found = path.stat()
+    except FileNotFoundError:
+        return []
+    return _read_issued(path, (found.st_size, found.st_mtime_ns))
+
+
+@lru_cache(maxsize=4)
+def _read_issued(path: Path, stamp: object) -> list[tuple[Peer, bool]]:
     found = []
     for line in path.read_bytes().splitlines():
         if b'"role": "node"' not in line:

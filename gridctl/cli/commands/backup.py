@@ -1,14 +1,13 @@
 """`gridctl backup`: create, verify and restore encrypted backups of a home."""
 
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from gridagent.plural import plural
-from gridctl.cli.commands.trust import passphrase_from_file, prompt_passphrase
+from gridctl.cli.commands.trust import local_who, passphrase_from_file, prompt_passphrase
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
@@ -43,6 +42,7 @@ SUMMARY = (
     Column("files", lambda s: s.files),
     Column("bytes", lambda s: s.bytes, size),
     Column("keys", lambda s: ", ".join(s.keys)),
+    Column("listen", lambda s: s.listen),
 )
 
 
@@ -61,15 +61,16 @@ def create(
     The controller may keep running. Exits with 7 if the backup was written, but lacks a key of the keyring.
     """
     from gridctl.backup import create as creating
-    from gridctl.trust.action_log import TrustAction, note
+    from gridctl.control.fleet.admissions import record
 
     home = _own_home(context, "copy the fleet's keys")
     if path == "-" or (path.endswith("/") and not Path(path).is_dir()):
         raise UsageError(f"there is no folder {path}: name a new file, or a folder that exists")
     target = creating.target_of(home, Path(path))
     passphrase = read_passphrase(passphrase_file, new=True)
-    summary = creating.create(home, target, passphrase, who(), history=not no_history)
-    note(home.trust, TrustAction(what="backup", target=summary.path, who=who(), t_unix_s=time.time()))
+    name = local_who(home)
+    summary = creating.create(home, target, passphrase, name, history=not no_history)
+    record(home, "backup", summary.path, name)
     _present(summary, output)
     if summary.missing:
         print_notice("create one backup where the keyring is unlocked; later ones take its keys from there")

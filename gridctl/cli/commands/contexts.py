@@ -44,7 +44,7 @@ def add(
     from gridctl.client.spawn import connect_running
 
     home = _home_to_change(context, "add a context")
-    remote = add_context(home, name, sys.stdin.readline() if token == "-" else token, url or ())
+    remote = add_context(home, name, _token_from_stdin() if token == "-" else token, url or ())
     with suppress(GridctlError):
         connect_running(remote)  # learns of the fleet's other controllers
     added = remote.context
@@ -107,6 +107,23 @@ def remove(
     shutil.rmtree(folder)
     shutil.rmtree(contexts.folder(home.state, name), ignore_errors=True)
     print_notice(f"context {name} removed")
+
+
+def _token_from_stdin() -> str:
+    """Read lines until the token is whole, as a mail may have wrapped it, or up to an empty line."""
+    from gridctl.trust.people import Invitation
+
+    text = ""
+    for line in sys.stdin:
+        if text and not line.strip():
+            break
+        text += line.strip()
+        with suppress(UsageError):
+            Invitation.decode(text)
+            break
+        if sys.stdin.isatty():
+            print_notice("the token is not complete yet; an empty line gives up")
+    return text
 
 
 def _home_to_change(context: typer.Context, what: str) -> Home:

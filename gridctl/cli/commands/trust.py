@@ -4,6 +4,7 @@ import getpass
 import os
 import stat
 import sys
+import unicodedata
 from collections.abc import Callable
 from enum import StrEnum
 from operator import itemgetter
@@ -20,6 +21,7 @@ from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
 from gridctl.errors import GridctlError
+from gridctl.home import Home
 from gridctl.model.team import TrustChange, TrustRequest
 
 ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
@@ -43,13 +45,20 @@ PassphraseFile = Annotated[
 ControllerUrl = Annotated[str, typer.Option(help="Join at this URL (default: the running controller's).")]
 
 
+def local_who(home: Home) -> str:
+    """Return the journal's name for a user who works on this home's files."""
+    from gridctl.trust import people
+
+    return people.local_name(home.trust, who())
+
+
 def change_trust(console: Console, verb: str, request: TrustRequest) -> TrustChange:
     """Enrol, invite or revoke: through a context's controller, or in this home, which needs none."""
     if console.home.context:
         return console.controller.call("POST", f"/v1/trust/{verb}", TrustChange, request)
     from gridctl.control.fleet import admissions
 
-    gate = replace(request.gate, who=admissions.local_name(console.home, who()))
+    gate = replace(request.gate, who=local_who(console.home))
     return admissions.change(console.home, verb, replace(request, gate=gate))
 
 
@@ -92,7 +101,7 @@ def init(
                 home,
                 "renew-issuer",
                 authority.fleet,
-                admissions.local_name(home, who()),
+                local_who(home),
                 serials=authority.serials(),
             )
             print_notice(f"{home.trust}: issuer renewed")
@@ -184,7 +193,7 @@ def grant(
             console.home,
             "grant",
             f"{role}/{name}",
-            admissions.local_name(console.home, who()),
+            local_who(console.home),
             confirmation.reason,
             [serial],
         )
@@ -247,4 +256,17 @@ def passphrase_from_file(path: str) -> Callable[[str], str]:
         raise GridctlError(f"invalid passphrase: the first line of {path} is not UTF-8") from None
     if not passphrase:
         raise GridctlError(f"the first line of {path} is empty; it must contain the passphrase")
+    if unseen := _unseen_in(passphrase):  # not removed: existing keys and backups depend on it
+        print_notice(
+            f"gridctl: warning: the passphrase in {path} has {unseen}, which is part of it;"
+            " typed as it looks, it will not match"
+        )
     return lambda prompt: passphrase
+
+
+def _unseen_in(text: str) -> str:
+    if text != text.strip():
+        return "a space at its start or end"
+    if not text.isprintable():
+        return "an invisible character, such as a byte order mark or a no-break space"
+    return "" if unicodedata.is_normalized("NFC", text) else "an accent that is stored apart from its letter"

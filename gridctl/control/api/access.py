@@ -52,7 +52,7 @@ class Access:
                 f"this needs the role {route.role}, and {caller.name} has the role {caller.role};"
                 " `gridctl team list` shows whom to ask"
             )
-        named = caller.remote or (request.method == "POST" and bool(people.members(self._trust)))
+        named = caller.remote or (request.method == "POST" and people.is_shared(self._trust))
         request[ADMISSION] = Admission(route, caller, caller.name if named else "")
         watching = asyncio.create_task(self._cut_when_lapsed(request)) if caller.remote else None
         before = ACTOR.set(request[ADMISSION].who)

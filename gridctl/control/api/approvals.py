@@ -134,7 +134,11 @@ class Approvals:
             raise Refused("forbidden", f"{approval.id} is your own request: another operator must approve it")
         state = "approved" if verb == "approve" else "denied"
         answered = replace(approval, state=state, second=person.name, answer=gate.reason)
-        return json_response(self._record(verb, person, answered, gate.reason))
+        reason = gate.reason
+        if verb == "approve" and (names := people.inviters(self._controller.fleet.home.trust, person.name)):
+            marked = (name + " (who asks)" * (name == approval.who) for name in names)
+            reason += f"; {person.name} was invited by {', '.join(marked)}"
+        return json_response(self._record(verb, person, answered, reason))
 
     def _record(self, what: str, person: Caller, approval: Approval, reason: str) -> Approval:
         fleet = self._controller.fleet

@@ -4,18 +4,18 @@ import json
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from gridctl import toml_file
 from gridctl.config import load_fleet
-from gridctl.errors import Refused, UsageError
+from gridctl.errors import ConfigError, Refused, UsageError
 from gridctl.ha.shared import changing_files
 from gridctl.home import Home
 from gridctl.model.team import TrustChange, TrustRequest
-from gridctl.trust import Authority, NotIssued, NotUsable, one_url, people
+from gridctl.trust import Authority, NotIssued, NotUsable, one_url
 from gridctl.trust.action_log import ActionKind, TrustAction, note
 
 
@@ -38,11 +38,6 @@ def change(home: Home, verb: str, request: TrustRequest) -> TrustChange:
         return {"enroll": _enroll, "invite": _invite, "revoke": _revoke}[verb](home, request)
 
 
-def local_name(home: Home, login: str) -> str:
-    """Return the journal's name for the home's owner: in a team their certificate's, else `login`."""
-    return people.owner(home.trust) if people.members(home.trust) else login
-
-
 def _enroll(home: Home, request: TrustRequest) -> TrustChange:
     node, notice = request.name, ""
     if not home.fleet_file.exists():
@@ -51,7 +46,7 @@ def _enroll(home: Home, request: TrustRequest) -> TrustChange:
     with authority.locked():  # two admins may rewrite fleet.toml at once
         known = {entry.name: entry.url for entry in load_fleet(home).node}
         token = authority.enroll(node, request.address, request.url)
-        record(home, "enroll", node, request.gate.who)
+        record(home, "enroll", node, request.gate.who, node=node)
         url = f"https://{token.listen}"
         if node not in known:
             entry = f"\n[[node]]\nname = {_toml(node)}\nurl = {_toml(url)}\nrack = {_toml(request.rack)}\n"
@@ -64,24 +59,39 @@ def _enroll(home: Home, request: TrustRequest) -> TrustChange:
 def _invite(home: Home, request: TrustRequest) -> TrustChange:
     invitation = Authority(home.trust).invite(request.name, request.role, request.url)
     target = f"{request.role}/{request.name}"
-    record(home, "invite", target, request.gate.who, f"{request.gate.reason} ({target})")
+    record(home, "invite", target, request.gate.who, request.gate.reason)
     return TrustChange(who=request.gate.who, token=invitation.encode())
 
 
 def _revoke(home: Home, request: TrustRequest) -> TrustChange:
     serials = Authority(home.trust).revoke(request.name, request.cause)
-    record(
-        home, "revoke", request.name, request.gate.who, f"{request.gate.reason} ({request.cause})", serials
-    )
+    reason, node = f"{request.gate.reason} ({request.cause})", ""
+    with suppress(ConfigError):  # a revocation must work with a broken fleet.toml
+        node = next((entry.name for entry in load_fleet(home).node if entry.name == request.name), "")
+    record(home, "revoke", request.name, request.gate.who, reason, serials, node=node)
     return TrustChange(who=request.gate.who, serials=serials)
 
 
 def record(
-    home: Home, what: ActionKind, target: str, who: str, reason: str = "", serials: Sequence[str] = ()
+    home: Home,
+    what: ActionKind,
+    target: str,
+    who: str,
+    reason: str = "",
+    serials: Sequence[str] = (),
+    *,
+    node: str = "",
 ) -> None:
     """Record an action in the trust directory, from which the controller copies it to the journal."""
     act = TrustAction(
-        what=what, target=target, who=who, reason=reason, serials=list(serials), t_unix_s=time.time()
+        what=what,
+        target=target,
+        who=who,
+        reason=reason,
+        serials=list(serials),
+        t_unix_s=time.time(),
+        node=node,
+        text=f"{target}: {reason}" if reason else target,
     )
     note(home.trust, act)
 

@@ -70,7 +70,9 @@ def schema(home: Home) -> list[views.ViewColumn]:
 @hosted
 def actions(home: Home, wanted: ActionFilter) -> list[dict[str, Any]]:
     """Return who did what, oldest first."""
-    return list_actions(open_history(home), wanted)
+    from gridctl.trust import people
+
+    return list_actions(open_history(home), wanted, people.aliases(home.trust))
 
 
 def _query(history: History, sql: str, rows_max: int | None) -> Rows:

@@ -50,10 +50,15 @@ _ACTIONS = """
 """
 
 
-def list_actions(history: History, wanted: ActionFilter) -> list[dict[str, Any]]:
-    """Return the matching actions, oldest first. Raises `HistoryError`."""
+def list_actions(
+    history: History, wanted: ActionFilter, aliases: dict[str, str] | None = None
+) -> list[dict[str, Any]]:
+    """Return the matching actions, oldest first, with `aliases` of people resolved. Raises `HistoryError`."""
+    aliases = aliases or {}
+    wanted = msgspec.structs.replace(wanted, actor=aliases.get(wanted.actor, wanted.actor))
     names, rows = history.query(f"SELECT * FROM ({_ACTIONS}) ORDER BY t_unix_s, seq NULLS LAST")
     found = (dict(zip(names, row, strict=True)) for row in rows)
+    found = ({**action, "who": aliases.get(action["who"], action["who"])} for action in found)
     return [
         {**action, **{name: json.loads(action[name]) for name in ("digests", "key_ids") if action[name]}}
         for action in found

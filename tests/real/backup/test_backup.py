@@ -18,12 +18,13 @@ from gridctl.backup import envelope
 from gridctl.backup.create import create
 from gridctl.backup.restore import restore
 from gridctl.backup.status import backup_status
+from gridctl.cli.commands.trust import passphrase_from_file
 from gridctl.cli.exits import Exit
 from gridctl.control.hosted.config import problems
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.maintenance import Maintenance, QuarantineCase, Terms
-from gridctl.trust import Authority, revocations
+from gridctl.trust import Authority, certificates, people, revocations
 from gridctl.trust.escrow import Escrow
 from support.fleets.agents import wait_for
 from support.fleets.command_line import gridctl
@@ -50,6 +51,7 @@ def test_format_1_restores_without_a_keyring_and_never_twice(tmp_path: Path) -> 
     done = run(words, environment, PASSPHRASE)
     assert done.returncode == Exit.OK, done.stderr
     assert "the audit key stays in the backup" in done.stderr
+    assert f"restored into {home.config} and {home.state}" in done.stderr
     assert verify(home.journal).ok
     assert next(read(home.journal)).data == {"text": "first"}
     assert Escrow(home.trust, "default").generations
@@ -110,6 +112,9 @@ def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path
         old, new, node, authority = fleet.home(), Home.at(fleet.root / "new"), fleet.node(1), fleet.authority
         serials = [authority.write_identity(tmp_path / name, "viewer", name) for name in "abcd"]
         authority.enroll("n2", "127.0.0.1", node.url)
+        secret = authority.invite("cat", "viewer", node.url).secret
+        authority.admit(certificates.new_key().public_key(), "cat", "viewer", secret)
+        old.listen_file.write_text("127.0.0.1:7440")
         with Journal(old.journal, segment_bytes=4096) as journal:
             begin_work(journal)
             stop = threading.Event()
@@ -127,7 +132,7 @@ def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path
         authority.revoke("viewer/a")
         identity.install_crl(node.trust, authority.crl_pem())
 
-        restore(tmp_path / "backup", PASSPHRASE, new, "bob")
+        assert "--listen 127.0.0.1:7440" in restore(tmp_path / "backup", PASSPHRASE, new, "bob").notes[-1]
         assert revoked(new.trust, authority) == {serials[0]}
         assert not (new.trust / "tokens").exists()
         with closing(JournalState(new, "bob")) as state:
@@ -135,6 +140,7 @@ def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path
             assert state.maintenance.maintenances["m-1"].state == "ended"
             assert not [*state.unfinished_runs(), *state.maintenance.cases, *state.missed["lm"]]
             assert state.freezes["fleet"]["what"] == "freeze"
+            assert state.freezes["fleet"]["who"] == people.owner(old.trust)
 
         # The restore has missed this one, and the new home's list gets a higher number.
         authority.revoke("viewer/b")
@@ -207,3 +213,23 @@ def test_unusable_requests_say_what_to_do(tmp_path: Path) -> None:
             text
             in gridctl(home.state, "backup", "create", *map(str, words), expect=Exit.USAGE, types="x").stderr
         )
+
+
+@pytest.mark.parametrize(
+    ("line", "warning"),
+    [
+        ("a b ", "a space"),
+        ("\ufeffa b", "invisible"),
+        ("a\xa0b", "invisible"),
+        ("e\u0301", "accent"),
+        ("a é", ""),
+    ],
+)
+def test_a_passphrase_that_nobody_could_type_is_kept_with_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, warning: str
+) -> None:
+    (file := tmp_path / "phrase").touch(0o600)
+    file.write_bytes(f"{line}\r\n".encode())
+    assert passphrase_from_file(str(file))("") == line
+    said = capsys.readouterr().err
+    assert warning in said if warning else not said

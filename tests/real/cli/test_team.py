@@ -20,18 +20,24 @@ from gridagent import enrolment, identity
 from gridagent.enrolment import new_request
 from gridagent.journal import read
 from gridctl import contexts
+from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit
 from gridctl.client import approvals
 from gridctl.client.api import Client
+from gridctl.client.membership import add_context
 from gridctl.client.spawn import _spawn
 from gridctl.control import connect
 from gridctl.control.api.server import Service
+from gridctl.control.fleet import admissions
 from gridctl.errors import NoResponse, Refused
 from gridctl.home import Home
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import IncidentAction
 from gridctl.model.team import APPROVAL_HEADER, ApprovalRequest
 from gridctl.trust import Authority, people
+from gridctl.tui.actions.registry import find
+from gridctl.tui.views.base import Subject
+from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal, data, gridctl
 from support.fleets.console_person import Person, sit
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
@@ -156,12 +162,13 @@ def test_from_invitation_to_revocation(fleet: SwapFleet, team: Team) -> None:
     assert "admin" in gridctl(team["ann"].personal, "team", "invite", "cat", *YES, expect=Exit.REFUSED).stderr
     for name in ("POLICY", "Ann", "a/b"):
         gridctl(ada, "team", "invite", name, *YES, expect=Exit.REFUSED)
+    assert "gridctl context add" in gridctl(cat, "nodes", expect=Exit.USAGE).stderr
     token = gridctl(ada, "team", "invite", "cat", *YES).stdout
     gridctl(cat, "context", "add", "prod", token[:-9], expect=Exit.USAGE)
     with https(fleet, None) as client:
         body = {"secret": people.Invitation.decode(token).secret, "csr": new_request("cat")[1]}
         assert {client.post("/v1/join", json=body | {"role": r}).status_code for r in ("admin", "")} == {403}
-    gridctl(cat, "context", "add", "prod", "-", types=token)
+    gridctl(cat, "context", "add", "prod", "-", types=f"\n`{token[:70]}\r\n{token[70:].strip()}`\nRegards\n")
     assert "already used" in gridctl(cat, "context", "add", "again", token, expect=Exit.ERROR).stderr
     assert [(c["name"], c["current"]) for c in data(cat, "context", "list")] == [
         ("local", False),
@@ -264,6 +271,57 @@ def test_the_console_asks_for_approval_and_gives_it(fleet: SwapFleet, team: Team
 
     sit(SimpleNamespace(home=team["ann"], agents=fleet.agents), play)  # type: ignore[arg-type]
     assert audits(fleet, "approve")[-1]["who"] == "ann"
+
+
+def test_six_items_in_the_console_wait_for_approval(fleet: SwapFleet, team: Team) -> None:
+    bob = Client(team["bob"])
+    names = []
+    for _ in range(6):
+        names.append(incident_on(team["bob"], "n1"))
+        bob.act(names[-1], "close", IncidentAction(who="", reason="x", value="unknown"))
+    assert len(set(names)) == 6
+
+    def assigned() -> list[tuple[str, str, str]]:
+        return [
+            (a["incident"], a["who"], a["reason"]) for a in audits(fleet, "assign") if a["value"] == "zoe"
+        ]
+
+    async def play(person: Person) -> None:
+        await person.presses("A")
+        assign = find("assign", "incident")
+        assert assign
+        for answer, outcome in (("deny", "denied by bob"), ("approve", "6 of 6 done")):
+            person.app.action_flow.begin(assign, [Subject("incident", name) for name in names], "zoe")
+            await person.question()
+            await person.presses("tab", "enter")
+            await person.types("assign 6 incidents")
+            await person.presses("enter", "x", "enter", "tab", "enter")
+            await person.sees("the wait", lambda: "waiting for another operator" in person.foot())
+            assert not assigned()
+            approvals.answer(bob, re.findall(r"approval-\d+", person.foot())[0], answer, GATE)
+            await person.sees(outcome, lambda: outcome in person.foot())  # noqa: B023
+
+    sit(SimpleNamespace(home=team["ann"], agents=fleet.agents), play)  # type: ignore[arg-type]
+    assert assigned() == [(name, "ann", "x (approved by bob)") for name in names]
+
+
+def test_the_audit_names_the_owner_once_each_target_and_who_invited_an_approver(
+    fleet: SwapFleet, team: Team
+) -> None:
+    home, owner = fleet.home.state, people.owner(fleet.home.trust)
+    admissions.record(fleet.home, "init", "lab", who())
+    gridctl(home, "enroll", "n1", "--address", fleet.agents["n1"].url.removeprefix("https://"))
+    token = gridctl(home, "team", "invite", "twin", "--role", "operator", *YES).stdout
+    twin = Client(add_context(Home.at(fleet.root / "twin"), "work", token))
+    asked = approvals.ask(Client(fleet.home), ApprovalRequest(action="ack", subjects=["i-1"], reason="x"))
+    approvals.answer(twin, asked.id, "approve", GATE)
+    gridctl(home, "revoke", "operator/twin", *YES)
+    wait_for("it is audited", lambda: "operator/twin" in [a["target"] for a in audits(fleet, "revoke")])
+    rows = {row["what"]: row for row in data(team["vic"].personal, "audit", "show")}
+    assert {rows[what]["who"] for what in ("init", "enroll", "invite", "ask-approval", "revoke")} == {owner}
+    assert rows["init"] in data(home, "audit", "show", "--actor", who())
+    assert (rows["enroll"]["node"], rows["revoke"]["text"]) == ("n1", "operator/twin: a test (unspecified)")
+    assert rows["approve"]["text"].endswith(f"twin was invited by {owner} (who asks)")
 
 
 def test_no_circle_with_an_open_console(fleet: SwapFleet) -> None:
