@@ -11,6 +11,7 @@ Compaction runs in a process of its own, and is measured apart, on the first fil
 import argparse
 import asyncio
 import contextlib
+import gc
 import os
 import resource
 import statistics
@@ -136,6 +137,7 @@ async def measure(home: Home, nodes: int, length_s: float, *, older: bool) -> No
         before = await asyncio.to_thread(health, home)
         used = await cores(pid, length_s)
         after = await asyncio.to_thread(health, home)
+        print(f"  {used:.3f} cores ({used / nodes * 1e6:.0f} us per node and second)", flush=True)
         for agent in fleet.agents[:: max(1, nodes // FAULTS)][:FAULTS]:
             await asyncio.sleep(0.31)
             sent_unix_s[agent.name] = time.time()
@@ -148,7 +150,7 @@ async def measure(home: Home, nodes: int, length_s: float, *, older: bool) -> No
         floor = await cores(pid, FLOOR_S)
     sending.cancel()
     shed = [answer.get("samples_shed", 0) for answer in (before, after)]
-    print(f"  {used:.3f} cores ({used / nodes * 1e6:.0f} us per node and second), floor {floor:.3f}")
+    print(f"  floor: {floor:.3f} cores")
     print(f"  {peak_mib:.0f} MiB at most; `gridctl nodes` takes {listing_s:.2f} CPU s")
     print(f"  {decisions(home, sent_unix_s)}, {nodes - after['nodes_reachable']} unreachable")
     print(f"  samples shed: {shed[0]} at the start, {shed[1] - shed[0]} while measuring")
@@ -164,6 +166,7 @@ def main() -> None:
     parser.add_argument("--floor", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    gc.disable()  # a collection would stop all mock agents at once
     if args.floor:
         asyncio.run(read_streams(Home.at(Path.cwd())))
         return

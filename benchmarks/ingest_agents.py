@@ -61,6 +61,8 @@ class Group:
         self.number, self.seq, self.step = number, 0, 0
         self.packer = Packer()
         self.streams: set[Connection] = set()
+        self._latest: dict[tuple[str, int], dict[str, Any]] = {}  #: in the order of the packer's forms
+        self._status: NodeStatus | None = None
         self._chance = random.Random(number)
 
     def record(self, kind: str, v: dict[str, Any]) -> StreamRecord:
@@ -92,10 +94,23 @@ class Group:
         records = [self.record(*reading) for reading in self._readings(second)]
         for record in records:
             self.packer.add(record)
-        batch = self.packer.line(time.monotonic(), self.status() if (second + self.number) % 2 else None)
-        lines = msgspec.json.Encoder().encode_lines(records)
+            if record.kind == "sample":
+                self._latest[record.v["device"], len(record.v["v"])] = record.v
+        status = self.status() if (second + self.number) % 2 else None
+        self._status = status or self._status
+        batch, lines = (
+            self.packer.line(time.monotonic(), status),
+            msgspec.json.Encoder().encode_lines(records),
+        )
         for stream in self.streams:
             stream.chunk(batch if stream.batched else lines)
+
+    def first_batch(self) -> bytes:
+        """Return what a new reader needs to follow the shared packer."""
+        packer = Packer()
+        for sample in self._latest.values():
+            packer.add(self.record("sample", sample))
+        return packer.line(time.monotonic(), self._status)
 
     def _readings(self, second: int) -> Iterator[tuple[str, dict[str, Any]]]:
         slow, below = (second + self.number) % 10 == 0, self._chance.randrange
@@ -154,7 +169,8 @@ class MockAgent:
 class Connection(asyncio.Protocol):
     """As much of HTTP as a controller needs to watch a node."""
 
-    def __init__(self, agent: MockAgent) -> None:
+    def __init__(self, agent: MockAgent, crl: bytes) -> None:
+        self._crl = crl
         self.agent, self.batched, self._received = agent, False, b""
 
     def connection_made(self, transport: Any) -> None:
@@ -174,9 +190,10 @@ class Connection(asyncio.Protocol):
             kind = CONTENT_TYPE if self.batched else "application/jsonl"
             self._answer(f"Content-Type: {kind}\r\nTransfer-Encoding: chunked")
             if self.batched:
-                self.chunk(Packer().line(time.monotonic()))
+                self.chunk(group.first_batch())
             group.streams.add(self)
-            group.packer = Packer()  # the newcomer needs everything once
+        elif head.startswith(b"GET /v1/crl"):
+            self._answer(f"Content-Length: {len(self._crl)}", self._crl)
         elif head.startswith(b"GET /v1/status"):
             body = self.agent.fill_in(msgspec.json.encode(group.status()))
             self._answer(f"Content-Length: {len(body)}", body)
@@ -207,12 +224,13 @@ class MockFleet:
         trust, key = self._root / "node", new_key()  # one folder and one key for all: that is quicker
         authority.write_identity(trust, "node", "first", ["127.0.0.1"])
         (trust / "node.key").write_bytes(key_pem(key))
+        crl = (self._root / "trust" / "crl.pem").read_bytes()
         for agent in self.agents:
             (trust / "node.crt").write_bytes(
                 authority.issue(key.public_key(), "node", agent.name, ["127.0.0.1"])
             )
             server = await asyncio.get_running_loop().create_server(
-                partial(Connection, agent), "127.0.0.1", 0, ssl=server_context(trust)
+                partial(Connection, agent, crl), "127.0.0.1", 0, ssl=server_context(trust)
             )
             self._servers.append(server)
             agent.port = server.sockets[0].getsockname()[1]

@@ -16,6 +16,9 @@ from gridctl.home import Home
 POLL_S = 2.0
 #: A controller that was just killed may hold its lock for a moment longer.
 LOCK_S = 2.0
+#: The first is above what one pass over a large fleet allocates, so only lasting growth starts a collection.
+#: With Python's own, every few passes would scan the state of all nodes.
+GC_THRESHOLDS = (50_000, 5, 10)
 
 
 def serve(home: Home, *, read_only: bool, listen: str) -> None:
@@ -26,6 +29,7 @@ def serve(home: Home, *, read_only: bool, listen: str) -> None:
     logging.getLogger("httpx").setLevel(logging.WARNING)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # two descriptors per node
+    gc.set_threshold(*GC_THRESHOLDS)
     home.make_state()
     lock = take_lock(home, timeout_s=LOCK_S)
     os.chdir(home.state)  # the folder where it was started may be unmounted

@@ -227,12 +227,38 @@ def jobs(nodes: Iterable[Node]) -> list[Job]:
         for reported in node.status.ranks if node.status else []:
             alive = node.reachable and reported.state in ACTIVE_STATES
             size = (reported.world_size > 0, alive, reported.epoch, reported.world_size)
-            sizes[reported.job] = max(sizes.get(reported.job, size), size)
+            if reported.job not in sizes or size > sizes[reported.job]:
+                sizes[reported.job] = size
         for rank in ranks_of(node):
             ranks_by_job.setdefault(rank.job, []).append(rank)
     return [
         _job(name, sizes[name][-1], ranks) for name, ranks in sorted(ranks_by_job.items()) if name in sizes
     ]
+
+
+class JobIndex:
+    """Builds only the jobs that are asked for: a fault concerns few of a large fleet's ranks."""
+
+    def __init__(self, nodes: Iterable[Node]) -> None:
+        self._nodes: dict[str, list[Node]] = {}
+        self._jobs: dict[str, Job | None] = {}
+        for node in nodes:
+            for name in jobs_on(node):
+                self._nodes.setdefault(name, []).append(node)
+
+    def get(self, name: str) -> Job | None:
+        if name not in self._jobs:
+            self._jobs[name] = next((j for j in jobs(self._nodes.get(name, ())) if j.name == name), None)
+        return self._jobs[name]
+
+    def on(self, node: Node) -> list[Job]:
+        """Return the jobs that a node has a process of, by name."""
+        return [job for name in sorted(jobs_on(node)) if (job := self.get(name))]
+
+
+def jobs_on(node: Node) -> set[str]:
+    """Return the jobs that a node is known to have a process of, alive or dead."""
+    return {rank.job for rank in (*(node.status.ranks if node.status else ()), *node.missed)}
 
 
 def superseded_ranks(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:

@@ -26,7 +26,7 @@ from gridagent.wire import (
     Refusal,
     StreamRecord,
 )
-from gridagent.wire.batches import CONTENT_TYPE, Unpacked, Unpacker
+from gridagent.wire.batches import CONTENT_TYPE, Shedder, Unpacked, Unpacker
 from gridctl.errors import GridctlError
 from gridctl.ports.lines import Lines
 
@@ -179,7 +179,7 @@ class Agents:
 
         The agent may hold routine samples back for `hold_s`. Most of them are left out while `sheds()`.
         """
-        target, lines, unpacker = f"{url}/v1/stream", Lines(), Unpacker(node)
+        target, lines, unpacker, shedder = f"{url}/v1/stream", Lines(), Unpacker(node), Shedder()
         params, headers = {**position._asdict(), "hold_s": hold_s}, {"Accept": CONTENT_TYPE}
         self._streams += 1
         try:
@@ -196,7 +196,7 @@ class Agents:
                         for line in complete:
                             yield unpacker.unpack(line, shed=sheds())
                     elif records := [_record_of(node, line) for line in complete]:
-                        yield Unpacked(records, records[-1].seq)
+                        yield shedder.batch(records, shed=sheds())
                     if len(chunk) == _BUFFER_BYTES:  # a backlog: the other nodes get their turn
                         await asyncio.sleep(0)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

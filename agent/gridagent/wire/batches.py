@@ -4,6 +4,7 @@ A `Packer` and an `Unpacker` serve one connection. Records come out as they went
 """
 
 import math
+from collections.abc import Collection
 from functools import cache
 from sys import intern
 from typing import Any
@@ -48,6 +49,33 @@ _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(Batch).decode
 
 
+class _Changes:
+    """Tells the samples of one boot that hold news from those in which only restless metrics changed."""
+
+    def __init__(self) -> None:
+        #: Device -> metric -> its value, when that changed, and whether it had been steady until then.
+        self._metrics: dict[str, dict[str, tuple[Any, float, bool]]] = {}
+
+    def is_news(self, record: StreamRecord) -> bool:
+        metrics, news = self._metrics.setdefault(record.v["device"], {}), False
+        for name, value in record.v["v"].items():
+            if (known := metrics.get(name)) is None:
+                metrics[name], news = (value, -math.inf, False), True
+            elif value != known[0]:
+                # The change back counts too: otherwise a thinned series of blips would look like one fault.
+                steady = record.t_unix_s - known[1] >= STEADY_S
+                metrics[name], news = (value, record.t_unix_s, steady), news or steady or known[2]
+        return news
+
+
+def _form_of(record: StreamRecord, known: Collection[tuple[str, ...]]) -> tuple[str, ...]:
+    device, values = record.v.get("device"), record.v.get("v")
+    if record.kind != "sample" or not isinstance(device, str) or not isinstance(values, dict):
+        return ()
+    form = (device, *values)
+    return form if form in known or len(known) < FORMS_MAX else ()
+
+
 class Packer:
     """The sending end. Up to seq `thin_until` it sends only events, samples with news, and rank 0's steps."""
 
@@ -57,8 +85,7 @@ class Packer:
         self._seq = 0
         self._boot: str | None = None
         self._forms: dict[tuple[str, ...], tuple[int, dict[str, Any]]] = {}  #: its number and last sample
-        #: Device -> metric -> its value, when that changed, and whether it had been steady until then.
-        self._metrics: dict[str, dict[str, tuple[Any, float, bool]]] = {}
+        self._changes = _Changes()
         self._status: dict[str, bytes] = {}
         self.urgent = False  #: a record is waiting that must not be held back
 
@@ -69,12 +96,12 @@ class Packer:
     def add(self, record: StreamRecord) -> None:
         self._seq, thin = record.seq, record.seq <= self._thin_until
         if record.boot != self._boot:
-            self._metrics.clear()
+            self._changes = _Changes()
         elif thin and (record.kind == "beat" or (record.kind == "progress" and record.v.get("rank"))):
             return
         row = Row(record.seq, record.t_unix_s, record.v, news=record.kind != "beat", kind=record.kind)
-        if form := self._form_of(record):
-            row.news = self._is_news(record)
+        if form := _form_of(record, self._forms):
+            row.news = self._changes.is_news(record)
             if thin and not row.news:
                 return
             self._reduce(row, form)
@@ -92,24 +119,6 @@ class Packer:
             self._status = fields
         rows, self._rows, self.urgent = self._rows, [], False
         return _encode(Batch(sent_s=now_s, seq=self._seq, rows=rows, status=changes)) + b"\n"
-
-    def _form_of(self, record: StreamRecord) -> tuple[str, ...]:
-        device, values = record.v.get("device"), record.v.get("v")
-        if record.kind != "sample" or not isinstance(device, str) or not isinstance(values, dict):
-            return ()
-        form = (device, *values)
-        return form if form in self._forms or len(self._forms) < FORMS_MAX else ()
-
-    def _is_news(self, record: StreamRecord) -> bool:
-        metrics, news = self._metrics.setdefault(record.v["device"], {}), False
-        for name, value in record.v["v"].items():
-            if (known := metrics.get(name)) is None:
-                metrics[name], news = (value, -math.inf, False), True
-            elif value != known[0]:
-                # The change back counts too: otherwise a thinned series of blips would look like one fault.
-                steady = record.t_unix_s - known[1] >= STEADY_S
-                metrics[name], news = (value, record.t_unix_s, steady), news or steady or known[2]
-        return news
 
     def _reduce(self, row: Row, form: tuple[str, ...]) -> None:
         row.form, last = self._forms.get(form, (len(self._forms), {}))
@@ -183,6 +192,31 @@ class Unpacker:
             fields = {name: decoders[name].decode(raw) for name, raw in changes.items() if name in decoders}
             self._status = msgspec.structs.replace(self._status, **fields)
         return self._status
+
+
+class Shedder:
+    """Sheds like an `Unpacker`, for an older agent, which sends plain records and marks no news."""
+
+    def __init__(self) -> None:
+        self._boot: str | None = None
+        self._changes = _Changes()
+        self._taken_unix_s: dict[tuple[str, ...], float] = {}
+
+    def batch(self, records: list[StreamRecord], *, shed: bool) -> Unpacked:
+        if not shed:
+            self._boot = None  # changes are followed only while shedding; at first all are news
+        kept = [record for record in records if self._keeps(record)] if shed else records
+        return Unpacked(kept, records[-1].seq, shed=len(records) - len(kept))
+
+    def _keeps(self, record: StreamRecord) -> bool:
+        if record.boot != self._boot:
+            self._boot, self._changes, self._taken_unix_s = record.boot, _Changes(), {}
+        if form := _form_of(record, self._taken_unix_s):
+            since_s = record.t_unix_s - self._taken_unix_s.get(form, -math.inf)
+            if not self._changes.is_news(record) and 0 <= since_s < SHED_S:
+                return False
+            self._taken_unix_s[form] = record.t_unix_s
+        return True
 
 
 @cache

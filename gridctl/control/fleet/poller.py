@@ -26,6 +26,8 @@ PAUSE_S_MAX = 30.0
 JITTER = 0.25
 #: Concurrent polls of silent nodes, which hold a socket until the timeout. Others take milliseconds: no cap.
 SILENT_POLLS_MAX = 256
+#: Routine polls of the whole fleet. More would take the time that a start needs to open the streams.
+POLLS_PER_S = 128.0
 #: At start, stop waiting for first answers once none has arrived for this long.
 FIRST_S = 2.0
 #: A node whose stream has brought no status for this long is polled again.
@@ -164,6 +166,7 @@ class Poll:
     async def _poll_forever(self, member: FleetNode) -> None:
         failures = 0
         while True:
+            streamed = member.name in self._streamed_s
             if self.nodes[member.name].reachable:
                 node = await self._poll_node(member)
             else:
@@ -171,11 +174,20 @@ class Poll:
                     node = await self._poll_node(member)
             failures = 0 if node.reachable else failures + 1
             await asyncio.sleep(pause_s(failures, random.random()) + self.lag.lag_s)
+            round_s = (len(self._members) - len(self._streamed_s)) / POLLS_PER_S
+            if round_s > POLL_S and node.reachable and not (streamed or member.name in self._streamed_s):
+                await self._rest(member.name, round_s - POLL_S)
             if member.name in self._streamed_s:
-                resting = self._resting[member.name] = asyncio.Event()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(WARM_S * (1 - JITTER * random.random())):
-                        await resting.wait()
+                # A new stream has taken the last poll's connection, so the next poll opens another soon.
+                soon_s = random.random() * len(self._members) / POLLS_PER_S
+                await self._rest(member.name, WARM_S if streamed else soon_s)
+
+    async def _rest(self, name: str, length_s: float) -> None:
+        """Wait for about this long, or until `resume`."""
+        resting = self._resting[name] = asyncio.Event()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(length_s * (1 - JITTER * random.random())):
+                await resting.wait()
 
     async def _poll_node(self, member: FleetNode) -> Node:
         """Poll one node. Never raises: on failure the node is unreachable and carries the error."""

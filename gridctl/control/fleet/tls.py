@@ -126,7 +126,10 @@ class TlsIdentity:
             async with self._sending:
                 # After a restore the node may know revocations that our list would undo.
                 with contextlib.suppress(AgentRefused, IdentityError):  # older agents serve no list
-                    if revocations.merge(self._trust, await agents.get_crl(node.url)):
+                    if (theirs := await agents.get_crl(node.url)) == pem:
+                        self._sent_crl[node.name] = digest
+                        return
+                    if revocations.merge(self._trust, theirs):
                         log.warning("took over revocations from %s that this home did not know", node.name)
                 if pem != (self._trust / "crl.pem").read_bytes():
                     return  # the next tick sends the new list

@@ -24,7 +24,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, jobs, spares
+from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, spares
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
 from gridctl.model.runs import Incident
@@ -129,6 +129,8 @@ class _FleetView:
             and not is_rehearsal(plans[plan].job)
         ]
         self._chosen: dict[tuple[object, ...], Chosen] = {}
+        self._gpus: dict[str, int] = {}  #: by job
+        self._placed: dict[str, dict[str, list[Rank]]] = {}  #: job -> node -> its ranks there
         self._job_blockers: dict[str, str] = {}
         self._own_plans = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
@@ -139,21 +141,20 @@ class _FleetView:
         }
 
     @cached_property
-    def _jobs(self) -> dict[str, Job]:
-        return {job.name: job for job in jobs(self._nodes.values())}
+    def _jobs(self) -> JobIndex:
+        return JobIndex(self._nodes.values())
 
-    @cached_property
-    def _gpus(self) -> dict[str, int]:
-        return {name: _gpus(job) for name, job in self._jobs.items()}
+    def _gpus_of(self, job: Job) -> int:
+        if job.name not in self._gpus:
+            self._gpus[job.name] = _gpus(job)
+        return self._gpus[job.name]
 
-    @cached_property
-    def _ranks_by_node(self) -> dict[str, dict[str, list[Rank]]]:
-        """Node -> job -> its ranks there."""
-        found: dict[str, dict[str, list[Rank]]] = {}
-        for job in self._jobs.values():
+    def _ranks_on(self, node: str, job: Job) -> list[Rank]:
+        if job.name not in self._placed:
+            by_node = self._placed[job.name] = {}
             for rank in job.ranks:
-                found.setdefault(rank.node, {}).setdefault(job.name, []).append(rank)
-        return found
+                by_node.setdefault(rank.node, []).append(rank)
+        return self._placed[job.name].get(node, [])
 
     @cached_property
     def _with_spares(self) -> dict[str, Node]:
@@ -204,7 +205,7 @@ class _FleetView:
             device_ranks=len(device_ranks),
             spares=len(chosen.spares),
             spares_unusable=next(iter(refusals), ""),
-            job_gpus=self._gpus[job.name] if job else 0,
+            job_gpus=self._gpus_of(job) if job else 0,
             pause_s=self._pause_s(job.name if job else ""),
             step_s=max((rank.step_s_median for rank in ranks), default=0.0),
             window_h=policy.window_h,
@@ -263,11 +264,8 @@ class _FleetView:
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return the largest job with ranks on the node, and those ranks, including dead ones."""
-        here = [
-            (self._jobs[job], ranks)
-            for job, ranks in self._ranks_by_node.get(name, {}).items()
-            if any(rank.state != "finished" for rank in ranks)
-        ]
+        placed = ((job, self._ranks_on(name, job)) for job in self._jobs.on(self._nodes[name]))
+        here = [(job, ranks) for job, ranks in placed if any(rank.state != "finished" for rank in ranks)]
         return max(here, key=lambda pair: (len(pair[0].ranks), pair[0].name), default=(None, []))
 
     def _spares(self, node: Node, ranks: list[Rank], device_ranks: list[Rank]) -> Chosen:

@@ -20,7 +20,7 @@ from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
-from gridctl.model.fleet import jobs, join_names
+from gridctl.model.fleet import JobIndex, join_names, ranks_of
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person
@@ -89,7 +89,12 @@ class Autopilot:
     async def _take_over(self, incident: Incident, decision: Decision) -> bool | None:
         """Let hot standbys take over; adding them is what arms this. Returns None if they do not apply."""
         fleet = self._fleet
-        for job in [] if fleet.read_only else jobs(fleet.nodes.values()):
+        if fleet.read_only or decision.node not in fleet.nodes:
+            return None
+        source = fleet.nodes[decision.node]
+        if not any(rank.state in ("lost", "unknown") for rank in ranks_of(source)):
+            return None
+        for job in JobIndex(fleet.nodes.values()).on(source):
             missing = covered(job, fleet.nodes) if decision.job in ("", job.name) else []
             if not any(rank.node == decision.node for rank in missing):
                 continue

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -25,17 +25,28 @@ _PROBES, _CONCURRENT_MAX = 5, 64
 Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 
-def node_places(fleet: FleetState) -> list[Place]:
-    """Return the place of every node, sorted by name."""
+def node_places(fleet: FleetState, only: Collection[str] | None = None) -> list[Place]:
+    """Return the place of every node, or `only` of these, sorted by name."""
     config, slurm, now_unix_s = fleet.config, fleet.slurm, time.time()
     nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
     switch_by_node = {name: names[-1] for name, names in leaf_switches(fleet).items() if names}
+    if only is not None:  # a place depends on the other nodes of its switch and its cooling zone
+        switches = {switch_by_node[name] for name in only if name in switch_by_node}
+        zones = {_zone(fleet.nodes[name]) for name in only} & {zone.name for zone in config.zone}
+        nodes = [
+            n for n in nodes if n.name in only or switch_by_node.get(n.name) in switches or _zone(n) in zones
+        ]
     samples = {node.name: fleet.devices.samples_for(node.name) for node in nodes}
     renamed = serials.renamed(fleet.state.maintenance.cases.values(), fleet.nodes)
     return [
         replace(place, barred=renamed.get(place.node) or slurm.why_barred(place.node, now_unix_s))
         for place in places(nodes, samples, switch_by_node, config.switch, config.zone)
+        if only is None or place.node in only
     ]
+
+
+def _zone(node: Node) -> str:
+    return node.status.cooling_zone if node.status else ""
 
 
 def candidates(
@@ -44,17 +55,17 @@ def candidates(
     """Return a `Candidate` for each of these nodes that has ever answered."""
     forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
     record, now_unix_s, found = fleet.state.record, time.time(), {}
-    for place in node_places(fleet):
-        if (name := place.node) in forecasts:
-            repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago
-            found[name] = replace(
-                candidate(fleet.nodes[name]),
-                place=place,
-                verdict=monitor.verdict(name),
-                repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
-                faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
-                p_24h=forecasts[name].p_24h,
-            )
+    for place in node_places(fleet, forecasts):
+        name = place.node
+        repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago
+        found[name] = replace(
+            candidate(fleet.nodes[name]),
+            place=place,
+            verdict=monitor.verdict(name),
+            repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
+            faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
+            p_24h=forecasts[name].p_24h,
+        )
     return found
 
 

@@ -179,12 +179,13 @@ class Archiver:
             self.commit(new, old)
 
     def write(self, table: str, period: str, select: str, order: str, span_s: int = 0) -> list[File]:
-        """Write the rows of `select` to one new file, sorted by `order`. Return it, or [] without rows."""
+        """Write the rows of `select` to a new file, sorted by `order` if given. Return it; [] if empty."""
         self._files_written += 1
         staged = self._staging / f"{self._files_written}.parquet"
         key = "seq" if order == "seq" else "t_unix_s"
+        ordered = f"SELECT * FROM ({select}) ORDER BY {order}" if order else select
         self._database.execute(
-            f"COPY (SELECT * FROM ({select}) ORDER BY {order}) TO {quoted(str(staged))} "
+            f"COPY ({ordered}) TO {quoted(str(staged))} "
             "(FORMAT parquet, COMPRESSION zstd, ROW_GROUP_SIZE 61440)"
         )
         found = self._database.execute(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from gridctl.history.storage.archive import Archiver, day_of
 from gridctl.history.storage.base import Store
 from gridctl.history.storage.catalog import Catalog, File
+from gridctl.history.storage.series import sample_lines, series
 from gridctl.history.storage.spool import SPOOL_BYTES, spooled, spooled_bytes
 from gridctl.history.storage.tables import (
     BOUNDARY_STEPS,
@@ -18,7 +19,6 @@ from gridctl.history.storage.tables import (
     parquet,
     rises_select,
     spooled_progress,
-    spooled_samples,
 )
 from gridctl.model.policy import Retention
 
@@ -49,7 +49,7 @@ class Telemetry:
         for path in spooled(spool, self._archiver.catalog.spooled)[:-1]:
             new: list[File] = []
             for table, select in (
-                ("samples", spooled_samples([path])),
+                ("samples", sample_lines(path)),
                 ("rises", rises_select(self._with_baseline())),
                 ("progress", spooled_progress([path])),
             ):
@@ -59,15 +59,19 @@ class Telemetry:
                 ).fetchall()
                 for (day,) in days:
                     of_day = f"FROM spooled WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
-                    new += self._archiver.write(table, day_of(day * _DAY_S), of_day, ORDERS[table], 1)
+                    rows, order = (
+                        (series(f"({of_day})"), "") if table == "samples" else (of_day, ORDERS[table])
+                    )
+                    new += self._archiver.write(table, day_of(day * _DAY_S), rows, order, 1)
             self._archiver.commit(new, [], spooled=int(path.stem))
             self.clear(spool, 0.0)
 
     def _with_baseline(self) -> str:
-        """Return a relation of the samples in `spooled`, plus the preceding ones as a baseline for rises."""
+        """Return a relation of the NICs' samples in `spooled`, and the preceding ones as a baseline."""
         before = [file for file in self._archiver.catalog.files_for("samples") if file.span_s == 1][-1:]
         urls = [self._store.url(file.path) for file in before if self._store.matches_digest(file)]
-        return f"(FROM spooled UNION ALL BY NAME ({newest(parquet(urls))}))" if urls else "spooled"
+        nics = series("(FROM spooled WHERE device LIKE 'nic:%')")
+        return f"(({nics}) UNION ALL BY NAME ({newest(parquet(urls))}))" if urls else f"({nics})"
 
     def rises(self) -> None:
         """Backfill `rises`, once, for the samples that an earlier version ingested."""

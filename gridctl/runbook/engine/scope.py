@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from gridctl.model.fleet import ACTIVE_STATES, Node, jobs
+from gridctl.model.fleet import jobs_on as jobs_on
 from gridctl.model.plans import Plan
 
 
@@ -36,11 +37,6 @@ def scope_of(plan: Plan, nodes: Mapping[str, Node]) -> Scope:
                 voters |= {rank.node for rank in job.ranks}
     called = {call.node for step in plan.steps for call in (*step.calls, *step.inverse)}
     return Scope(frozenset(voters | called | plan.nodes), frozenset(voters))
-
-
-def jobs_on(node: Node) -> set[str]:
-    """Return the jobs that a node is known to have a process of, alive or dead."""
-    return {rank.job for rank in (*(node.status.ranks if node.status else ()), *node.missed)}
 
 
 def job_nodes(names: set[str], nodes: Mapping[str, Node]) -> set[str]:

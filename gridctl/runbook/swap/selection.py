@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, join_names, ranks_of
+from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import ROLLBACK
@@ -302,7 +302,7 @@ def _assume_dead_hint(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
 
 
 def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
-    found = {job.name: job for job in jobs(nodes.values())}
+    found = {job.name: job for job in JobIndex(nodes.values()).on(source)}
     here = {r.job for r in ranks_of(source) if r.job in found and r.state != "finished"}
     # A job with only dead ranks left is over, whatever else is remembered of it.
     live = sorted(

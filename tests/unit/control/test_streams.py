@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridagent.wire.batches import Packer, Unpacked, Unpacker
+from gridagent.wire.batches import Packer, Shedder, Unpacked, Unpacker
 from gridctl.config import FleetNode
 from gridctl.control.fleet.cursors import Cursor, CursorFile, first_position, load_cursors
 from gridctl.control.fleet.lag import TICK_S, TURNS, Lag
@@ -57,7 +57,11 @@ def test_batches_change_no_record_and_thinning_loses_no_event(seed: int) -> None
         v = {"device": pick(["gpu:0", "gpu:1"]), "v": values} | about
         records.append(record(seq, pick(["sample"] * 5 + ["log", "beat", ""]), f"b{seq // 150}", **v))
     assert msgspec.json.encode(through(records)) == msgspec.json.encode(records)
-    for fewer in (through(records, 300), through(records, shed=True)):
+    for fewer in (
+        through(records, 300),
+        through(records, shed=True),
+        Shedder().batch(records, shed=True).records,
+    ):
         assert len(fewer) < len(records)
         assert all(one == records[one.seq - 1] for one in fewer)
         assert [r for r in fewer if r.kind == "log"] == [r for r in records if r.kind == "log"]
@@ -67,6 +71,15 @@ def test_a_steady_metric_that_changes_is_never_left_out_nor_its_return() -> None
     records = [sample(seq, temp_c=seq, lost=int(seq == 55)) for seq in range(1, 100)]
     assert [r.seq for r in through(records, 100)] == [1, 2, 3, 55, 56]
     assert {55, 56} < {r.seq for r in through(records, shed=True)}
+
+
+def test_an_older_agent_is_shed_like_a_newer_one() -> None:
+    records, shedder = [sample(seq, temp_c=seq, lost=int(seq == 55)) for seq in range(1, 100)], Shedder()
+    for _ in range(2):
+        batch = shedder.batch(records, shed=True)
+        assert batch.records == through(records, shed=True)
+        assert (batch.seq, batch.shed) == (99, 99 - len(batch.records))
+        assert shedder.batch(records, shed=False).records == records
 
 
 def test_a_status_is_sent_as_its_changes() -> None:
