@@ -1,7 +1,6 @@
 """All ranks repeat an aborted step, or all apply it, and the job stays bit-identical."""
 
 import signal
-import time
 from dataclasses import replace
 
 import msgspec
@@ -141,11 +140,9 @@ def wait_stalled(run: Run) -> None:
 def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
     trained: TrainingFleet, moment: str, world: int
 ) -> None:
-    """With four ranks, one is not a neighbour of the dead one. All stall long before the 60 s timeout."""
-    killed_s = time.monotonic()
-    run = kill(trained, Job("ddp", world=world, steps=24), moment, GRIDAGENT_HOLD_S="6")
+    """With four ranks, one is not a neighbour of the dead one. None waits for the group's timeout."""
+    run = kill(trained, Job("ddp", world=world, steps=24), moment, GRIDAGENT_HOLD_S="6", ZOO_TIMEOUT_S="3600")
     wait_stalled(run)
-    assert time.monotonic() - killed_s < 50
     statuses = [status_of(holder.agent, run.name) for holder in run.ranks.values()]
     assert {status.step for status in statuses} == ({10} if moment in ("tail", "voted") else {9})
     for rank, holder in run.ranks.items():

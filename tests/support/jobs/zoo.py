@@ -470,7 +470,8 @@ def blocked() -> Training:
 
 
 def main() -> None:
-    dist.init_process_group("nccl" if "gpu" in record.MORE else "grid", timeout=timedelta(seconds=60))
+    timeout = timedelta(seconds=int(os.environ.get("ZOO_TIMEOUT_S", "60")))
+    dist.init_process_group("nccl" if "gpu" in record.MORE else "grid", timeout=timeout)
     rank = dist.get_rank()
     arguments = [word for word in record.MORE if not faults.is_option(word)]
     training = KINDS[arguments[0]](*arguments[1:])

@@ -1,11 +1,9 @@
-import time
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.signals.bursts import Bursts
-from gridagent.signals.lines import unwrap
+from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridagent.signals.nvidia import (
     Event,
     GpuLost,
@@ -17,6 +15,7 @@ from gridagent.signals.nvidia import (
     canonical_pci,
 )
 from gridagent.signals.values import number
+from support.work import lines_run
 
 MESSAGE = "NVRM: Xid (PCI:0000:3b:00): 94, pid=7194, name=python, Contained: SM (0x1). RST: No, D-RST: No"
 CONTAINED = Xid(
@@ -228,19 +227,10 @@ def test_number_and_device_never_come_from_the_name(name: str, xid: int) -> None
 @pytest.mark.parametrize(
     "filler", [" ", "0", "a", ",", "(", "[", "name=", "PCI:0000:", ", pid=1, name=", "\n"]
 )
-def test_time_grows_no_faster_than_the_line(filler: str) -> None:
-    """A line a hundred times longer may cost at most some hundred times more (generous: loaded machines)."""
-
-    def cost_s(count: int) -> float:
-        line = f"[ 1.5] NVRM: Xid (PCI:0000:3b:00): 154, pid=1, name={filler * count}"
-        best = 1.0
-        for _ in range(5):
-            begin = time.process_time()
-            events(line)
-            best = min(best, time.process_time() - begin)
-        return best
-
-    assert cost_s(200_000) < 2000 * max(cost_s(200), 5e-6)
+def test_work_grows_no_faster_than_the_line_and_ends_at_its_limit(filler: str) -> None:
+    line = f"[ 1.5] NVRM: Xid (PCI:0000:3b:00): 154, pid=1, name={filler * 200_000}"
+    assert events(line) == events(line[:LINE_CHARS_MAX])
+    assert lines_run(lambda: events(line)) < 20 * lines_run(lambda: events(line[: LINE_CHARS_MAX // 10]))
 
 
 def test_pci_addresses() -> None:

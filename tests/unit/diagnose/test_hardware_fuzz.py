@@ -1,6 +1,5 @@
 """For any input, diagnosis is deterministic, valid and crash-free; more evidence never lowers severity."""
 
-import time
 import unicodedata
 
 import msgspec
@@ -14,6 +13,7 @@ from gridctl.model.findings import SEVERITIES
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import PREEMPT, WHEN
 from support.samples.hardware_lines import FORMS, PCI, TEXTS, lines
+from support.work import lines_run
 
 #: These retract evidence: events before a boot, or marked as resolved, no longer count.
 TAKES_BACK = ("Linux version", "-- Reboot", "to 0x0", "AER: device recovery", ": {n}, x", "cool", "normal")
@@ -71,21 +71,16 @@ def test_more_log_lines_never_lower_the_highest_severity(first: list[str], more:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_time_grows_no_faster_than_the_log(form: str) -> None:
-    """Ten times the lines may cost some ten times as much (generous: loaded machines)."""
-
-    def cost_s(count: int) -> float:
+def test_work_grows_no_faster_than_the_log(form: str) -> None:
+    def cost(count: int) -> int:
         words = [
             {"n": n, "pci": PCI[n % len(PCI)], "name": f"job{n}", "text": TEXTS[n % 9]} for n in range(count)
         ]
         text = "\n".join(f"[ {n}.5] " * (n % 3) + form.format(**word) for n, word in enumerate(words))
-        begin = time.process_time()
-        diagnosed(text)
-        return time.process_time() - begin
+        return lines_run(lambda: diagnosed(text))
 
-    limit_s = 100 * max(min(cost_s(300) for _ in range(2)), 0.004)
-    # A full garbage collection of the test process may fall into any one run.
-    assert any(cost_s(3000) < limit_s for _ in range(3))
+    cost(10)  # loads the rules
+    assert cost(400) < 16 * cost(50)
 
 
 def test_every_rule_is_valid_and_has_a_source() -> None:

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import time
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ from hypothesis import strategies as st
 from gridctl.cli.exits import Exit, code_for
 from gridctl.model.filter.parser import DEPTH_MAX, TEXT_MAX, Where, WhereError, compiled, complete, parse
 from gridctl.model.filter.terms import REGEX_MAX, And, Compare, Fuzzy, Not, Or, Text, Tree, Value
+from support.work import lines_run
 
 NOW = 1_700_000_000.0
 COLUMNS = (
@@ -311,19 +311,13 @@ def test_fuzzy_is_a_subsequence_of_a_word(letters: str, seen: str) -> None:
 
 
 @pytest.mark.parametrize("piece", [" ", "(", "!", '"', "'\"", "not ", "( ", "risk=1 & ", "risk ", "a&"])
-def test_parse_time_is_linear_in_the_length(piece: str) -> None:
-    def took_s(length: int) -> float:
-        text = (piece * length)[:length] + "="
-        times = []
-        for _ in range(5):
-            begun = time.process_time()
-            with contextlib.suppress(WhereError):
-                parse(text, COLUMNS)
-            times.append(time.process_time() - begun)
-        return min(times)
+def test_parse_work_is_linear_in_the_length(piece: str) -> None:
+    def attempt(length: int) -> None:
+        with contextlib.suppress(WhereError):
+            parse((piece * length)[:length] + "=", COLUMNS)
 
-    took_s(100)
-    assert took_s(TEXT_MAX - 1) < 0.05 + 20 * took_s(200)
+    attempt(200)
+    assert lines_run(lambda: attempt(TEXT_MAX - 1)) < 20 * lines_run(lambda: attempt(200))
 
 
 def test_a_filter_declares_the_columns_it_reads() -> None:

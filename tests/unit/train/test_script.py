@@ -4,7 +4,6 @@ import gc
 import random
 import re
 import runpy
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.train import CONTEXT, Session
 from gridagent.train.state.change_detection import digest_value
+from support.work import lines_run
 
 PRELUDE = """\
 import argparse, contextlib, itertools, json, logging, math, os, random, sys, time
@@ -163,12 +163,13 @@ def test_a_counter_is_found_through_any_chain_of_assignments(run: Run, seed: int
     )
 
 
-def test_a_sample_of_a_large_value_is_quick_and_sees_both_ends() -> None:
+def test_a_sample_of_a_large_value_reads_little_and_sees_both_ends() -> None:
     rows = [[index] for index in range(300_000)]
     value = {"rows": rows, "tokens": np.zeros(300_000_000, np.uint8)}
-    began_s = time.process_time()
     first = digest_value(value, sampled=True)
-    assert time.process_time() - began_s < 0.2
+    assert first.whole
+    assert lines_run(lambda: digest_value(value, sampled=True)) < len(rows)
+    value["tokens"][150_000_000] = 1  # the middle is not read
     assert first.same(digest_value(value, sampled=True))
     rows[-1][0] = -1
     assert not first.same(digest_value(value, sampled=True))
