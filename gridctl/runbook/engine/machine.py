@@ -35,6 +35,7 @@ from gridctl.runbook.engine.events import (
     Watched,
     WatchPending,
 )
+from gridctl.runbook.engine.pending import Pending
 from gridctl.runbook.engine.progress import Progress, fold
 from gridctl.runbook.engine.watch import judge
 
@@ -60,7 +61,7 @@ class RunState(msgspec.Struct, frozen=True, kw_only=True):
     progress: Progress = Progress()
     stage: str = "idle"  #: idle, precheck, calls, verify, settle, undo, stopped
     step: str = ""
-    pending: frozenset[str] = frozenset()
+    pending: Pending = Pending()
     values: dict[str, Any] = {}
     failures: dict[str, OpEnded] = {}
     idle: frozenset[str] = frozenset()  #: operations that had no effect
@@ -164,18 +165,29 @@ def _rollback_requested(state: RunState, event: RollbackRequested) -> Advance:
 
 
 def _op_ended(state: RunState, event: OpEnded) -> Advance:
-    state = _replace(state, pending=state.pending - {event.op})
-    if event.code == NOT_TAKEN or not (event.began or state.progress.undoing):
-        state = _replace(state, idle=state.idle | {event.op})
-    if event.ok:
-        state = _replace(state, values={**state.values, event.op: event.value})
-    elif event.code in _call(state, event.op).tolerate:
-        state = _replace(state, notes=(*state.notes, event.text))
-    else:
-        state = _replace(state, failures={**state.failures, event.op: event})
-        if state.stage == "calls" and _step(state.plan, state.step).hasty:
-            return _then([Drop()], _all_ended(_replace(state, pending=frozenset())))
-    return (state, []) if state.pending else _all_ended(state)
+    state = _replace(state, pending=state.pending.after(event))
+    if state.stage == "calls" and _is_failure(state, event) and _step(state.plan, state.step).hasty:
+        return _then([Drop()], _all_ended(_collect(state)))
+    return (state, []) if state.pending else _all_ended(_collect(state))
+
+
+def _is_failure(state: RunState, reply: OpEnded) -> bool:
+    return not reply.ok and reply.code not in _call(state, reply.op).tolerate
+
+
+def _collect(state: RunState) -> RunState:
+    """Stop waiting, and sort the step's replies by their outcome."""
+    replies, undoing = state.pending.replies(), state.progress.undoing
+    failures = {reply.op: reply for reply in replies if _is_failure(state, reply)}
+    idle = (reply.op for reply in replies if reply.code == NOT_TAKEN or not (reply.began or undoing))
+    return _replace(
+        state,
+        pending=Pending(),
+        values={reply.op: reply.value for reply in replies if reply.ok},
+        failures=failures,
+        idle=frozenset(idle),
+        notes=tuple(reply.text for reply in replies if not reply.ok and reply.op not in failures),
+    )
 
 
 def _all_ended(state: RunState) -> Advance:
@@ -244,7 +256,8 @@ def _deadline(state: RunState) -> Advance:
             for op, call in operations(state, state.step).items()
             if op in state.pending
         }
-        return _all_ended(_replace(state, pending=frozenset(), failures={**state.failures, **silent}))
+        state = _collect(state)
+        return _all_ended(_replace(state, failures={**state.failures, **silent}))
     text = f"step {step.name}: not verified within {step.deadline_s:g} s"
     return _fail(state, state.problem or Problem("rank-silent", text))
 
@@ -276,7 +289,7 @@ def _begin(state: RunState, step: Step) -> Advance:
     effects: list[Effect] = []
     if step.name not in state.progress.started:
         state, effects = _record_step(state, "started")
-    state = _replace(state, stage="calls", pending=frozenset(operations(state, step.name)))
+    state = _replace(state, stage="calls", pending=Pending.of(operations(state, step.name)))
     arm = Arm(_token(state), step.deadline_s)
     if step.calls:
         sends = [Send(op, call) for op, call in operations(state, step.name).items()]
@@ -374,7 +387,7 @@ def _undo_next(state: RunState) -> Advance:
         state = _replace(_fresh(state, name), stage="undo")
         state, effects = _record_step(state, "undoing", attempt=progress.attempt)
         sends = [Send(op, call) for op, call in operations(state, name).items()]
-        state = _replace(state, pending=frozenset(send.op for send in sends))
+        state = _replace(state, pending=Pending.of(send.op for send in sends))
         if not sends:
             return _then(effects, _undone(state))
         return state, [*effects, Arm(_token(state), _undo_deadline_s(state)), *sends]
@@ -430,7 +443,7 @@ def _fresh(state: RunState, step: str) -> RunState:
     return _replace(
         state,
         step=step,
-        pending=frozenset(),
+        pending=Pending(),
         values={},
         failures={},
         idle=frozenset(),

@@ -1,5 +1,7 @@
 """Plans grow in proportion to the ranks, and those of earlier releases still run."""
 
+import random
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -9,12 +11,15 @@ from gridagent.api import BODY_BYTES_MAX
 from gridagent.wire import Cadence, Checkpointing, HandoverJoin, Protection, Replication, Schedule, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs
-from gridctl.model.plans import Plan, Request
+from gridctl.model.plans import Call, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import ROLLBACK
 from gridctl.runbook import checkpointing, degrade, fence, replication
 from gridctl.runbook.engine.dry_run import dry_run
+from gridctl.runbook.engine.events import OpEnded, Send, Started
 from gridctl.runbook.engine.gates import digest
+from gridctl.runbook.engine.machine import Checks, RunState, advance
+from gridctl.runbook.engine.pending import Pending
 from gridctl.runbook.engine.references import member_lists, resolve
 from gridctl.runbook.engine.scope import scope_of
 from gridctl.runbook.swap.plan import build
@@ -22,6 +27,7 @@ from gridctl.runbook.swap.selection import members_of, select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.large_jobs import as_before, large_fleet
 from support.samples.runbook_world import JOB, NOW, FakeFleet, fleet, launch, node, plan_for, report, status
+from support.work import peak_bytes
 
 SERIES = "0" * 16
 PROTECTED = Protection(attempts=True, replication=Replication(SERIES, Cadence(10)))
@@ -99,3 +105,29 @@ def test_the_lease_covers_the_whole_job_and_no_idle_node() -> None:
     nodes = large_fleet(24) | {"n9": node(status("n9"))}
     assert scope_of(handover("hot-swap", 24), nodes).nodes == {"n0", "n1", "n2", "n3"}
     assert scope_of(command("fence", 24), nodes).voters == {"n1", "n2", "n3"}
+
+
+@pytest.mark.parametrize("code", ["", "not-found", "busy"])
+def test_a_reply_does_not_copy_the_other_replies(code: str) -> None:
+    calls = [Call(node="n1", url="", kind="job.describe", tolerate=["not-found"])] * 2048
+    plan = msgspec.structs.replace(plan_for(fleet()), steps=[Step(name="ask", text="", calls=calls)])
+    first, effects = advance(RunState(run="r", plan=plan, checks=Checks({}, {})), Started("ann"))
+    replies = [
+        OpEnded(send.op, not code, code=code, began=not code) for send in effects if isinstance(send, Send)
+    ]
+    states = [first]  # all are kept, so that every copy counts
+
+    def answer() -> None:
+        for reply in replies:
+            states.append(advance(states[-1], reply)[0])
+
+    assert peak_bytes(answer) < 4000 * len(calls)
+    assert states[-1].progress.state == ("aborted" if code == "busy" else "done")
+
+
+def test_pending_operations_behave_like_an_immutable_set() -> None:
+    rng, ops = random.Random(1), [f"r.ask.{at}" for at in range(70)]
+    replies = [OpEnded(op, True) for op in rng.sample(ops, len(ops))]
+    for count, pending in enumerate(list(accumulate(replies, Pending.after, initial=Pending.of(ops)))):
+        assert {op for op in (*ops, "other") if op in pending} == {reply.op for reply in replies[count:]}
+        assert (pending.replies(), bool(pending)) == (replies[:count], count < len(ops))
