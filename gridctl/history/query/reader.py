@@ -208,7 +208,8 @@ class History:
         return self._store.stamp(), sizes, [path.name for path in spooled(self._spool)]
 
     def _load(self) -> "duckdb.DuckDBPyConnection":
-        database, self._statements, files = self._connect(exact=False)
+        database, self._statements, files, sealed_seq = self._connect()
+        load_tail(database, segments(self._folder, sealed_seq), sealed_seq, exact=False)
         self._statements |= view_statements()
         # Even for few rows, an ASOF join by nested loop takes twice as long as by sorting.
         database.execute("SET GLOBAL asof_loop_join_threshold = 0")
@@ -224,13 +225,20 @@ class History:
 
         Raises `duckdb.Error`.
         """
-        database, known, _ = self._connect(exact=True)
-        for statement in known.values():
-            database.execute(statement)
+        database, sealed_seq = self.archived()
+        load_tail(database, segments(self._folder, sealed_seq), sealed_seq, exact=True)
         return database
 
-    def _connect(self, *, exact: bool) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str], list[str]]":
-        """Return a database with the journal's tail, the statements for all other tables, and their files."""
+    def archived(self) -> "tuple[duckdb.DuckDBPyConnection, int]":
+        """Return a database like `unlocked` with an empty `tail`, and the last archived record's number."""
+        database, known, _, sealed_seq = self._connect()
+        load_tail(database, [], sealed_seq, exact=True)
+        for statement in known.values():
+            database.execute(statement)
+        return database, sealed_seq
+
+    def _connect(self) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str], list[str], int]":
+        """Return a database, the statements for all tables but `tail`, their files, and where these end."""
         import duckdb
 
         catalog, error = self._catalog()
@@ -245,10 +253,10 @@ class History:
         database = duckdb.connect(":memory:", config=_SANDBOX_CONFIG)
         self._store.attach(database)
         self._check_tail(catalog)
-        load_tail(database, segments(self._folder, catalog.sealed_seq), catalog.sealed_seq, exact=exact)
         paths = spooled(self._spool, catalog.spooled)
         known = self._journal_views(catalog, bad) | self._telemetry_views(catalog, paths, bad, error)
-        return database, known, [*(self._store.url(file.path) for file in catalog.files), *map(str, paths)]
+        files = [*(self._store.url(file.path) for file in catalog.files), *map(str, paths)]
+        return database, known, files, catalog.sealed_seq
 
     def _check_tail(self, catalog: Catalog) -> None:
         """Verify the unarchived records and warn of damage. The others were verified when archived."""

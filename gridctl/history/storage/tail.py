@@ -23,7 +23,7 @@ def load_tail(
     """Create the table `tail` from the segments' records above `after`. Raises `StoreError`."""
     with ExitStack() as copies:
         fresh = lines([_folded_segment(path, copies) for path in paths], exact=exact)
-        database.execute(f"CREATE TABLE tail AS SELECT * FROM ({fresh}) WHERE seq > {after}")
+        database.execute(f"CREATE OR REPLACE TABLE tail AS SELECT * FROM ({fresh}) WHERE seq > {after}")
 
 
 def _folded_segment(path: Path, copies: ExitStack) -> Path:

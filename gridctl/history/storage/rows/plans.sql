@@ -1,6 +1,7 @@
 -- A sealed plan as it was made.
 -- Each JSON path parses its whole text again, and keeps ten times its size in memory for up to 2,048 rows. So the
--- parts that grow with the job are first cut out of a large plan, as text; the journal's keys are sorted.
+-- parts that grow with the job are first emptied in a large plan, as text. The patterns skip strings and pair
+-- brackets, so neither texts nor the order of keys matter. Lists nested more than eight deep stay.
 SELECT seq,
        coalesce(TRY_CAST(head ->> '$.t_unix_s' AS DOUBLE), t_unix_s) AS t_unix_s,
        t_unix_s                                            AS recorded_unix_s,
@@ -21,7 +22,7 @@ SELECT seq,
        head ->> '$.plan.moves[*].origin' AS origins,
        head ->> '$.plan.moves[*].target.node' AS targets,
        len(list_distinct(TRY_CAST(
-           CASE WHEN large THEN regexp_extract_all(regexp_extract(outline, ',"members":\[.*,"moves":'), '"rank":(\d+)', 1)
+           CASE WHEN large THEN regexp_extract_all(members, '"rank":(\d+)', 1)
                 ELSE head ->> '$.plan.members[*].rank' END AS BIGINT[]))) AS ranks,
        greatest(1, coalesce(json_array_length(head, '$.plan.moves[0].gpus'), 0)) AS gpus_a_rank,
        TRY_CAST(head ->> '$.plan.cost.pause_s' AS DOUBLE)   AS pause_estimate_s,
@@ -41,14 +42,19 @@ SELECT seq,
        head ->> '$.plan.digest'                             AS digest,
        data
 FROM (
-    SELECT *, if(large, regexp_replace(facts, ',"relied_on":\{.*,"request":', ',"request":'), facts) AS head
+    SELECT *, if(large, regexp_replace(facts, '"relied_on":\{(?:[^{}"]|"(?:[^"\\]|\\.)*")*\}', '"relied_on":{}'), facts) AS head
     FROM (
-        SELECT *, if(large, regexp_replace(outline, ',"members":\[.*,"moves":', ',"moves":'), outline) AS facts
+        SELECT *, if(members <> '', replace(outline, members, '"members":[]'), outline) AS facts
         FROM (
-            SELECT *, strlen(data) > 32768 AS large,
-                   if(large, regexp_replace(data, ',"steps":\[.*,"waiver":', ',"waiver":'), data::VARCHAR) AS outline
-            FROM records
-            WHERE kind = 'plan'
+            SELECT *, if(large, regexp_extract(outline, '"members":' || repeat('\[(?:[^]["]|"(?:[^"\\]|\\.)*"|', 8)
+                                                        || '\[\]' || repeat(')*\]', 8)), '') AS members
+            FROM (
+                SELECT *, strlen(data) > 32768 AS large,
+                       if(large, regexp_replace(data, '"steps":' || repeat('\[(?:[^]["]|"(?:[^"\\]|\\.)*"|', 8)
+                                                      || '\[\]' || repeat(')*\]', 8), '"steps":[]', 'g'), data::VARCHAR) AS outline
+                FROM records
+                WHERE kind = 'plan'
+            )
         )
     )
 )
