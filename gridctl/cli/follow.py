@@ -3,9 +3,11 @@
 import sys
 import time
 from collections.abc import Callable
+from typing import Annotated
 
 import typer
 
+from gridctl.cli import complete
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, to_gate
 from gridctl.cli.dry_run import calls_page
@@ -25,6 +27,9 @@ STEPS = (
     Column("code", lambda s: s.code),
     Column("text", lambda s: s.error or s.text, wraps=True),
 )
+
+PlanId = Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)]
+Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
 def _took_s(step: StepRun) -> float | None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes, node_names, time_option, to_gate
 from gridctl.cli.exits import Exit
+from gridctl.cli.follow import Detach
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import (
     Output,
@@ -80,7 +81,6 @@ PerRack = Annotated[
 Takes = Annotated[float | None, time_option("Expected time per node, without the soak. [default: 15m]")]
 Soak = Annotated[float | None, time_option("Time under load before a node returns. [default: 10m]")]
 Age = Annotated[float | None, time_option("Wait for a checkpoint this recent; 0s: no wait. [default: 1h]")]
-Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
 def page(maintenance: Maintenance) -> Page:

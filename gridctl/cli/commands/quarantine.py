@@ -4,10 +4,11 @@ from typing import Annotated
 
 import typer
 
-from gridctl.cli.commands.maintain import Detach, Soak, follow
+from gridctl.cli.commands.maintain import Soak, follow
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.follow import Detach
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, age, listing, local_time, present
 from gridctl.model.maintenance import Maintenance, MaintenanceRequest, QuarantineCase, Terms

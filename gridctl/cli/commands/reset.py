@@ -7,7 +7,7 @@ import typer
 from gridctl.cli import complete
 from gridctl.cli.commands.swap import STEPS, propose
 from gridctl.cli.context import Console, DryRun, Reason, Yes
-from gridctl.cli.follow import confirm_and_apply
+from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output, Page, local_time, to_full_builtins
 from gridctl.model.plans import Plan, Request
@@ -72,11 +72,11 @@ def plan(
 @app.command()
 def apply(
     context: typer.Context,
-    plan: Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)],
+    plan: PlanId,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: DryRun = False,
-    detach: Annotated[bool, typer.Option(help="Return without waiting for completion.")] = False,
+    detach: Detach = False,
     output: Output = Format.table,
 ) -> None:
     """Apply a reset plan and follow it; cannot be undone.

@@ -11,7 +11,7 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
-from gridctl.cli.follow import confirm_and_apply
+from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, duration, local_time, present, size, to_full_builtins
 from gridctl.model.plans import Cost, Plan, Request
@@ -204,11 +204,11 @@ def plan(
 @app.command()
 def apply(
     context: typer.Context,
-    plan: Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)],
+    plan: PlanId,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: DryRun = False,
-    detach: Annotated[bool, typer.Option(help="Return without waiting for completion.")] = False,
+    detach: Detach = False,
     output: Output = Format.table,
 ) -> None:
     """Apply a plan and follow its run to the end.
