@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from gridctl import toml_file
+from gridctl.errors import Refused
 from gridctl.home import Home
 
 
@@ -21,6 +22,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     timeout_s: Annotated[float, msgspec.Meta(ge=0.2, le=60)] = 0.5
     #: A leader whose event loop has not turned for this long gives the lock up.
     hung_s: Annotated[float, msgspec.Meta(ge=1, le=60)] = 15.0
+    #: A controller that has found no leader for this long, as without its database, notifies people.
+    outage_s: Annotated[float, msgspec.Meta(ge=1, le=3600)] = 30.0
 
     def __post_init__(self) -> None:
         found = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+):([1-9][0-9]{0,4})", self.listen)
@@ -41,6 +44,13 @@ def load_settings(home: Home) -> Settings | None:
     """Return the settings, or None for a single controller. Raises `ConfigError`."""
     path = ha_folder(home) / "ha.toml"
     return toml_file.load(path, Settings) if path.exists() else None
+
+
+def require_settings(home: Home) -> Settings:
+    """Like `load_settings`, but raises `Refused` for a single controller."""
+    if (settings := load_settings(home)) is None:
+        raise Refused("not-now", "this home has a single controller; `gridctl ha enable` changes that")
+    return settings
 
 
 def _is_wildcard(host: str) -> bool:

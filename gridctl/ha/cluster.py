@@ -4,12 +4,12 @@ import hashlib
 import os
 from typing import NamedTuple, Self
 
-import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from gridctl.errors import ConfigError
 from gridctl.ha.database import Database, NoDatabase
+from gridctl.ha.member import Member
 from gridctl.ha_settings import ha_folder
 from gridctl.home import Home
 
@@ -18,6 +18,8 @@ KEY_BYTES = 32
 _NONCE_BYTES = 12
 #: A controller reports this often, and counts as silent after five times as long.
 REPORT_S = 2.0
+#: With this problem a controller still leads, unless another has none.
+CUT_OFF = "it reaches no node"
 
 _TABLES = """
 CREATE SCHEMA gridctl;
@@ -47,10 +49,17 @@ SELECT term,
        (SELECT hash FROM gridctl.journal WHERE seq = %(seq)s)
 FROM gridctl.cluster WHERE id = %(id)s
 """
+#: The shared lock excludes nobody. It ends with the session, which shows at once that a controller is gone.
 _REPORT = """
 INSERT INTO gridctl.controllers SELECT %(url)s, now(), %(seq)s, %(problem)s FROM gridctl.cluster
 WHERE id = %(id)s
 ON CONFLICT (url) DO UPDATE SET seen = excluded.seen, seq = excluded.seq, problem = excluded.problem
+RETURNING pg_try_advisory_lock_shared(0, hashtext(current_database() || url))
+"""
+_MEMBERS = """
+SELECT url, date_part('epoch', now() - seen), seq, problem, hashtext(current_database() || url)::oid IN (
+    SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objsubid = 2)
+FROM gridctl.controllers ORDER BY url
 """
 
 
@@ -64,16 +73,6 @@ class State(NamedTuple):
     closed_by: str  #: the controller that is moving the fleet back to its files
     urls: list[str]
     hash: str | None  #: of the record that was asked for
-
-
-class Member(msgspec.Struct, frozen=True):
-    """A controller as it last reported itself."""
-
-    url: str
-    role: str  #: leader, standby, unfit (see `problem`) or silent
-    seen_ago_s: float | None
-    journal_seq: int
-    problem: str
 
 
 class Cluster:
@@ -117,10 +116,9 @@ class Cluster:
 
     def members(self) -> list[Member]:
         leader, found = self.state().leader, []
-        for url, ago_s, seq, problem in self.database.repeat(
-            "SELECT url, date_part('epoch', now() - seen), seq, problem FROM gridctl.controllers ORDER BY url"
-        ):
-            role = "silent" if ago_s is None or ago_s > 5 * REPORT_S else "unfit" if problem else "standby"
+        for url, ago_s, seq, problem, connected in self.database.repeat(_MEMBERS):
+            silent = not connected or ago_s is None or ago_s > 5 * REPORT_S
+            role = "silent" if silent else "standby" if problem in ("", CUT_OFF) else "unfit"
             found.append(Member(url, "leader" if url == leader else role, ago_s, seq, problem))
         return found
 

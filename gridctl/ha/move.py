@@ -127,7 +127,7 @@ def join(home: Home, file: Path, listen: str, who: str) -> int:
         note(
             home.trust,
             TrustAction(
-                what="grant",
+                what="ha-join",
                 target=f"operator/{name}",
                 who=who,
                 t_unix_s=time.time(),

@@ -76,7 +76,7 @@ def checks(home: Home) -> Iterator[tuple[str, str]]:
     """Yield the state (ok, warn or fail) and text of each of `doctor`'s checks."""
     if load_settings(home) is None:
         return
-    from gridctl.ha.cluster import Cluster
+    from gridctl.ha.cluster import CUT_OFF, Cluster
 
     for path in SharedFiles(home).conflicts():
         yield "warn", f"{path} lost to a change on another controller: make your change again, and delete it"
@@ -84,7 +84,7 @@ def checks(home: Home) -> Iterator[tuple[str, str]]:
         try:
             members = cluster.members()
         except Refused as error:
-            yield "fail", f"this controller takes no action and notifies nobody; training goes on: {error}"
+            yield "fail", f"this controller takes no action and reports no fault; training goes on: {error}"
             return
     roles = {member.role: member.url for member in members}
     if "leader" in roles:
@@ -96,5 +96,7 @@ def checks(home: Home) -> Iterator[tuple[str, str]]:
     for member in members:
         if member.role == "silent":
             yield "warn", f"{member.url} is silent: start it, or run `gridctl ha forget {member.url}`"
+        elif member.problem == CUT_OFF:
+            yield "warn", f"{member.url} reaches no node: check its network"
         elif member.problem:
             yield "warn", f"{member.url} cannot lead: {member.problem}"

@@ -245,6 +245,7 @@ def webhook(message: Message) -> dict[str, Any]:
         "escalation": notice.escalation,
         "thread": notice.thread,
         "key": _dedup(notice),
+        "message_id": _message_id(notice),
         "route": notice.route,
         "severity": message.severity,
         "subject": message.subject,
@@ -264,10 +265,14 @@ def webhook(message: Message) -> dict[str, Any]:
 
 def mail_ids(notice: Notice) -> tuple[str, str]:
     """Return the Message-IDs of this mail and of its thread; mail clients group mails by the latter."""
-    # With the page, because mail servers drop a second mail with the same ID, such as one about a reopening.
-    message_id = hashlib.sha256(" ".join((*notice.key, str(notice.page))).encode()).hexdigest()[:32]
     thread_id = hashlib.sha256(f"{notice.route} {notice.thread} {notice.receiver}".encode()).hexdigest()[:32]
-    return f"<{message_id}@gridctl>", f"<{thread_id}@gridctl>"
+    return f"<{_message_id(notice)}@gridctl>", f"<{thread_id}@gridctl>"
+
+
+def _message_id(notice: Notice) -> str:
+    # With the page, because mail servers drop a second mail with the same ID, such as one about a reopening.
+    derived = hashlib.sha256(" ".join((*notice.key, str(notice.page))).encode()).hexdigest()
+    return (notice.message_id or derived)[:32]
 
 
 def _dedup(notice: Notice, page: int = 0) -> str:

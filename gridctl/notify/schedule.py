@@ -50,6 +50,7 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     #: How many "grown" the receiver has been sent, including this one. Each is a new alert to PagerDuty.
     page: int = 0
     news: list[str] = []  #: the ids of the `Subject.news` that it reports
+    message_id: str = ""  #: set for sending; only a repeat has the same
 
     @property
     def key(self) -> tuple[str, str, str, str, str]:
@@ -82,9 +83,15 @@ class NoticeHistory:
         self.known: set[tuple[str, str]] = set()  #: (route, incident) pairs in an open thread
         self.undelivered: dict[str, float] = {}  #: undelivered incident -> time of the first failed attempt
         self.silences: dict[str, Silence] = {}
+        self.begun: dict[tuple[str, ...], Notice] = {}  #: by key: those that may or may not have arrived
 
     def apply(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
         """Apply one journal record; unrelated kinds are ignored."""
+        if kind == "note" and "sending" in data:
+            notice = msgspec.convert(data["sending"], Notice)
+            self.begun[notice.key] = notice
+        elif kind == "notice" and self.begun:
+            self.begun.pop(msgspec.convert(data, Notice).key, None)
         if kind == "notice" and data.get("state") in ("sent", "given-up"):
             self._sent(msgspec.convert(data, Notice), t_unix_s)
         elif kind == "notice" and data.get("state") == "failed" and data.get("event") == "opened":
@@ -141,9 +148,16 @@ def due(
 ) -> list[Notice]:
     """Return the notices to send now, oldest thread first.
 
-    `subjects` is by id, and must include all open incidents and all those in a thread of `history`.
+    `subjects` is by id, and must include all open incidents and all those in `history`.
+    A notice that was begun goes first and unchanged, so that its receiver can tell a repeat.
     """
-    return [_with_news(notice, subjects) for notice in _due(now_unix_s, subjects, config, history)]
+    begun = [notice for notice in history.begun.values() if subjects.keys() & notice.incidents]
+    busy = {(notice.route, notice.receiver, name) for notice in begun for name in notice.incidents}
+    return begun + [
+        _with_news(notice, subjects)
+        for notice in _due(now_unix_s, subjects, config, history)
+        if not any((notice.route, notice.receiver, name) in busy for name in notice.incidents)
+    ]
 
 
 def _with_news(notice: Notice, subjects: Mapping[str, Subject]) -> Notice:

@@ -10,6 +10,7 @@ import socket
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from email.message import EmailMessage
 from email.utils import formatdate
 from pathlib import Path
@@ -67,11 +68,14 @@ def resolve(text: str) -> str:
     return text
 
 
-async def send(receiver: Receiver, message: Message) -> None:
-    """Send a message. Raises `DeliveryError`; a retry is allowed, though the message may have arrived."""
+async def send(receiver: Receiver, message: Message, may_send: Callable[[], bool] = lambda: True) -> None:
+    """Send a message. Raises `DeliveryError`; a retry is allowed, though the message may have arrived.
+
+    `may_send` is asked at the last moment, once connected: connecting can take longer than a fail-over.
+    """
     url, secret = resolve(receiver.url), resolve(receiver.secret)
     try:
-        await _deliver(receiver, message, url, secret)
+        await _deliver(receiver, message, url, secret, may_send)
     except DeliveryError as error:
         raise DeliveryError(without_secrets(str(error), url, secret), error.retry_after_s) from None
 
@@ -95,20 +99,40 @@ def without_secrets(text: str, url: str, secret: str) -> str:
     return text
 
 
-async def _deliver(receiver: Receiver, message: Message, url: str, secret: str) -> None:
+async def _deliver(
+    receiver: Receiver, message: Message, url: str, secret: str, may_send: Callable[[], bool]
+) -> None:
+    loop = asyncio.get_running_loop()
+
+    async def check() -> None:
+        if not may_send():
+            raise DeliveryError("this controller is not the leader any more")
+
+    def check_from_thread() -> None:
+        asyncio.run_coroutine_threadsafe(check(), loop).result(WHOLE_S)
+
+    async def trace(event: str, _: object) -> None:
+        if event.endswith("send_request_headers.started"):
+            await check()
+
+    async def add_trace(request: "httpx.Request") -> None:
+        request.extensions["trace"] = trace
+
     if not url.startswith(schemes := allowed_schemes(receiver.kind)):
         raise DeliveryError(f"its url must begin with {' or '.join(schemes)}")
     origin = _url_origin(url)
     try:
         context = _context(receiver)
         if receiver.kind == "mail":
-            await asyncio.to_thread(_mail, receiver, message, url, secret, context)
+            await asyncio.to_thread(_mail, receiver, message, url, secret, context, check_from_thread)
             return
         import httpx
 
         async with (
             asyncio.timeout(WHOLE_S),
-            httpx.AsyncClient(timeout=TIMEOUT_S, verify=context) as http,
+            httpx.AsyncClient(
+                timeout=TIMEOUT_S, verify=context, event_hooks={"request": [add_trace]}
+            ) as http,
         ):
             await _post(http, receiver, message, url, secret)
     except DeliveryError:
@@ -230,7 +254,14 @@ class _SmtpTls(_Smtp, smtplib.SMTP_SSL):
     """The same with TLS from the start."""
 
 
-def _mail(receiver: Receiver, message: Message, url: str, password: str, context: ssl.SSLContext) -> None:
+def _mail(
+    receiver: Receiver,
+    message: Message,
+    url: str,
+    password: str,
+    context: ssl.SSLContext,
+    check: Callable[[], None],
+) -> None:
     """Send by SMTP, with STARTTLS if the server offers it. Never send a password without TLS."""
     where = urlsplit(url)
     tls = where.scheme == "smtps"
@@ -249,6 +280,7 @@ def _mail(receiver: Receiver, message: Message, url: str, password: str, context
             if not tls:
                 raise DeliveryError(f"{_url_origin(url)} does not offer TLS; refusing to send the password")
             server.login(receiver.user, password)
+        check()
         server.send_message(build_mail(receiver, message))
 
 

@@ -16,7 +16,9 @@ from gridctl.trust.errors import TrustError
 
 FILE = "acts.jsonl"
 
-ActionKind = Literal["init", "renew-issuer", "enroll", "grant", "invite", "revoke", "backup"]
+ActionKind = Literal[
+    "init", "renew-issuer", "enroll", "grant", "invite", "revoke", "backup", "ha-invite", "ha-join"
+]
 
 
 class TrustAction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -79,17 +79,25 @@ def enable(
 
 
 @app.command()
-def invite(context: typer.Context, file: Annotated[Path, typer.Argument(help="Create this file.")]) -> None:
+def invite(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(help="Create this file.")],
+    yes: Yes = False,
+    reason: Reason = "",
+) -> None:
     """Write the file with which further controllers join.
 
     Whoever has it controls the fleet: transfer it securely, then delete it.
     """
     home = _home(context, "invite a controller")
     settings = _settings(home)
+    from gridctl.control.fleet.admissions import local_name, record
     from gridctl.ha.move import invitation
 
+    audit = _confirm(home, yes, reason)
     content = invitation(home, settings)
     with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
+        record(home, "ha-invite", "controller", local_name(home, audit["who"]), audit["reason"])
         opened.write(content)
     print_notice(
         f"{file} opens the fleet's keys. Copy it securely to each further host, run"
@@ -116,16 +124,14 @@ def join(
 def status(context: typer.Context, output: Output = Format.table) -> None:
     """List the controllers, as the database sees them.
 
-    Needs no running controller. Exits with 7 if none leads.
+    On a controller's machine it needs no running controller. Exits with 7 if none leads.
     """
-    _settings(home := _home(context))
-    from gridctl.ha.cluster import Cluster
+    from gridctl.control.hosted import controllers
 
-    with closing(Cluster.of(home)) as cluster:
-        members = cluster.members()
+    members = controllers.members(Console.of(context).home)
     present(listing(members, MEMBERS, "no controller is known"), output)
     if not any(member.role == "leader" for member in members):
-        print_notice("no controller leads, so nothing is done and nobody is notified: run `gridctl watch`")
+        print_notice("no controller leads, so nothing is done and no fault is reported: run `gridctl watch`")
         raise typer.Exit(Exit.NOT_VERIFIED)
     if not any(member.role == "standby" for member in members):
         print_notice("no standby runs, so none would take over: start one, or see `gridctl ha invite`")
@@ -181,21 +187,18 @@ def disable(
     )
 
 
-def _home(context: typer.Context, change: str = "") -> Home:
+def _home(context: typer.Context, change: str) -> Home:
     console = Console.of(context)
     if console.home.context:
-        raise UsageError("run `gridctl ha` on a controller's machine; from here, try `gridctl doctor`")
-    if change:
-        console.require_writable(change)
+        raise UsageError("run this on a controller's machine; from here, try `gridctl ha status`")
+    console.require_writable(change)
     return console.home
 
 
 def _settings(home: Home) -> "Settings":
-    from gridctl.ha_settings import load_settings
+    from gridctl.ha_settings import require_settings
 
-    if (settings := load_settings(home)) is None:
-        raise Refused("not-now", "this home has a single controller; `gridctl ha enable` changes that")
-    return settings
+    return require_settings(home)
 
 
 def _warn_of_new_address(home: Home, listen: str) -> None:

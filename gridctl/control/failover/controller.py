@@ -10,6 +10,7 @@ from gridctl.control.controller import Controller
 from gridctl.control.failover.addresses import Addresses
 from gridctl.control.failover.leadership import Leadership
 from gridctl.control.failover.monitor import StandbyMonitor
+from gridctl.control.failover.outage import OutageAlarm
 from gridctl.control.failover.receipts import SharedReceipts
 from gridctl.control.fleet.poller import POLL_S
 from gridctl.control.services import Service, run_forever
@@ -34,7 +35,9 @@ class FailoverController(Controller):
     def __init__(self, home: Home, settings: Settings, *, read_only: bool) -> None:
         self._leadership = Leadership(home, settings, read_only=read_only)
         super().__init__(home, read_only=read_only, role=self._leadership, journal=self._leadership.journal)
-        self.notifier.receipts = SharedReceipts(self._leadership)
+        self.notifier.receipts = SharedReceipts(self._leadership, self.fleet.state)
+        self._alarm = OutageAlarm(self.fleet, settings, self.notifier.current_config)
+        self._leadership.is_cut_off = self._is_cut_off
         self._duties: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -45,17 +48,21 @@ class FailoverController(Controller):
         try:
             await super().close()
         finally:
-            for task in self._duties:
-                task.cancel()
+            await asyncio.gather(*map(_cancel, self._duties))
             await asyncio.gather(*self._duties, return_exceptions=True)
             self._leadership.close()
 
     def _has_journaled_all(self) -> bool:
         return not self.monitor.holds_back
 
+    def _is_cut_off(self) -> bool:
+        nodes = self.fleet.nodes.values()
+        return bool(nodes) and all(node.polled and not node.reachable for node in nodes)
+
     async def _run(self) -> None:
+        alarm = partial(run_forever, [("reporting that none leads", self._alarm.tick)], POLL_S)
         self._duties = [
-            asyncio.create_task(d()) for d in (self._leadership.campaign, self._leadership.follow)
+            asyncio.create_task(d()) for d in (self._leadership.campaign, self._leadership.follow, alarm)
         ]
         terms = asyncio.create_task(self._serve_terms())
         try:
@@ -120,6 +127,10 @@ async def _run_until(services: Sequence[Service], event: Awaitable[None]) -> Non
     try:
         await event
     finally:
-        while not running.done():  # an HTTP client may swallow a cancellation
-            running.cancel()
-            await asyncio.wait([running], timeout=0.1)
+        await _cancel(running)
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    while not task.done():  # an HTTP client may swallow a cancellation
+        task.cancel()
+        await asyncio.wait([task], timeout=0.1)

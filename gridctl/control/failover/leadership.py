@@ -3,12 +3,13 @@
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from gridagent.journal import JournalError
 from gridctl.control.fleet.role import NotLeader, Role
 from gridctl.errors import Refused
-from gridctl.ha.cluster import REPORT_S, Cluster
+from gridctl.ha.cluster import CUT_OFF, REPORT_S, Cluster
 from gridctl.ha.database import NoDatabase
 from gridctl.ha.election import Election
 from gridctl.ha.files import CONFLICT, SharedFiles
@@ -21,6 +22,8 @@ PULSE_S = 0.1
 FOLLOW_S = 0.25
 #: A request waits this long for the database, and is then served from what is known.
 ADMIT_S = 3.0
+#: Controllers notice at different moments that all nodes are down, which is no reason for a fail-over.
+CUT_OFF_REPORTS = 3
 #: Each term has its own range of fences, so agents refuse whatever an earlier leader still sends.
 FENCES_PER_TERM = 1_000_000
 #: These records may rely on a file that was just written: an escrow key, a spent token, a signature.
@@ -46,6 +49,8 @@ class Leadership(Role):
         self._urls: list[str] = []
         self._report_due_s = 0.0
         self._term = 0
+        self.is_cut_off: Callable[[], bool] = lambda: False  #: from every node
+        self._cut_off_reports = 0  #: in a row, while another controller was not
         with suppress(NoDatabase, OSError):  # a broken file may have been repaired elsewhere meanwhile
             self._sync_files(self.cluster)
 
@@ -100,7 +105,8 @@ class Leadership(Role):
         loop.add_reader(self._election.fileno(), self._on_beat)
         try:
             while True:
-                self._election.pulse(fit=not (self._problem or self._read_only))
+                gives_way = self._cut_off_reports >= CUT_OFF_REPORTS
+                self._election.pulse(fit=not (self._problem or self._read_only or gives_way))
                 self._on_beat()
                 await asyncio.sleep(PULSE_S)
         finally:
@@ -154,9 +160,17 @@ class Leadership(Role):
             self._state.continuity.expected = not problem and bool(self._leader or not self._read_only)
             if due:
                 self._report_due_s = time.monotonic() + REPORT_S
-                unfit = problem or "it is read-only" * self._read_only
                 with suppress(NoDatabase):
-                    await asyncio.to_thread(self.cluster.report, self.settings.url, self._state.seq, unfit)
+                    await self._report(self._state.seq)
+
+    async def _report(self, seq: int) -> None:
+        problem = self._problem or "it is read-only" * self._read_only or CUT_OFF * self.is_cut_off()
+        await asyncio.to_thread(self.cluster.report, self.settings.url, seq, problem)
+        members = await asyncio.to_thread(self.cluster.members) if problem == CUT_OFF else []
+        better = [member.url for member in members if member.role != "silent" and not member.problem]
+        self._cut_off_reports = self._cut_off_reports + 1 if better else 0
+        if self._cut_off_reports == CUT_OFF_REPORTS:
+            log.warning("this controller gives way: %s, unlike %s", CUT_OFF, better[0])
 
     async def _copy(self, state: JournalState, *, scan: bool) -> None:
         while True:

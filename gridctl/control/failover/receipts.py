@@ -3,9 +3,14 @@
 import asyncio
 from contextlib import suppress
 
+import msgspec
+
 from gridctl.control.failover.leadership import Leadership
 from gridctl.control.incidents.notifier import Claim, Receipts
+from gridctl.errors import Refused
 from gridctl.ha.database import NoDatabase, Rows
+from gridctl.journal.state import JournalState
+from gridctl.notify.schedule import Notice
 from gridctl.notify.send import WHOLE_S
 
 #: A sender that is silent for longer is dead. Its notice is then sent, perhaps again: never is worse.
@@ -28,8 +33,16 @@ class SharedReceipts(Receipts):
 
     drain_s = 5.0
 
-    def __init__(self, leadership: Leadership) -> None:
-        self._leadership = leadership
+    def __init__(self, leadership: Leadership, state: JournalState) -> None:
+        self._leadership, self._state = leadership, state
+
+    def may_send(self) -> bool:
+        return bool(self._leadership.term)
+
+    def begin(self, notice: Notice) -> None:
+        text = f"notifying {notice.receiver} of {notice.thread}"
+        with suppress(Refused):  # `may_send` stops a deposed leader; nothing else may stop a page
+            self._state.append("note", {"sending": msgspec.to_builtins(notice), "text": text})
 
     async def claim(self, key: str) -> Claim:
         with suppress(NoDatabase):

@@ -41,7 +41,7 @@ class _Ask:
 class FleetLease:
     """Leases shared by named users: renewed on a node while it has one, released after its last `drop`.
 
-    `urls` returns the fleet's agents. `on_lost` is called with a code and a text when a lease is lost.
+    `urls` returns the fleet's agents. `on_lost` is called with a code and a text when all leases are lost.
     """
 
     def __init__(
@@ -58,11 +58,14 @@ class FleetLease:
         self._asks: dict[str, _Ask] = {}
         self._renewal: asyncio.Task[None] | None = None
         self._lock = asyncio.Lock()
+        self._taking: set[str] = set()  #: the nodes of the `take` in progress
         self._forgotten = 0  #: how often `forget` was called
         self.holder = holder
         self.fence = 0  #: the highest that was asked for
         #: Called before each new fence is asked for. Raises `Refused` if this controller no longer leads.
         self.confirm: Callable[[], None] = lambda: None
+        #: Called with a code, a text and the user, when one loses its lease and others keep theirs.
+        self.on_user_lost: Callable[[str, str, str], None] = lambda *_: None
 
     @property
     def held(self) -> bool:
@@ -88,7 +91,7 @@ class FleetLease:
         scope, forgotten = scope or Scope.of_job(self._urls()), self._forgotten
         async with self._lock:
             self.fence = max(self.fence, highest_seen)
-            sent_s = time.monotonic()
+            sent_s, self._taking = time.monotonic(), set(scope.nodes)
             try:
                 await self._acquire(scope.nodes, forgotten)
                 self._check_uncontested(scope.nodes)
@@ -100,6 +103,8 @@ class FleetLease:
             except Refused:
                 await self._release_unused()
                 raise
+            finally:
+                self._taking = set()
             before = self._users.get(user, scope)
             self._users[user] = Scope(before.nodes | scope.nodes, before.voters | scope.voters)
             if self._renewal is None:
@@ -209,16 +214,28 @@ class FleetLease:
             self._on_lost(error.code, error.text)
 
     async def _check_renewed(self) -> None:
-        for ask in (self._asks[node] for node in self._in_use() & self._asks.keys()):
-            if (denial := ask.denial) and (denial.holder or denial.fence > ask.fence):
+        for node in sorted(self._in_use()):
+            ask = self._asks.get(node)
+            if ask and (denial := ask.denial) and (denial.holder or denial.fence > ask.fence):
                 who = denial.holder or "another controller"
-                raise Refused("fenced", f"{who} took the lease with fence {denial.fence}")
+                users = [user for user, scope in self._users.items() if node in scope.nodes]
+                self._lose(users, Refused("fenced", f"{who} took the lease with fence {denial.fence}"))
         if all(map(self._has_quorum, self._users.values())):
             return
         async with self._lock:
             await self._acquire(self._urls().keys(), self._forgotten)
-            if not all(map(self._has_quorum, self._users.values())):
-                raise Refused("no-lease", "the lease was not renewed in time by a majority of the agents")
+            if users := [user for user, scope in self._users.items() if not self._has_quorum(scope)]:
+                text = "the lease was not renewed in time by a majority of the agents"
+                self._lose(users, Refused("no-lease", text))
+
+    def _lose(self, users: list[str], error: Refused) -> None:
+        """Forget these users, and the nodes that only they need. Raises `error` if they are all."""
+        if len(users) == len(self._users):
+            raise error
+        for user in users:
+            for node in self._users.pop(user).nodes - self._in_use() - self._taking:
+                self._asks.pop(node, None)
+            self.on_user_lost(error.code, error.text, user)
 
     async def _request(self, asks: Iterable[_Ask], ttl_s: float) -> None:
         async def request(ask: _Ask) -> None:

@@ -35,6 +35,7 @@ CALLS = {
     "checks.check_files": Terms(deadline_s=SCAN_S),
     "config.policy": Terms(light=True),
     "config.problems": Terms(light=True),
+    "controllers.members": Terms(light=True),
     "evidence.archive": Terms(OPERATOR, SCAN_S, light=True),
     "journal.export": Terms(deadline_s=None, light=True),
     "journal.verify": Terms(deadline_s=SCAN_S),

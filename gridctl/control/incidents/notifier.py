@@ -42,6 +42,8 @@ GIVE_UP_S = 86400.0
 #: Concurrent sends per receiver, so that a hung receiver does not block the others.
 CONCURRENT_SENDS_MAX = 2
 SILENCE_MAX_S = 92 * 86400.0
+#: These drop a repeat, so their notices need not wait for an earlier sender.
+_DEDUPLICATING = ("pagerduty", "alertmanager")
 
 log = logging.getLogger("gridctl.control")
 
@@ -62,6 +64,12 @@ class Receipts:
     """Keeps several controllers from sending one notice. A single controller has nothing to keep."""
 
     drain_s = 0.0  #: how long a controller that stops waits for its sends
+
+    def may_send(self) -> bool:
+        return True
+
+    def begin(self, notice: Notice) -> None:
+        """The notice is about to be sent for the first time."""
 
     async def claim(self, key: str) -> Claim:
         """Return whether to send the notice, only to journal it, or to wait for another sender."""
@@ -93,6 +101,11 @@ class Notifier:
         """What was sent."""
         return self._fleet.state.notifications
 
+    def current_config(self) -> Config:
+        """Return notify.toml, as it was last valid."""
+        self._reread()
+        return self._config
+
     async def tick(self) -> None:
         """Start sending the notices that are due, without waiting for delivery."""
         self._reread()
@@ -112,7 +125,9 @@ class Notifier:
                 or self._sends_in_progress(notice.receiver) >= CONCURRENT_SENDS_MAX
             ):
                 continue
-            message = messages.render(notice, [subjects[n] for n in notice.incidents if n in subjects])
+            message = messages.render(
+                self._with_id(notice), [subjects[n] for n in notice.incidents if n in subjects]
+            )
             self._begin(notice.key, self._deliver(message))
         loop_s = asyncio.get_running_loop().time()
         if loop_s - self._refreshed_s >= REFRESH_S and () not in self._sending:
@@ -194,21 +209,28 @@ class Notifier:
         self._sending[key] = task
         task.add_done_callback(lambda _: self._sending.pop(key, None))
 
+    def _with_id(self, notice: Notice) -> Notice:
+        # With the last notice's seq, because the same one is due again after an incident is reopened.
+        after = self._fleet.state.notice_seqs.get(notice.key[:3])
+        new = hashlib.sha256(msgspec.json.encode([notice.key, after])).hexdigest()
+        return msgspec.structs.replace(notice, message_id=notice.message_id or new)
+
     async def _deliver(self, message: messages.Message) -> None:
         notice = message.notice
         receiver = self._config.find_receiver(notice.receiver)
-        # With the last notice's seq, because the same one is due again after an incident is reopened.
-        after = self._fleet.state.notice_seqs.get(notice.key[:3])
-        receipt = hashlib.sha256(msgspec.json.encode([notice.key, after])).hexdigest()
-        if (claim := await self.receipts.claim(receipt)) == "wait":
+        if notice.key not in self.history.begun and notice.key not in self.retries:
+            self.receipts.begin(notice)
+        claim = await self.receipts.claim(receipt := notice.message_id)
+        if claim == "wait" and not (receiver and receiver.kind in _DEDUPLICATING):
             return
         try:
             if receiver is None:
                 raise DeliveryError(f"notify.toml has no receiver {notice.receiver} any more", GIVE_UP_S)
-            if claim == "send":
-                await send(receiver, message)
+            if claim != "sent":
+                await send(receiver, message, self.receipts.may_send)
         except DeliveryError as error:
-            self._schedule_retry(notice, error)
+            if self.receipts.may_send():
+                self._schedule_retry(notice, error)
             await self.receipts.release(receipt)
             return
         self.retries.pop(notice.key, None)
@@ -254,12 +276,13 @@ class Notifier:
                         incidents=[subject.id for subject in open_subjects],
                     )
                     try:
-                        await send(receiver, messages.render(notice, open_subjects))
+                        await send(receiver, messages.render(notice, open_subjects), self.receipts.may_send)
                     except DeliveryError:
                         silent.add(name)
 
     def _subjects(self) -> dict[str, Subject]:
         notified = {name for thread in self.history.threads.values() for name in thread.incidents}
+        notified.update(name for notice in self.history.begun.values() for name in notice.incidents)
         incidents = self._fleet.state.incidents
         chosen = {incident.id: incident for incident in incidents.open()}
         for name in settling(incidents.open(), time.time()):

@@ -30,6 +30,7 @@ def subjects_to_notify(
         if (route := config.route_for(subject.labels)) is not None
     }
     told = {name for _, name in history.known}
+    told.update(name for notice in history.begun.values() for name in notice.incidents)
     audible = {
         name
         for name in routes

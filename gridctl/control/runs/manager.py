@@ -41,6 +41,7 @@ class RunManager:
         self._drivers: dict[str, Driver] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
         self._applying = asyncio.Lock()
+        fleet.lease.on_user_lost = self.halt
 
     async def close(self) -> None:
         """Cancel the runs. They stay in the journal as interrupted."""
@@ -171,10 +172,11 @@ class RunManager:
         async with self._applying:
             return await uncordon(self._fleet, node, gate, repaired=repaired)
 
-    def halt(self, code: str, text: str) -> None:
-        """Stop driving every run: the lease is lost."""
-        for driver in self._drivers.values():
-            driver.post(Halted(code, text))
+    def halt(self, code: str, text: str, run: str = "") -> None:
+        """Stop driving this run, or else every run: the lease is lost."""
+        for name, driver in self._drivers.items():
+            if run in ("", name):
+                driver.post(Halted(code, text))
 
     def _record_lease(self, plan: Plan, run: str, scope: Scope) -> None:
         lease = {

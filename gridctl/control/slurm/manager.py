@@ -156,6 +156,7 @@ class SlurmManager:
         record = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
         journal_state.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
         try:
+            self._fleet.role.check_leads()  # it may have been frozen while it waited for the journal
             await make()
         except GridctlError as error:
             state = "unknown" if isinstance(error, SlurmUnreachable) else "failed"
@@ -182,11 +183,13 @@ class SlurmManager:
         who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
         gate = Gate(who=who, reason=f"cordoned: {status.cordon_reason}")
         reason = drains.reason_of(who, gate.reason, incident)
-        if node.reason == reason or not (drains.objection("drain", node) or drains.is_ours(node)):
+        about = {"node": node.name, "incident": incident, "drain": reason}
+        if node.reason == reason and drains.is_out(node):  # by a controller that ended before its record
+            record = {"what": "slurm-drain", "who": who, "reason": gate.reason, "state": "done", **about}
+            journal_state.append("audit", {**record, "text": f"{node.name}: no new jobs"})
+        elif node.reason == reason or not (drains.objection("drain", node) or drains.is_ours(node)):
             change = f"{node.name}: no new jobs", partial(slurm.drain, [node.name], reason)
-            await self._apply(
-                "drain", change, gate, {"node": node.name, "incident": incident, "drain": reason}
-            )
+            await self._apply("drain", change, gate, about)
 
     async def _mirror_uncordon(self, slurm: Slurm, node: SlurmNode) -> None:
         journal_state = self._fleet.state

@@ -120,6 +120,7 @@ def exercise(fleet: CrashFleet, server: Postgres, cases: list[tuple[str, str, st
                     made.case(*case, seed=CASES.index(case))
                 trio.check()
                 made.check_nothing_twice(sum(what == "takeover" for what, _, _ in cases))
+                pager.check(trio.records)
                 # Only a sender that is killed or frozen between a delivery and its record may cause a repeat.
                 assert pager.pages.total() - len(pager.pages) <= sum(f != "cut-off" for _, _, f in cases)
         finally:

@@ -84,7 +84,7 @@ def test_from_one_controller_to_three_and_back(fleet: SwapFleet, server: Postgre
         assert wait_for("it serves", last.health)["role"] == "single"
         gridctl(last.home.state, "journal", "verify")
         audits = list(dict.fromkeys(record.data.get("what") for record in read(last.home.journal)))
-        wanted = ["freeze", "ha-enable", "thaw", "revoke", "ha-disable"]
+        wanted = ["freeze", "ha-enable", "ha-invite", "ha-join", "thaw", "revoke", "ha-disable"]
         assert [what for what in audits if what in wanted] == wanted
         assert next(iter(pager.pages.values())) == 1
 
@@ -277,10 +277,11 @@ def test_bad_input_is_refused_and_changes_nothing(tmp_path: Path, server: Postgr
     refused(home, "does not exist", *enable, "--database", f"{url}x")
     assert not (home.config / "ha").exists()
     gridctl(home.state, "ha", *enable)
-    gridctl(home.state, "ha", "invite", file)
+    refused(home, "--yes", "invite", file)
+    gridctl(home.state, "ha", "invite", file, *YES)
     assert "silent" in gridctl(home.state, "ha", "status", expect=Exit.NOT_VERIFIED).stdout
     refused(home, "already", *enable)
-    refused(home, "exists", "invite", file)
+    refused(home, "exists", "invite", file, *YES)
     refused(home, "not a silent controller", "forget", "x")
     refused(other, "use an empty database", *enable)
     refused(other, "holds a fleet already", "join", file, *listen)

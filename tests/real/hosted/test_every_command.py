@@ -101,7 +101,7 @@ REFUSED = """
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
-    slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !
+    slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status
 """
 #: These refuse under a context, for this reason.
 HOST_ONLY = {
@@ -117,7 +117,6 @@ HOST_ONLY = {
             "ha enable --database - --listen 127.0.0.1:0 !",
             "ha invite file",
             "ha join file --listen 127.0.0.1:0",
-            "ha status",
             "ha forget none",
             "ha disable !",
         ),

@@ -151,7 +151,13 @@ class Trio:
 
 @contextmanager
 def controllers(
-    server: Postgres, home: Home, *, history: str = "", timeout_s: float = 1.5, linked: bool = True
+    server: Postgres,
+    home: Home,
+    *,
+    history: str = "",
+    timeout_s: float = 1.5,
+    linked: bool = True,
+    outage_s: float = 3600.0,
 ) -> Iterator[Trio]:
     """Move `home` to a new database, and add two controllers beside it."""
     root = home.state
@@ -163,7 +169,8 @@ def controllers(
         gridctl(root, "ha", "enable", *options, *YES, types=server.url(trio.database))
         settings = root / "ha" / "ha.toml"
         settings.write_text(settings.read_text().replace("timeout_s = 0.5", f"timeout_s = {timeout_s}"))
-        gridctl(root, "ha", "invite", f"{root}-invitation")
+        settings.write_text(settings.read_text().replace("outage_s = 30.0", f"outage_s = {outage_s}"))
+        gridctl(root, "ha", "invite", f"{root}-invitation", *YES)
         for member in others:
             gridctl(member.home.state, "ha", "join", f"{root}-invitation", "--listen", member.listen)
         for member in trio.members:
@@ -184,10 +191,25 @@ class Pager(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Page)
         self.pages: Counter[tuple[str, str]] = Counter()  #: by thread and event
+        self.bodies: list[dict[str, Any]] = []
         self.on_page: Callable[[], object] = lambda: None
         receiver = f'name = "rota"\nkind = "webhook"\nurl = "http://127.0.0.1:{self.server_port}/"'
         self.config = f'[[receiver]]\n{receiver}\n[[route]]\nname = "all"\nreceivers = ["rota"]\n'
         threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def check(self, records: Callable[[], list[Record]]) -> None:
+        """Every notice that was begun has arrived, and a receiver that drops repeated ids has each once."""
+
+        def settled() -> list[list[str]]:
+            found, arrived = records(), {body["message_id"] for body in self.bodies[:]}
+            begun = {r.data["sending"]["message_id"][:32] for r in found if "sending" in r.data}
+            sent = [r.data["message_id"][:32] for r in found if r.data.get("state") == "sent"]
+            return [sent] * (begun == arrived == set(sent))
+
+        (sent,) = wait_for("each notice has arrived and is journaled", settled)
+        assert len(sent) == len(set(sent))
+        opened = {body["message_id"]: body["key"] for body in self.bodies if body["event"] == "opened"}
+        assert len(opened) == len(set(opened.values()))
 
     def close(self) -> None:
         self.shutdown()
@@ -197,6 +219,7 @@ class Pager(ThreadingHTTPServer):
 class _Page(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.bodies.append(body)
         self.server.pages[body["thread"], body["event"]] += 1
         self.server.on_page()
         with suppress(OSError):

@@ -113,6 +113,28 @@ def test_a_new_leader_fences_the_old_one_at_once(nodes: Nodes, monkeypatch: pyte
     asyncio.run(check())
 
 
+@pytest.mark.parametrize("code", ["fenced", "no-lease"])
+def test_a_lost_node_halts_only_its_own_run(nodes: Nodes, code: str) -> None:
+    async def check() -> None:
+        ann, lost = Controller(nodes, "team"), []
+        ann.on_user_lost = lambda why, _, user: lost.append((user, why))
+        assert await ann.starts("abc")
+        assert await ann.starts("de")
+        if code == "fenced":
+            await Controller(nodes, "team").take("run", 1000, Scope.of_nodes("a"))
+        else:
+            ann.silent = set("abcfg")
+            for name in "abc":
+                ann._asks[name].until_s = 0.0
+        await ann._request(ann._asks.values(), 3600.0)
+        await ann._check_renewed()
+        assert (lost, ann.granted) == ([("abc", code)], ["d", "e"])
+        await ann.drop("abc")
+        assert ann.acts_on() == "de"
+
+    asyncio.run(check())
+
+
 def test_a_leader_deposed_while_it_asks_does_not_outbid_the_new_one(nodes: Nodes) -> None:
     async def check() -> None:
         old, new = Controller(nodes, "team"), Controller(nodes, "team")

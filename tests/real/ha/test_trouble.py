@@ -1,0 +1,187 @@
+"""Three controllers lose their database, their nodes, a sender of a page or of a drain, or everything."""
+
+import os
+import re
+import shutil
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from gridagent.journal import read
+from gridctl.home import Home
+from gridctl.trust.people import Invitation
+from support.fleets.command_line import data, gridctl
+from support.fleets.controllers import FAULTS, Pager, controllers
+from support.fleets.standbys import YES
+from support.fleets.swap_fleet import SwapFleet, controller_of, swap_fleet, wait_for
+from support.fleets.team import laptop
+from support.services.postgres import Link, Postgres
+from support.services.slurm import Cluster, missing, state
+
+pytestmark = pytest.mark.matrix
+
+RECORDING = Path(__file__).parents[3] / "recordings" / "ecc-storm.jsonl.gz"
+
+
+@pytest.fixture
+def fleet() -> Iterator[SwapFleet]:
+    with swap_fleet() as made:
+        made.home = Home.at(made.root / "c")
+        made.home.make_state()
+        shutil.copytree(made.authority.trust_dir, made.home.trust)
+        made.nodes("n1", config=f'sources = ["replay:{RECORDING}?node=n2&speed=400&start=trigger"]')
+        yield made
+
+
+def cordon(fleet: SwapFleet) -> None:
+    client = fleet.agents["n1"].client()
+    client.lease(fence=(fence := client.status().fence + 1_000_000))
+    client.op("node.cordon", {"reason": "Xid 79"}, fence=fence)
+    client.lease(fence=fence, ttl_s=0.0)
+
+
+def test_a_lost_database_is_paged_and_a_killed_sender_is_repeated(fleet: SwapFleet, server: Postgres) -> None:
+    with closing(Pager()) as pager, controllers(server, fleet.home, timeout_s=5.0, outage_s=3.0) as trio:
+        fleet.home.notify_file.write_text(pager.config)
+        wait_for("all have the file", lambda: all(m.home.notify_file.exists() for m in trio.members))
+        server.crash()
+        try:
+            wait_for("each pages", lambda: pager.pages["no-leader-testfleet", "opened"] == 3)
+            assert all("no database at" in body["text"] for body in pager.bodies)
+            wait_for("it is noted", (fleet.home.config / "ha" / "outage.json").exists)
+            trio.members[0].strike("killed")
+        finally:
+            server.start()
+        trio.heal()
+        wait_for("each closes it", lambda: pager.pages["no-leader-testfleet", "closed"] == 3)
+        assert [body["key"] for body in pager.bodies] == ["gridctl/all/no-leader-testfleet"] * 6
+
+        pager.bodies.clear()
+        old = trio.leader()
+        pager.on_page = lambda: old.fault or old.strike("killed")
+        (fleet.agents["n1"].home / "replay.go").touch()
+        wait_for("the sender is killed", lambda: old.fault)
+        pager.check(trio.records)
+        ids = [body["message_id"] for body in pager.bodies]
+        assert ids.count(ids[0]) == 2
+
+
+class Firewall(Link):
+    """Ends the connections of the processes in `barred`."""
+
+    barred: tuple[int, ...] = ()
+
+    def _pump(self, source: socket.socket, target: socket.socket, hook: str) -> None:
+        with suppress(OSError):
+            port = (source if hook == "on_request" else target).getpeername()[1]
+            while (chunk := source.recv(1 << 16)) and not any(self._owns(pid, port) for pid in self.barred):
+                target.sendall(chunk)
+        for end in (source, target):
+            with suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+    def _owns(self, pid: int, port: int) -> bool:
+        rows = map(str.split, Path(f"/proc/{pid}/net/tcp").read_text().splitlines())
+        names = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+        return any(fd.resolve().name in names for fd in Path(f"/proc/{pid}/fd").iterdir())
+
+
+def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, server: Postgres) -> None:
+    port, file = int(fleet.agents["n1"].url.rpartition(":")[2]), fleet.home.fleet_file
+    with closing(Firewall(port)) as wall:
+        file.write_text(file.read_text().replace(f":{port}", f":{wall.port}"))
+        with controllers(server, fleet.home, timeout_s=5.0) as trio:
+            old, sighted = trio.leader(), trio.standby()
+            wall.barred = tuple(m.process.pid for m in trio.members if m is not sighted)
+            wait_for("it gives way", lambda: trio.leader() is sighted)
+            problems = {m["url"]: m["problem"] for m in data(old.home.state, "ha", "status")}
+            assert (problems[old.url], problems[sighted.url]) == ("it reaches no node", "")
+            sighted.strike("killed")
+            assert trio.leader() is not sighted
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing())
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_drain_is_made_once(
+    fleet: SwapFleet, server: Postgres, monkeypatch: pytest.MonkeyPatch, fault: str, moment: str
+) -> None:
+    calls, go, wrapper = fleet.out / "calls", fleet.out / "go", fleet.out / "scontrol"
+    hold = f"echo >>{calls}; while [ -e {calls} -a ! -e {go} ]; do sleep 0.1; done"
+    wrapper.write_text(
+        f'#!/bin/sh\n{shutil.which("scontrol")} "$@" || exit\ncase "$*" in *=DRAIN*) {hold};; esac\n'
+    )
+    wrapper.chmod(0o755)
+    with closing(Cluster(2)) as slurm:
+        slurm.up()
+        monkeypatch.setenv("PATH", f"{fleet.out}:{os.environ['PATH']}")
+        with fleet.home.fleet_file.open("a") as file:
+            file.write(f'[slurm]\nconf = "{slurm.root}/slurm.conf"\n')
+        with controllers(server, fleet.home, timeout_s=3.0) as trio:
+            old, struck = trio.leader(), threading.Event()
+
+            def states() -> list[str]:
+                return [r.data["state"] for r in trio.records() if r.data.get("what") == "slurm-drain"]
+
+            def strike_once_begun() -> None:  # the standbys have the record; the leader awaits its answer
+                if not struck.is_set():
+                    ((seq,),) = trio.sql("SELECT last_seq FROM gridctl.cluster")
+                    wait_for("it is copied", lambda: list(read(witness.home.journal, seq - 1)))
+                    if any(r.data.get("state") == "begun" for r in read(witness.home.journal)):
+                        old.strike(fault)
+                        struck.set()
+
+            if moment == "before":
+                witness, old.link.on_answer = trio.standby(), strike_once_begun
+            cordon(fleet)
+            if moment == "before":
+                wait_for("the leader is struck", struck.is_set)
+            else:
+                wait_for("Slurm has the drain", calls.exists)
+                old.strike(fault)
+            go.touch()
+            wait_for("it is journaled", lambda: "done" in states())
+            assert state(slurm, "n1").startswith("drained gridctl: cordoned: Xid 79")
+            slurm("scontrol", "update", "NodeName=n1", "State=RESUME")
+            trio.heal()
+            trio.check()
+            assert (calls.read_text(), states().count("done")) == ("\n", 1)
+            assert "drain" not in state(slurm, "n1")
+
+
+def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, server: Postgres) -> None:
+    backup, new = str(fleet.out / "backup"), Home.at(fleet.root / "new")
+    stdin, passphrase = ("--passphrase-file", "-"), "correct horse battery"
+    query = ("sql", "SELECT what FROM audit WHERE what = 'freeze'")
+    with controllers(server, fleet.home, timeout_s=5.0) as trio:
+        standby = trio.standby()
+        ann = laptop(standby.home, fleet.root / "ann", "ann", "admin").personal
+        gridctl(standby.home.state, "freeze", "lm", *YES)
+        wait_for("it is copied", lambda: "freeze" in gridctl(standby.home.state, *query).stdout)
+        assert "freeze" in gridctl(ann, *query).stdout
+        invitation = Invitation.decode(gridctl(ann, "team", "invite", "bob", *YES).stdout)
+        assert all(member.listen in invitation.url for member in trio.members)
+        gridctl(ann, "revoke", "viewer/bob", *YES)
+        cordon(fleet)
+        gridctl(standby.home.state, "backup", "create", backup, *stdin, types=passphrase)
+
+        gridctl(standby.home.state, "controller", "stop", *YES)
+        standby.process.wait(60)
+        assert {m["url"]: m["role"] for m in data(ann, "ha", "status")}[standby.url] == "silent"
+    server.sql(f"DROP DATABASE {trio.database} (FORCE)")
+    done = gridctl(new.state, "backup", "restore", backup, *stdin, types=passphrase)
+    assert "single controller" in done.stderr
+    with controller_of(new) as client:
+        try:
+            assert client.health()["role"] == "single"
+            gridctl(new.state, "journal", "verify")
+            assert len(re.findall("freeze", gridctl(new.state, *query).stdout)) == 2
+            gridctl(new.state, "thaw", *YES)
+            gridctl(new.state, "uncordon", "n1", *YES)
+            assert not fleet.agents["n1"].client().status().cordoned
+        finally:
+            client.stop()
