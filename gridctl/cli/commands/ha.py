@@ -93,10 +93,11 @@ def invite(
     settings = _settings(home)
     from gridctl.control.fleet.admissions import local_name, record
     from gridctl.ha.move import invitation
+    from gridctl.ha.shared import changing_files
 
     audit = _confirm(home, yes, reason)
     content = invitation(home, settings)
-    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
+    with changing_files(home), open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
         record(home, "ha-invite", "controller", local_name(home, audit["who"]), audit["reason"])
         opened.write(content)
     print_notice(

@@ -91,8 +91,8 @@ class Firewall(Link):
 
 
 def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, server: Postgres) -> None:
-    port, file = int(fleet.agents["n1"].url.rpartition(":")[2]), fleet.home.fleet_file
-    with closing(Firewall(port)) as wall:
+    (host, port), file = fleet.agents["n1"].url.removeprefix("https://").split(":"), fleet.home.fleet_file
+    with closing(Firewall(int(port), host)) as wall:
         file.write_text(file.read_text().replace(f":{port}", f":{wall.port}"))
         with controllers(server, fleet.home, timeout_s=5.0) as trio:
             old, sighted = trio.leader(), trio.standby()

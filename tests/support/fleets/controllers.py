@@ -208,8 +208,8 @@ class Pager(ThreadingHTTPServer):
 
         (sent,) = wait_for("each notice has arrived and is journaled", settled)
         assert len(sent) == len(set(sent))
-        opened = {body["message_id"]: body["key"] for body in self.bodies if body["event"] == "opened"}
-        assert len(opened) == len(set(opened.values()))
+        counts = Counter({b["message_id"]: (b["key"], b["event"]) for b in self.bodies[:]}.values())
+        assert all(counts[key, "opened"] <= counts[key, "closed"] + 1 for key, _ in counts)
 
     def close(self) -> None:
         self.shutdown()

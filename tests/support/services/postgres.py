@@ -83,9 +83,9 @@ class Link:
     `on_request` and `on_answer` are called before bytes pass; an `OSError` from them ends that connection.
     """
 
-    def __init__(self, port: int) -> None:
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port, self._to = self._listener.getsockname()[1], port
+    def __init__(self, port: int, host: str = "127.0.0.1") -> None:
+        self._listener = socket.create_server((host, 0))
+        self.port, self._to = self._listener.getsockname()[1], (host, port)
         self.up = threading.Event()
         self.heal()
         threading.Thread(target=self._accept, daemon=True).start()
@@ -106,7 +106,7 @@ class Link:
                 threading.Thread(target=self._serve, args=self._listener.accept()[:1], daemon=True).start()
 
     def _serve(self, client: socket.socket) -> None:
-        with client, suppress(OSError), socket.create_connection(("127.0.0.1", self._to)) as server:
+        with client, suppress(OSError), socket.create_connection(self._to) as server:
             answers = threading.Thread(target=self._pump, args=(server, client, "on_answer"), daemon=True)
             answers.start()
             self._pump(client, server, "on_request")
