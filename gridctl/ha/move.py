@@ -26,7 +26,7 @@ from gridctl.history.storage.base import Store
 from gridctl.history.storage.compact import HistoryPaths
 from gridctl.history.storage.locate import store_at
 from gridctl.home import Home
-from gridctl.trust import Authority, write_file
+from gridctl.trust import Authority, people, write_file
 from gridctl.trust.action_log import TrustAction, note
 
 _DROP = "DROP SCHEMA IF EXISTS gridctl CASCADE"
@@ -129,7 +129,7 @@ def join(home: Home, file: Path, listen: str, who: str) -> int:
             TrustAction(
                 what="ha-join",
                 target=f"operator/{name}",
-                who=who,
+                who=people.local_name(home.trust, who),
                 t_unix_s=time.time(),
                 reason="a further controller",
                 serials=[serial],

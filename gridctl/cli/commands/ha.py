@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gridagent.plural import plural
+from gridctl.cli.commands.trust import local_who
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.exits import Exit
@@ -91,14 +92,17 @@ def invite(
     """
     home = _home(context, "invite a controller")
     settings = _settings(home)
-    from gridctl.control.fleet.admissions import local_name, record
+    from gridctl.control.fleet.admissions import record
     from gridctl.ha.move import invitation
     from gridctl.ha.shared import changing_files
 
     audit = _confirm(home, yes, reason)
     content = invitation(home, settings)
-    with changing_files(home), open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
-        record(home, "ha-invite", "controller", local_name(home, audit["who"]), audit["reason"])
+    with (
+        changing_files(home),
+        open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened,
+    ):
+        record(home, "ha-invite", "controller", audit["who"], audit["reason"])
         opened.write(content)
     print_notice(
         f"{file} opens the fleet's keys. Copy it securely to each further host, run"
@@ -221,7 +225,7 @@ def _confirm(home: Home, yes: bool, reason: str) -> dict[str, str]:
     from gridctl.config import load_fleet
 
     confirmation = consent(load_fleet(home).fleet.name, yes=yes, reason=reason)
-    return {"who": confirmation.who, "reason": confirmation.reason}
+    return {"who": local_who(home), "reason": confirmation.reason}
 
 
 @contextmanager

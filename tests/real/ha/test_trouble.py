@@ -7,18 +7,20 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from gridagent.journal import read
+from gridctl import contexts
+from gridctl.cli.exits import Exit
 from gridctl.home import Home
 from gridctl.trust.people import Invitation
 from support.fleets.command_line import data, gridctl
 from support.fleets.controllers import FAULTS, Pager, controllers
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import SwapFleet, controller_of, swap_fleet, wait_for
-from support.fleets.team import laptop
 from support.services.postgres import Link, Postgres
 from support.services.slurm import Cluster, missing, state
 
@@ -159,15 +161,21 @@ def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, serve
     query = ("sql", "SELECT what FROM audit WHERE what = 'freeze'")
     with controllers(server, fleet.home, timeout_s=5.0) as trio:
         standby = trio.standby()
-        ann = laptop(standby.home, fleet.root / "ann", "ann", "admin").personal
+        token = gridctl(standby.home.state, "team", "invite", "ann", "--role", "admin", *YES).stdout
+        gridctl(ann := fleet.root / "ann", "context", "add", "prod", token)
         gridctl(standby.home.state, "freeze", "lm", *YES)
         wait_for("it is copied", lambda: "freeze" in gridctl(standby.home.state, *query).stdout)
-        assert "freeze" in gridctl(ann, *query).stdout
+        for words in (query, ("audit", "show")):
+            only_standby = replace(contexts.load(ann, "prod"), urls=(standby.url,))
+            contexts.save(contexts.folder(ann, "prod"), only_standby)
+            assert "freeze" in gridctl(ann, *words).stdout
         invitation = Invitation.decode(gridctl(ann, "team", "invite", "bob", *YES).stdout)
         assert all(member.listen in invitation.url for member in trio.members)
-        gridctl(ann, "revoke", "viewer/bob", *YES)
         cordon(fleet)
-        gridctl(standby.home.state, "backup", "create", backup, *stdin, types=passphrase)
+        # Not verified, because a throwaway fleet keeps no root key.
+        gridctl(
+            standby.home.state, "backup", "create", backup, *stdin, types=passphrase, expect=Exit.NOT_VERIFIED
+        )
 
         gridctl(standby.home.state, "controller", "stop", *YES)
         standby.process.wait(60)
@@ -180,6 +188,7 @@ def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, serve
             assert client.health()["role"] == "single"
             gridctl(new.state, "journal", "verify")
             assert len(re.findall("freeze", gridctl(new.state, *query).stdout)) == 2
+            gridctl(new.state, "revoke", "admin/ann", *YES)  # in a team, a thaw takes two
             gridctl(new.state, "thaw", *YES)
             gridctl(new.state, "uncordon", "n1", *YES)
             assert not fleet.agents["n1"].client().status().cordoned
