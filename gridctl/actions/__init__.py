@@ -1,0 +1,1 @@
+"""What an operator can do to a fleet, declared once for the command line and the console."""
