@@ -36,9 +36,9 @@ class MaintenanceRecords:
                 )
             case "visit":
                 visits = self.maintenances[data["id"]].visits
-                visits[[visit.node for visit in visits].index(data["node"])] = msgspec.convert(
-                    data["visit"], MaintenanceEntry
-                )
+                at = [visit.node for visit in visits].index(data["node"])
+                now = msgspec.convert(data["visit"], MaintenanceEntry)
+                visits[at] = replace(now, entered=[*visits[at].entered, (now.phase, now.at_unix_s)])
             case "quarantine" if data["case"]:
                 self.cases[data["node"]] = msgspec.convert(data["case"], QuarantineCase)
             case "quarantine":

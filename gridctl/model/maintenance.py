@@ -14,6 +14,12 @@ Work = Literal["command", "reboot", "repair", "replace", "none", "evict"]
 OUT = ("leaving", "draining", "working", "testing", "returning", "reopening")
 #: States of a maintenance that is confirmed and has not ended.
 ACTIVE = ("scheduled", "running", "paused", "ending")
+#: Verb -> (states in which it is allowed, resulting state).
+TRANSITIONS = {
+    "pause": (("scheduled", "running"), "paused"),
+    "resume": (("paused",), "scheduled"),
+    "cancel": (("scheduled", "running", "paused"), "ending"),
+}
 #: Kinds of incident that need a person. No finding or plan is attached to them.
 TICKETS = ("quarantine", "quarantine_overdue", "maintenance", AUTO_DISARMED)
 
@@ -42,6 +48,16 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return max(1.0, self.work_s + self.soak_s)
 
 
+class MaintenanceSwap(msgspec.Struct, frozen=True, kw_only=True):
+    """A swap that a maintenance has started. `state` and `identity` are its run's."""
+
+    run: str
+    job: str
+    targets: list[str]
+    state: str
+    identity: str = ""
+
+
 class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One node's part of a maintenance."""
 
@@ -50,18 +66,26 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     work: Work = "command"
     renews: bool = False  #: the site's command was requested too, and runs before a deferred reboot
     jobs: list[str] = []
+    ranks: int = 0  #: each needs a spare
     incident: str = ""  #: the incident whose deferred decision added this node
     at_unix_s: float = 0.0  #: expected start; 0: not in this window. Once started: when it entered `phase`
     #: waiting, one of `OUT`, or final: `renewed` (serviced), left (unchanged but for moved ranks),
     #: quarantined
     phase: str = "waiting"
     why: str = ""
+    entered: list[tuple[str, float]] = []  #: each phase so far, with the Unix time when it began
+    swaps: list[MaintenanceSwap] = []  #: not stored: looked up for each answer about one maintenance
     # The node's state before the maintenance:
     cordoned: bool = False
     hardware: Hardware = {}
     parks: list[list[int]] = []  #: the GPUs of each spare that its agent must park again
     allocations: list[str] = []  #: Slurm jobs that had ranks or spares on the node
     pooled: bool = False  #: its spares ran in a dedicated Slurm job
+
+    @property
+    def awaits_person(self) -> bool:
+        """Whether it waits for its manual work to be marked as done."""
+        return self.phase == "working" and self.work in ("repair", "replace")
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,6 +102,16 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     state: str = "planned"  #: one of `ACTIVE`; done: all nodes were serviced; ended: not all were
     why: str = ""
     gate: Gate | None = None
+
+    @property
+    def actor(self) -> str:
+        """The name under which its actions are journaled; "" until it is confirmed."""
+        return f"{self.gate.who}/{self.id}" if self.gate else ""
+
+    @property
+    def untouched(self) -> set[str]:
+        """The nodes that nothing was done to."""
+        return {visit.node for visit in self.visits if visit.phase in ("waiting", "left")}
 
 
 class QuarantineCase(msgspec.Struct, frozen=True, kw_only=True):

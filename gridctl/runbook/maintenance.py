@@ -145,7 +145,7 @@ def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, Maintenan
         reboot_fixes = actions and actions <= {*GPU_RESET_ACTIONS, REBOOT} and "reboot" in node.status.resets
         work: Work = "reboot" if reboot_fixes else "evict"
         why = f"deferred ({incident.title}): {cost_gpu_h:.2g} GPU-h to save {saved_gpu_h:.2g}"
-        visit = MaintenanceEntry(node=node.name, rack=node.rack, work=work, incident=incident.id, why=why)
+        visit = replace(_entry(node, work), incident=incident.id, why=why)
         found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)
     return found
 
@@ -164,8 +164,7 @@ def plan(
     sooner = pending(m for m in others if m.start_unix_s < end_unix_s)
     wanted = {node: entry for node, entry in deferred(fleet, terms).items() if node not in sooner}
     for node in _named(terms.nodes, fleet):
-        named = MaintenanceEntry(node=node, rack=fleet.nodes[node].rack, work=terms.work)
-        cost, visit = wanted.get(node, (math.inf, named))
+        cost, visit = wanted.get(node, (math.inf, _entry(fleet.nodes[node], terms.work)))
         if terms.work in ("repair", "replace"):  # only manual work also covers the deferred work
             visit = replace(visit, work=terms.work)
         wanted[node] = (cost, replace(visit, renews=(visit.work, terms.work) == ("reboot", "command")))
@@ -206,6 +205,12 @@ def overlaps(maintenance: Maintenance, others: Iterable[Maintenance]) -> list[st
                 f"{other.id} runs at the same time: the nodes of both count against the limits of each"
             )
     return notes
+
+
+def _entry(node: Node, work: Work) -> MaintenanceEntry:
+    ranks = active_ranks(node)
+    jobs = sorted({rank.job for rank in ranks})
+    return MaintenanceEntry(node=node.name, rack=node.rack, work=work, jobs=jobs, ranks=len(ranks))
 
 
 def _named(hostlist: str, fleet: FleetView) -> list[str]:
@@ -255,8 +260,7 @@ def _schedule(
             notes.append("no spare in its rack now: its ranks may move to another rack")
         if at_unix_s and stop.ranks + stop.spares and not stop.parks:
             notes.append("no spare is parked on it afterwards: jobs have fewer spares")
-        names = sorted({rank.job for rank in active_ranks(fleet.nodes[stop.node])})
-        yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, notes)))
+        yield replace(visit, at_unix_s=at_unix_s, why="; ".join(filter(None, notes)))
 
 
 def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: int) -> DueNode:
@@ -293,7 +297,7 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
     if late := [v.node for v in maintenance.visits if not v.at_unix_s]:
         nodes = plural(len(maintenance.visits), "node")
         yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
-    if any(v.jobs for v in maintenance.visits):
+    if any(v.jobs and v.at_unix_s for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
     if any(v.work in POWERS_OFF and fleet.jobs_on[v.node] for v in maintenance.visits):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -10,22 +10,25 @@ from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.node import NodeMaintenance
-from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, untouched
+from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
 from gridctl.model.hostlist import compress, expand
-from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceRequest, Terms
+from gridctl.model.maintenance import (
+    ACTIVE,
+    OUT,
+    TRANSITIONS,
+    Maintenance,
+    MaintenanceEntry,
+    MaintenanceRequest,
+    MaintenanceSwap,
+    Terms,
+)
 from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
 from gridctl.runbook.maintenance import FleetView
 
-#: Verb -> (states in which it is allowed, resulting state).
-_TRANSITIONS = {
-    "pause": (("scheduled", "running"), "paused"),
-    "resume": (("paused",), "scheduled"),
-    "cancel": (("scheduled", "running", "paused"), "ending"),
-}
-VERBS = ("list", "show", "plan", "replan", "preview", "apply", "done", *_TRANSITIONS)
+VERBS = ("list", "show", "plan", "replan", "preview", "apply", "done", *TRANSITIONS)
 
 
 class MaintenanceManager:
@@ -76,16 +79,18 @@ class MaintenanceManager:
             self._plans.confirm(current, gate)
         elif verb == "done":
             await self._mark_done(current, request)
-        elif verb in _TRANSITIONS:
-            if current.state not in _TRANSITIONS[verb][0]:
+        elif verb in TRANSITIONS:
+            if current.state not in TRANSITIONS[verb][0]:
                 raise Refused("not-now", f"{current.id} is {current.state}: there is nothing to {verb}")
             self._plans.record_change(
-                current, _TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who
+                current, TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who
             )
         current = self._all[request.id]
         active = (m for m in self._all.values() if m.state in ACTIVE)
         out = join_names(visit.node for m in active for visit in m.visits if visit.phase in OUT)
-        return replace(current, visits=[self._with_reason(current, visit, out) for visit in current.visits])
+        swaps = self._swaps(current)
+        visits = [replace(self._with_reason(current, v, out), swaps=swaps[v.node]) for v in current.visits]
+        return replace(current, visits=visits)
 
     async def tick(self) -> None:
         """Advance the active maintenances and start node tasks, without waiting for them."""
@@ -106,14 +111,14 @@ class MaintenanceManager:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     def _remaining_terms(self, current: Maintenance, terms: Terms) -> Terms:
-        if not (left := untouched(current)):
+        if not (left := current.untouched):
             raise Refused("nothing-to-move", f"{current.id} has no nodes left to service")
         return replace(terms, nodes=compress(left.intersection(expand(current.terms.nodes))))
 
     async def _mark_done(self, current: Maintenance, request: MaintenanceRequest) -> None:
         await self._fleet.poll_now({request.node})
         visit = next((v for v in self._all[current.id].visits if v.node == request.node), None)
-        if visit is None or visit.phase != "working" or visit.work not in ("repair", "replace"):
+        if visit is None or not visit.awaits_person:
             raise Refused("not-now", f"{current.id} is not waiting for manual work on {request.node}")
         if visit.work == "replace":
             self._quarantine.check_replaced(visit.node, visit.hardware)
@@ -188,6 +193,19 @@ class MaintenanceManager:
         if (key := (current.id, visit.node)) not in self._workers:
             self._workers[key] = self._new_worker(*key)
         return self._workers[key]
+
+    def _swaps(self, current: Maintenance) -> defaultdict[str, list[MaintenanceSwap]]:
+        """Return the swaps that a maintenance has started, by the node that the ranks leave."""
+        state, actor, found = self._fleet.state, current.actor, defaultdict(list)
+        for name, (plan_id, _) in state.runs.items() if actor else ():
+            if (plan := state.plans[plan_id]).who == actor and plan.moves:
+                run, targets = state.run(name), sorted({move.target.node for move in plan.moves})
+                found[plan.node].append(
+                    MaintenanceSwap(
+                        run=name, job=run.job, targets=targets, state=run.state, identity=run.identity
+                    )
+                )
+        return found
 
     def _with_reason(self, current: Maintenance, visit: MaintenanceEntry, out: str) -> MaintenanceEntry:
         worker = self._workers.get((current.id, visit.node))

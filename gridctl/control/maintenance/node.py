@@ -135,7 +135,7 @@ class NodeMaintenance:
             if visit.work != "evict":
                 self._pause(why)
             self._quarantine.enter(self._name, why, self._gate.who)
-        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time())
+        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time(), entered=[])  # the fold adds it
         about = {
             "what": "visit",
             "id": self._id,
@@ -386,6 +386,7 @@ class NodeMaintenance:
         return replace(
             self._entry,
             jobs=self._jobs(),
+            ranks=len(active_ranks(node)),
             cordoned=status_of(node).cordoned,
             hardware=self._quarantine.hardware(self._name),
             parks=[gpus for seat, gpus in seated if not seat.managed],
@@ -451,7 +452,7 @@ class NodeMaintenance:
         """The maintenance's confirmation, reused for each of its actions."""
         gate = self._maintenance.gate
         assert gate is not None
-        return Gate(who=f"{gate.who}/{self._id}", reason=gate.reason, yes=True)
+        return Gate(who=self._maintenance.actor, reason=gate.reason, yes=True)
 
 
 def _not_yet(why: str) -> Refused:

@@ -74,7 +74,7 @@ class MaintenancePlans:
             )
         old = self._all.get(current.replaces)
         if old and (
-            begun := {visit.node for visit in current.visits} & {v.node for v in old.visits} - untouched(old)
+            begun := {visit.node for visit in current.visits} & {v.node for v in old.visits} - old.untouched
         ):
             raise Refused(
                 "stale-plan", f"{old.id} has since started on {compress(begun)}: pause it and replan"
@@ -152,8 +152,3 @@ class QuarantineRecords:
         self._fleet.state.append(
             "audit", {**about, "state": state, "text": f"{state}: {why}", "case": stored}
         )
-
-
-def untouched(current: Maintenance) -> set[str]:
-    """Return the nodes of a maintenance that nothing was done to."""
-    return {visit.node for visit in current.visits if visit.phase in ("waiting", "left")}

@@ -262,3 +262,10 @@ def test_a_replacement_is_known_by_its_serials() -> None:
     assert "no serial" in not_replaced("n1", {}, {}, [])
     assert list(renamed([case], fleet())) == ["n4"]
     assert not renamed([case], fleet(n3={"serial": "SN4"})), "a duplicate serial is a vendor placeholder"
+
+
+def test_a_node_that_is_skipped_still_shows_its_jobs() -> None:
+    made = planned(scene({"n1": {"resets": []}}), nodes="n[1-2,4]")
+    assert "no command `renew`" in whys(made)["n1"]
+    found = {visit.node: (visit.jobs, visit.ranks) for visit in made.visits}
+    assert found == {"n1": (["lm"], 1), "n2": (["lm"], 1), "n4": ([], 0)}
