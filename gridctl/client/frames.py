@@ -46,7 +46,9 @@ def is_last(line: bytes) -> bool:
     return line == END or line.startswith(b'["error"')
 
 
-def values(lines: Iterable[bytes], kind: Any, out: Path | None = None) -> Iterator[Any]:
+def values(
+    lines: Iterable[bytes], kind: Any, out: Path | None = None, warn: Callable[[str], None] = log.warning
+) -> Iterator[Any]:
     """Yield an answer's values as `kind`, and write its file to `out`, whole or not at all.
 
     Raises the answer's error, `NoResponse` if it stops before its end, or `OSError` for `out`.
@@ -63,7 +65,7 @@ def values(lines: Iterable[bytes], kind: Any, out: Path | None = None) -> Iterat
             if what == "value":
                 yield value
             elif what == "warning":
-                log.warning("%s", content)
+                warn(content)
             elif what == "file" and write:
                 write(base64.b64decode(content))
             elif what == "error":

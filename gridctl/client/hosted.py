@@ -4,6 +4,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, closing
 from hashlib import file_digest
 from http.client import HTTPResponse
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,13 @@ _SILENCE_S = 15.0
 
 def call(send: Send, method: str, name: str, arguments: dict[str, Any], kind: Any) -> Iterator[Any]:
     """Yield a function's values as `kind`, and raise its errors. The file `out` is created here."""
+    lines = Lines()
+    with closing(answer_parts(send, method, name, encode(arguments))) as parts:
+        yield from frames.values(chain.from_iterable(map(lines.feed, parts)), kind, arguments.get("out"))
+
+
+def encode(arguments: dict[str, Any]) -> bytes:
+    """Return the arguments as a worker reads them. Raises `UsageError`."""
     out = arguments.get("out")
     try:
         content = msgspec.json.encode((arguments | {"out": out.name}) if out else arguments)
@@ -34,15 +42,14 @@ def call(send: Send, method: str, name: str, arguments: dict[str, Any], kind: An
         raise UsageError(
             f"the input is larger than the {ARGUMENT_BYTES_MAX >> 20} MiB that a controller takes"
         )
-    with closing(_lines(send, method, name, content)) as lines:
-        yield from frames.values(lines, kind, out)
+    return content
 
 
-def _lines(send: Send, method: str, name: str, content: bytes) -> Generator[bytes, None, None]:
-    lines = Lines()
+def answer_parts(send: Send, method: str, name: str, content: bytes) -> Generator[bytes, None, None]:
+    """Yield an answer's bytes as they arrive. Closing the generator ends the worker."""
     with send(method, f"/v1/hosted/{name}", content, _SILENCE_S) as response:
         while chunk := response.read1(1 << 16):
-            yield from lines.feed(chunk)
+            yield chunk
 
 
 def fetch_evidence(send: Send, kept: CollectedEvidence, folder: Path) -> CollectedEvidence:

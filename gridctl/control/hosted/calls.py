@@ -42,6 +42,7 @@ CALLS = {
     "notify.send_test": Terms(OPERATOR, SCAN_S, light=True, changes=True),
     "queries.actions": Terms(),
     "queries.ask": Terms(telemetry=True),
+    "queries.export": Terms(deadline_s=SCAN_S, telemetry=True),
     "queries.questions": Terms(light=True),
     "queries.schema": Terms(),
     "queries.select": Terms(telemetry=True),

@@ -2,6 +2,7 @@
 
 import signal
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from gridctl.history import History, HistoryError
 from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.history.query import ask as saved
 from gridctl.history.query import schema as views
+from gridctl.history.query.row_file import write_rows
 from gridctl.home import Home
 
 #: Longest single wait: a Ctrl-C that arrives just before a wait is only handled after it.
@@ -62,6 +64,13 @@ def select(home: Home, sql: str, rows_max: int | None) -> Rows:
 
 
 @hosted
+def export(home: Home, sql: str, out: Path) -> int:
+    """Write all rows of one SELECT to a CSV or JSON file, and return their number."""
+    with open_history(home).streamed(sql) as (names, rows):
+        return write_rows(out, _unique(names), map(_to_builtin, rows))
+
+
+@hosted
 def schema(home: Home) -> list[views.ViewColumn]:
     """Return the columns of all views."""
     return views.schema(open_history(home))
@@ -99,6 +108,10 @@ def _query(history: History, sql: str, rows_max: int | None) -> Rows:
         shown = HistoryError(message)
         shown.add_note(where.strip("\n"))
         raise shown from None
+    return _unique(names), [_to_builtin(row) for row in rows]
+
+
+def _unique(names: list[str]) -> list[str]:
     columns: list[str] = []
     for name in names:
         number = 2
@@ -106,7 +119,7 @@ def _query(history: History, sql: str, rows_max: int | None) -> Rows:
         while unique in columns:
             unique, number = f"{name}_{number}", number + 1
         columns.append(unique)
-    return columns, [[_to_builtin(value) for value in row] for row in rows]
+    return columns
 
 
 def _to_builtin(value: Any) -> Any:

@@ -34,10 +34,10 @@ Send = Callable[[bytes], Awaitable[None]]
 
 
 class Workers:
-    """The worker processes of one controller."""
+    """The worker processes of one controller or console. `stderr` is as for `subprocess`."""
 
-    def __init__(self, home: Home) -> None:
-        self._home = home
+    def __init__(self, home: Home, stderr: int | None = None) -> None:
+        self._home, self._stderr = home, stderr
         self._slots = {False: _Slots(WORKERS_MAX), True: _Slots(LIGHT_WORKERS_MAX)}
 
     async def answer(self, name: str, arguments: bytes, who: str, write: Send) -> None:
@@ -52,7 +52,8 @@ class Workers:
                     async with asyncio.timeout(_HEARTBEAT_S):
                         line = await lines.get()
                 for at in range(0, len(line), _WRITE_BYTES):
-                    await asyncio.wait_for(write(line[at : at + _WRITE_BYTES]), _STALLED_S)
+                    async with asyncio.timeout(_STALLED_S):  # `wait_for` can swallow a cancellation
+                        await write(line[at : at + _WRITE_BYTES])
                     await asyncio.sleep(0)
         finally:
             work.cancel()
@@ -80,10 +81,11 @@ class Workers:
         scratch = tempfile.mkdtemp(prefix="gridctl-")
         try:
             worker = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "gridctl.control.hosted.worker"),
+                *(sys.executable, "-P", "-m", "gridctl.control.hosted.worker"),
                 *(self._home.config, self._home.state, scratch, name),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
+                stderr=self._stderr,
                 limit=ANSWER_BYTES_MAX,
                 start_new_session=True,  # no keyring can prompt on the controller's terminal
             )

@@ -95,9 +95,13 @@ class History:
 
         Raises `HistoryError` for anything else: writes, files, extensions, settings, invalid SQL.
         """
-        if depth(sql) > DEPTH_MAX:
-            raise HistoryError(f"the query is nested deeper than the limit of {DEPTH_MAX} levels: use WITH")
         return self._run(sql, None, rows_max)
+
+    @contextmanager
+    def streamed(self, sql: str) -> Iterator[tuple[list[str], Iterator[tuple[Any, ...]]]]:
+        """Like `query`, for more rows than fit in memory."""
+        with _only_select(sql), self._cursor(sql) as cursor:
+            yield _execute(cursor, sql, None), iter(cursor.fetchone, None)
 
     def interrupt(self) -> None:
         """Cancel the queries that other threads are running; their calls raise `HistoryError`."""
@@ -143,10 +147,7 @@ class History:
     ) -> tuple[list[str], list[tuple[Any, ...]]]:
         import duckdb
 
-        try:
-            statements = duckdb.extract_statements(sql)
-            if len(statements) != 1 or statements[0].type != duckdb.StatementType.SELECT:
-                raise HistoryError("only a single SELECT statement is allowed")
+        with _only_select(sql):
             try:
                 return self._fetch(sql, values, rows_max)
             except duckdb.Error as error:
@@ -154,21 +155,12 @@ class History:
                 if not (is_file_error(error) and self._recheck_store()):
                     raise
                 return self._fetch(sql, values, rows_max)
-        except duckdb.OutOfMemoryException:
-            raise HistoryError(
-                f"the query exceeds the memory limit of {MEMORY_MAX}: narrow it, or export the history"
-                " (`gridctl history export`) and query the file with DuckDB"
-            ) from None
-        except duckdb.Error as error:
-            raise HistoryError(f"history query failed: {error}") from None
 
     def _fetch(
         self, sql: str, values: dict[str, str] | None, rows_max: int | None
     ) -> tuple[list[str], list[tuple[Any, ...]]]:
         with self._cursor(sql) as cursor:
-            cursor.execute("BEGIN TRANSACTION READ ONLY")
-            cursor.execute(sql, values)
-            columns = [column[0] for column in cursor.description or ()]
+            columns = _execute(cursor, sql, values)
             return columns, cursor.fetchall() if rows_max is None else cursor.fetchmany(rows_max)
 
     def _recheck_store(self) -> bool:
@@ -307,6 +299,33 @@ class History:
 
     def _archived_select(self, found: list[File]) -> str:
         return f"FROM {parquet([self._store.url(file.path) for file in found])}" if found else ""
+
+
+@contextmanager
+def _only_select(sql: str) -> Iterator[None]:
+    """Raise `HistoryError` unless `sql` is one SELECT, and for DuckDB's errors while it runs."""
+    import duckdb
+
+    if depth(sql) > DEPTH_MAX:
+        raise HistoryError(f"the query is nested deeper than the limit of {DEPTH_MAX} levels: use WITH")
+    try:
+        statements = duckdb.extract_statements(sql)
+        if len(statements) != 1 or statements[0].type != duckdb.StatementType.SELECT:
+            raise HistoryError("only a single SELECT statement is allowed")
+        yield
+    except duckdb.OutOfMemoryException:
+        raise HistoryError(
+            f"the query exceeds the memory limit of {MEMORY_MAX}: narrow it, or export the history"
+            " (`gridctl history export`) and query the file with DuckDB"
+        ) from None
+    except duckdb.Error as error:
+        raise HistoryError(f"history query failed: {error}") from None
+
+
+def _execute(cursor: "duckdb.DuckDBPyConnection", sql: str, values: dict[str, str] | None) -> list[str]:
+    cursor.execute("BEGIN TRANSACTION READ ONLY")
+    cursor.execute(sql, values)
+    return [column[0] for column in cursor.description or ()]
 
 
 def _view(name: str, archived: str, fresh: str) -> str:

@@ -190,6 +190,14 @@ def test_lost_gpu_hours(history: History) -> None:
     assert all(row["usd"] is None and "price" in row["note"] for row in answer(history, "lost-gpu-hours"))
 
 
+def test_incident_cost_adds_up_to_the_lost_hours(history: History) -> None:
+    policy = Policy(price_usd_per_gpu_h=2.0)
+    rows, causes = (answer(history, name, policy) for name in ("incident-cost", "lost-gpu-hours"))
+    assert sum(row["usd"] or 0 for row in rows) == pytest.approx(sum(row["usd"] or 0 for row in causes))
+    assert [row["gpu_h"] for row in rows if row["unmeasured"]] == [None]
+    assert len(rows) == len(history.incidents())
+
+
 def test_recovered_cost(history: History) -> None:
     spent = 32 * 2.7 / 3600 + 32 * 360 / 3600 + 8 * (50 + 50 + 300) / 3600
     (found,) = answer(history, "recovered-cost", Policy(price_usd_per_gpu_h=2.0))
