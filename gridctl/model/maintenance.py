@@ -73,6 +73,7 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     #: quarantined
     phase: str = "waiting"
     why: str = ""
+    blocked: bool = False  #: it cannot start as things are; `why` says why
     entered: list[tuple[str, float]] = []  #: each phase so far, with the Unix time when it began
     swaps: list[MaintenanceSwap] = []  #: not stored: looked up for each answer about one maintenance
     # The node's state before the maintenance:

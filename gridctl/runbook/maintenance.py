@@ -239,16 +239,14 @@ def _schedule(
         if why := skip_reason(fleet, visit) or "; ".join(
             _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
         ):
-            yield replace(visit, why=why)
+            yield replace(visit, why=why, blocked=True)
         else:
             stops.append(_due_node(fleet, visit, cost, on[visit.node]))
     pool = Counter(_kind(fleet, s.node) for s in parked)
     for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
         visit, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.per_node_s
-        notes = [
-            visit.why,
-            *(f"as of now: {why}" for why in delays(fleet, visit, terms, at_unix_s, end_unix_s)),
-        ]
+        delayed = [f"as of now: {why}" for why in delays(fleet, visit, terms, at_unix_s, end_unix_s)]
+        notes = [visit.why, *delayed]
         if number is None:
             at_unix_s, notes = (
                 0.0,
@@ -260,7 +258,8 @@ def _schedule(
             notes.append("no spare in its rack now: its ranks may move to another rack")
         if at_unix_s and stop.ranks + stop.spares and not stop.parks:
             notes.append("no spare is parked on it afterwards: jobs have fewer spares")
-        yield replace(visit, at_unix_s=at_unix_s, why="; ".join(filter(None, notes)))
+        why = "; ".join(filter(None, notes))
+        yield replace(visit, at_unix_s=at_unix_s, why=why, blocked=bool(delayed) or not at_unix_s)
 
 
 def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: int) -> DueNode:

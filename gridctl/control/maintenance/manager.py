@@ -211,4 +211,5 @@ class MaintenanceManager:
         worker = self._workers.get((current.id, visit.node))
         queued = (current.state, visit.phase) == ("running", "waiting") and out
         why = (worker and worker.why) or visit.why or (f"after {out}" if queued else "")
-        return replace(visit, why=why)
+        refused = (current.state, visit.phase) == ("running", "waiting") and bool(worker and worker.why)
+        return replace(visit, why=why, blocked=visit.blocked or refused)

@@ -135,7 +135,7 @@ class NodeMaintenance:
             if visit.work != "evict":
                 self._pause(why)
             self._quarantine.enter(self._name, why, self._gate.who)
-        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time(), entered=[])  # the fold adds it
+        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time(), blocked=False, entered=[])
         about = {
             "what": "visit",
             "id": self._id,

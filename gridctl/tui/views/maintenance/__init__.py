@@ -1,0 +1,1 @@
+"""Guided maintenance windows and quarantine."""
