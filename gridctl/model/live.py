@@ -77,6 +77,15 @@ class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     state: str = "told"  #: `told`: reported by the script that wrote it; else as in `gridctl checkpoint ls`
 
 
+class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a job's active ranks report about surviving a death. Its standbys are among the spares."""
+
+    waits: bool = False  #: when a rank dies, the others keep their processes and wait for a replacement
+    replicas: bool = False  #: every rank has a buddy with the same parameters and optimizer state
+    snapshot_steps: int = 0  #: steps between the snapshots that all ranks are set to take; 0: none
+    trouble: str = ""  #: why a rank's last snapshot or checkpoint was not stored
+
+
 class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One job. Its individual ranks are queried only when the job is opened."""
 
@@ -91,6 +100,8 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nodes: list[str] = []
     missing: list[str] = []  #: inactive ranks, such as "3:lost"
     saved: Saved | None = None  #: its newest checkpoint
+    safeguards: Safeguards | None = None  #: None: unknown
+    t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown
 
 
 class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,6 +122,21 @@ class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     plan: str = ""  #: the newest
     run: str = ""  #: the newest
     part_of: str = ""  #: the incident of the cause that it shares with others
+    choice: str = ""  #: the action chosen after weighing costs and spares, which may differ from `decision`
+    remedy: str = ""  #: the strongest action that its findings call for
+
+
+class MaintenanceRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A maintenance that is confirmed and has not ended."""
+
+    id: str
+    state: str
+    nodes: str  #: a hostlist
+    work: str
+    start_unix_s: float
+    end_unix_s: float
+    phases: dict[str, int] = {}  #: the number of nodes in each phase
+    why: str = ""
 
 
 def without_members(incidents: list[IncidentRow]) -> list[IncidentRow]:
@@ -147,6 +173,7 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spares: list[Spare] | None = None
     incidents: list[IncidentRow] | None = None
     runs: list[Run] | None = None  #: unfinished runs and the newest finished ones, with their steps
+    maintenances: list[MaintenanceRow] | None = None  #: earliest first
     seat: Seat | None = None  #: in every line; None: there is no team
 
 
@@ -160,6 +187,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     spares: list[Spare] = []
     incidents: list[IncidentRow] = []
     runs: list[Run] = []
+    maintenances: list[MaintenanceRow] | None = None  #: None: not reported, as in a replay
     seat: Seat | None = None
 
     @property
@@ -197,6 +225,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
             spares=before.spares if line.spares is None else line.spares,
             incidents=before.incidents if line.incidents is None else line.incidents,
             runs=before.runs if line.runs is None else line.runs,
+            maintenances=before.maintenances if line.maintenances is None else line.maintenances,
         )
 
 
@@ -220,4 +249,5 @@ def update_between(before: Picture | None, now: Picture) -> Live:
         spares=None if now.spares == known.spares else now.spares,
         incidents=None if now.incidents == known.incidents else now.incidents,
         runs=None if now.runs == known.runs else now.runs,
+        maintenances=None if now.maintenances == known.maintenances else now.maintenances,
     )

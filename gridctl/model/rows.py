@@ -1,12 +1,16 @@
 """Build the console's rows (`gridctl.model.live`) from nodes, jobs and incidents."""
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from gridctl.model.actions import strength
 from gridctl.model.findings import SEVERITIES, Finding, worse
-from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Sample, active_ranks, state_of, unmonitored
-from gridctl.model.live import LETTERS, IncidentRow, JobRow, NodeRow, Saved
+from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank, Sample, active_ranks, state_of, unmonitored
+from gridctl.model.hostlist import compress
+from gridctl.model.live import LETTERS, IncidentRow, JobRow, MaintenanceRow, NodeRow, Safeguards, Saved
+from gridctl.model.maintenance import ACTIVE, Maintenance
 from gridctl.model.runs import Incident
 
 #: Samples arrive between once a second and once a minute; an older one than this is stale.
@@ -141,7 +145,39 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*ACTIVE_STATES, "finished")]
         + [f"{rank}:absent" for rank in job.absent],
         saved=saved,
+        safeguards=_safeguards(working) if working else None,
+        t_step_unix_s=newest.t_step_unix_s if newest else 0.0,
     )
+
+
+def _safeguards(ranks: Sequence[Rank]) -> Safeguards:
+    """Return what holds for all of these ranks: a job is as safe as its least protected one."""
+    reports = [rank.protection for rank in ranks]
+    cadences = {report.replication.cadence.memory_steps if report.replication else 0 for report in reports}
+    troubles = (report.trouble or (report.saving.trouble if report.saving else "") for report in reports)
+    return Safeguards(
+        waits=any(report.attempts for report in reports),
+        replicas=all(r.protection.buddy not in (-1, r.rank) and not r.protection.sharded for r in ranks),
+        snapshot_steps=max(cadences) if all(cadences) else 0,
+        trouble=next(filter(None, troubles), "")[:_WHY_CHARS_MAX],
+    )
+
+
+def maintenance_rows(maintenances: Iterable[Maintenance]) -> list[MaintenanceRow]:
+    """Return the rows of those that are confirmed and have not ended, earliest first."""
+    return [
+        MaintenanceRow(
+            id=active.id,
+            state=active.state,
+            nodes=active.terms.nodes or compress([visit.node for visit in active.visits]),
+            work=active.terms.work,
+            start_unix_s=active.start_unix_s,
+            end_unix_s=active.end_unix_s,
+            phases=dict(Counter(visit.phase for visit in active.visits)),
+            why=active.why[:_WHY_CHARS_MAX],
+        )
+        for active in sorted((m for m in maintenances if m.state in ACTIVE), key=lambda m: m.start_unix_s)
+    ]
 
 
 def incident_row(incident: Incident) -> IncidentRow:
@@ -163,4 +199,6 @@ def incident_row(incident: Incident) -> IncidentRow:
         plan=incident.plans[-1] if incident.plans else "",
         run=incident.runs[-1] if incident.runs else "",
         part_of=incident.part_of,
+        choice=str(incident.choice.get("action", "")),
+        remedy=max((str(f["action"]) for f in incident.findings if "action" in f), key=strength, default=""),
     )

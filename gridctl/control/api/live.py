@@ -11,7 +11,7 @@ from gridctl.control.runs.rollout import rollout_status
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import WAITING, Node, Spare, jobs, spares, state_of
 from gridctl.model.live import Health, JobRow, NodeRow, Picture
-from gridctl.model.rows import incident_row, job_row, node_row
+from gridctl.model.rows import incident_row, job_row, maintenance_rows, node_row
 
 if TYPE_CHECKING:
     from gridctl.control.controller import Controller
@@ -75,6 +75,7 @@ class PictureBuilder:
             spares=parked,
             incidents=[incident_row(incident) for incident in recent_incidents],
             runs=[state.run(run) for run in state.runs if run not in hidden],
+            maintenances=maintenance_rows(state.maintenance.maintenances.values()),
         )
 
     def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
