@@ -15,7 +15,7 @@ from textual.command import Provider
 from textual.filter import LineFilter
 from textual.screen import ModalScreen
 from textual.theme import Theme
-from textual.widgets import Input, Static
+from textual.widgets import Static
 
 from gridagent.plural import plural
 from gridctl.errors import GridctlError, Refused, UsageError
@@ -23,7 +23,7 @@ from gridctl.model.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider
-from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
+from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS, YIELDING
 from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Told, in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
@@ -33,14 +33,13 @@ from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
 from gridctl.tui.terminal.monochrome import AsciiFilter, Colourless
 from gridctl.tui.terminal.screen_diff import ScreenDiffApp
-from gridctl.tui.typeahead import handle_key_now
+from gridctl.tui.typeahead import edits_text, handle_key_now
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.detail import Page, PageView
-from gridctl.tui.views.fleet import FleetView
 from gridctl.tui.views.help import HelpView
-from gridctl.tui.views.lists import ListView, NodesView
-from gridctl.tui.views.registry import ABOUT, BY_NUMBER, OTHERS
+from gridctl.tui.views.loading import Views, view_class
+from gridctl.tui.views.registry import HOME, PLACES
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
@@ -109,15 +108,15 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self._foot = Static("", id="foot", markup=False)
         self._empty_notice = Static("", id="nothing", markup=False)
         self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
-        self._trail = Trail((BY_NUMBER[0].name, ""))
+        self._trail = Trail((HOME, ""))
         self._message = self.seat.saved_layouts.problem
-        self._hints: dict[str, str] = {}  #: key hints by view name
         self.themes = themes  #: Textual's own have no colours for states
         for theme in themes.values():
             self.register_theme(theme)
         self.theme = self.seat.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
-        self.views: dict[str, View] = {kind.name: kind() for kind in (*BY_NUMBER, *ABOUT, *OTHERS)}
-        self._switcher = CoveredSwitcher(*self.views.values())
+        self.views: Mapping[str, View] = Views()
+        self._opened = [self.views[HOME]]  #: the views that are mounted, and get updates
+        self._switcher = CoveredSwitcher(*self._opened, initial=HOME)
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
         """Return the CSS variables that our widgets need before one of our themes is active."""
@@ -146,11 +145,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         for number in () if self.is_web else (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self.exit, return_code=128 + number))
         self.set_keymap(dict(self.seat.keys))
-        keys = {name: binding.key for name, binding in known_keys().items()} | dict(self.seat.keys)
-        self._hints = {view.name: hints(keys, view.hints) for view in self.views.values()}
-        self._hints["replay"] = hints(keys, REPLAY_HINTS)
         self.draw_ascii(self.seat.ascii)
-        self.call_after_refresh(self._switcher.complete)
         self.call_after_refresh(in_thread, self, self.seat.problems, self._say_problems, self._show_error)
         self._feed.start()
         self.set_interval(1.0, self.show_age)
@@ -158,10 +153,10 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.show_age()
 
     async def on_event(self, event: events.Event) -> None:
-        """Handle an event. Input first mounts all views, since a key typed ahead may open any of them."""
+        """Handle an event. Input waits for a view that is being opened, since it is meant for that one."""
         if isinstance(event, events.InputEvent):
             self._key_priority.pressed()
-            await self._switcher.complete()
+            await self._mount_current()
         if not (isinstance(event, events.Key) and await handle_key_now(self, event)):
             await super().on_event(event)
 
@@ -207,7 +202,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self._feed = self._new_feed()
         self._feed.start()
         self.action_flow.disarm()
-        self.go(BY_NUMBER[0].name)
+        self.go(HOME)
 
     def _new_feed(self) -> Feed:
         """Create the feed. A player's updates are responses to keys, so typing does not delay them."""
@@ -222,7 +217,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         now, before = ((p.rollout, p.health and p.health.lag_s) for p in (change.now, change.before))
         if change.touches(*SUMMARY_FIELDS) or now != before or update.line.incidents is not None:
             self._summary = fleet_summary(self.picture)
-        for view in self.views.values():
+        for view in self._opened:
             view.apply_change(change)
         self.show_age()
 
@@ -230,7 +225,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if lost.feed is not self._feed or not self.is_running:
             return
         self.lost = lost.why
-        for view in self.views.values():
+        for view in self._opened:
             view.lost()
         self.show_age()
 
@@ -288,6 +283,8 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def show_footer(self) -> None:
         """Update the footer: message, breadcrumbs, key hints and the equivalent command."""
         view = self.current_view
+        if view not in self._opened:
+            return
         if nothing := view.empty_text():
             answered = self.picture.health is not None
             self._empty_notice.update(nothing if answered else "No data yet: no controller has responded.")
@@ -296,7 +293,11 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             name if name == "help" else short(about, _NAME_CELLS) or name
             for name, about in self._trail.crumbs
         )
-        key_hints = "" if self._message else self._hints.get("replay" if self.player else view.name, "")
+        keys = bindings(
+            kind for node in (self, *view.walk_children(with_self=True)) for kind in type(node).mro()
+        )
+        bound = {name: binding.key for name, binding in keys.items()} | dict(self.seat.keys)
+        key_hints = "" if self._message else hints(bound, REPLAY_HINTS if self.player else view.hints)
         text = footer_text(
             self._message, [crumbs, *view.notes(), view.cli_command(), key_hints], max(1, self.size.width - 1)
         )
@@ -329,10 +330,30 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def _open(self) -> None:
         self._message = ""
+        if self.current_view in self._opened:
+            self._show_current()
+        else:
+            self.call_next(self._mount_current)
+
+    async def _mount_current(self) -> None:
+        while (view := self.current_view) not in self._opened:
+            view.display = False
+            await self._switcher.mount(view)
+            self._opened.append(view)
+            view.draw_ascii(View.ascii)
+            if view is self.current_view:
+                self._show_current()
+            view.apply_change(Change(Picture(), self.picture, None, True, set(self.picture.nodes)))
+            if self.lost:
+                view.lost()
+            self.show_footer()
+
+    def _show_current(self) -> None:
         name, about = self._trail.at
         self._switcher.current = name
         self.current_view.open(about)
-        self.current_view.take_focus()
+        if not self._line.display:
+            self.current_view.take_focus()
         self.show_footer()
 
     def action_view(self, name: str) -> None:
@@ -349,7 +370,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         """Close the prompt, or go back in the history."""
         if self._line.display:
             self._close_line()
-        elif self._trail.back():
+        elif not self.current_view.back() and self._trail.back():
             self._open()
 
     def action_forward(self) -> None:
@@ -365,17 +386,25 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     @property
     def places(self) -> list[str]:
         """Return the names of the views that take no subject."""
-        about = {view.name for view in ABOUT}
-        return [name for name in self.views if name not in about]
+        return [name for name, place in PLACES.items() if not place.about]
 
     # Input
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
         """Disable the app's keys while a dialog, the prompt or a chooser is active."""
-        if isinstance(self.focused, Input) and action == "return":
-            return not isinstance(self.screen, ModalScreen)
-        captured = isinstance(self.screen, ModalScreen) or isinstance(self.focused, Input | Chooser)
-        return not (captured and action in ACTIONS)
+        if action not in ACTIONS:
+            return True
+        if isinstance(self.screen, ModalScreen) or isinstance(self.focused, Chooser):
+            return False
+        if edits_text(self.focused) or self.current_view.keeps_keys:
+            return action == "return"
+        binding = YIELDING.get(f"{action}({parameters[0]!r})" if parameters else action)
+        if binding is None or self.focused is None or (self.player and str(binding.id).startswith("replay.")):
+            return True
+        key = self.seat.keys.get(str(binding.id), binding.key)
+        return not any(
+            key in keys.key_to_bindings for node, keys in self.screen._binding_chain if node is not self
+        )
 
     def action_type(self, begin: str) -> None:
         """Open the prompt: `:` for a command, `/` for a filter."""
@@ -407,7 +436,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def filter(self, text: str) -> None:
         """Filter the visible list. An invalid filter leaves the previous one in place."""
-        if isinstance(self.current_view, ListView):
+        if hasattr(self.current_view, "filter"):
             self._message = ""
             try:
                 self.current_view.filter(text)
@@ -466,8 +495,8 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         """Return why a key's action does nothing in the visible view, or "" if it applies."""
         if action in ("pause", "pace", "event") and not self.player:
             return "no replay is open: :replay FILE or :replay INCIDENT"
-        where, what = ONLY_IN.get(action, (View, ""))
-        return "" if isinstance(self.current_view, where) else what
+        where, what = ONLY_IN.get(action, ("name", ""))
+        return "" if hasattr(self.current_view, where) else what
 
     def _report_unavailable(self, action: str) -> bool:
         if why := self.why_not(action):
@@ -476,22 +505,22 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def action_sort(self, by: int) -> None:
         """Sort by the next or previous column."""
-        if not self._report_unavailable("sort") and isinstance(self.current_view, ListView):
+        if not self._report_unavailable("sort") and hasattr(self.current_view, "sort_on"):
             self.current_view.sort_on(by)
 
     def action_faults(self) -> None:
         """Toggle showing only unhealthy nodes."""
-        if not self._report_unavailable("faults") and isinstance(self.current_view, NodesView):
+        if not self._report_unavailable("faults") and hasattr(self.current_view, "toggle_faults"):
             self.current_view.toggle_faults()
 
     def action_wide(self) -> None:
         """Toggle between all columns and the usual ones."""
-        if not self._report_unavailable("wide") and isinstance(self.current_view, ListView):
+        if not self._report_unavailable("wide") and hasattr(self.current_view, "table"):
             self.current_view.table.wide = not self.current_view.table.wide
 
     def action_freeze(self) -> None:
         """Freeze or unfreeze the order of the rows."""
-        if not self._report_unavailable("freeze") and isinstance(self.current_view, ListView):
+        if not self._report_unavailable("freeze") and hasattr(self.current_view, "table"):
             self.current_view.table.frozen = not self.current_view.table.frozen
             self.show_footer()
 
@@ -503,7 +532,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def draw_ascii(self, only: bool) -> None:
         """Switch between ASCII only and drawing with blocks and dots."""
         View.ascii = only
-        for view in self.views.values():
+        for view in self._opened:
             view.draw_ascii(only)
         for widget in self.query("*"):
             widget.refresh()  # everything painted so far is outdated
@@ -514,12 +543,13 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.theme = name
 
     def colour_by(self, mode: str = "") -> None:
-        fleet = self.views[FleetView.name]
-        assert isinstance(fleet, FleetView)
-        fleet.colour_by(mode)
+        if not hasattr(self.current_view, "colour_by"):
+            self.go("fleet")
+        if hasattr(self.current_view, "colour_by"):
+            self.current_view.colour_by(mode)
         self.show_footer()
 
 
 def known_keys() -> dict[str, Binding]:
     """Return every binding that keys.toml may change, by its id."""
-    return bindings((ConsoleApp, Table, Heat, Page, PageView, *ABOUT))
+    return bindings((ConsoleApp, Table, Heat, Page, PageView, *map(view_class, PLACES)))

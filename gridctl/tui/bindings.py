@@ -4,15 +4,13 @@ from dataclasses import replace
 
 from textual.binding import Binding
 
-from gridctl.tui.views.base import View
-from gridctl.tui.views.fleet import FleetView
-from gridctl.tui.views.lists import ListView, NodesView
-from gridctl.tui.views.registry import BY_NUMBER
+from gridctl.tui.views.registry import PLACES
 
 _KEYS = (
     *(
-        Binding(str(number), f"view('{view.name}')", view.name, id=f"view.{view.name}")
-        for number, view in enumerate(BY_NUMBER, 1)
+        Binding(place.key, f"view('{name}')", name, id=f"view.{name}")
+        for name, place in PLACES.items()
+        if place.key
     ),
     Binding("question_mark", "view('help')", "help", id="view.help"),
     Binding("escape,left_square_bracket", "return", "back", id="console.back"),
@@ -42,6 +40,12 @@ _KEYS = (
 BINDINGS: tuple[Binding, ...] = tuple(replace(binding, priority=True) for binding in _KEYS)
 #: The actions of these keys, which are disabled while a dialog is open.
 ACTIONS = frozenset(binding.action.partition("(")[0] for binding in BINDINGS) - {"repaint"}
+#: Global keys that apply only in some views, by action. A view that binds the same key gets it.
+YIELDING = {
+    binding.action: binding
+    for binding in BINDINGS
+    if binding.key in ("e", "w", "F", "m", "s", "S", "slash") or str(binding.id).startswith("replay.")
+}
 #: Key hints during a replay, like `View.hints`.
 REPLAY_HINTS = {
     "view.help": "help",
@@ -50,12 +54,12 @@ REPLAY_HINTS = {
     "replay.next": "next event",
     "replay.before": "prev event",
 }
-#: Actions limited to one type of view: that type, and the message shown elsewhere.
-ONLY_IN: dict[str, tuple[type[View], str]] = {
-    "type('/')": (ListView, "only lists (views 2 to 8) can be filtered"),
-    "sort": (ListView, "only lists can be sorted"),
-    "wide": (ListView, "only lists have columns"),
-    "freeze": (ListView, "only lists have a row order to freeze"),
-    "faults": (NodesView, "only the nodes view can hide healthy rows"),
-    "mode": (FleetView, "only the fleet view has colour modes"),
+#: Actions limited to some views: the attribute that those have, and the message shown elsewhere.
+ONLY_IN: dict[str, tuple[str, str]] = {
+    "type('/')": ("filter", "only lists can be filtered"),
+    "sort": ("sort_on", "only lists can be sorted"),
+    "wide": ("table", "only lists have columns"),
+    "freeze": ("table", "only lists have a row order to freeze"),
+    "faults": ("toggle_faults", "only the nodes view can hide healthy rows"),
+    "mode": ("colour_by", "only the fleet view has colour modes"),
 }

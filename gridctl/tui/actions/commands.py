@@ -10,9 +10,9 @@ from gridctl.tui.actions.registry import VERBS
 from gridctl.tui.views.base import View
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.lists import ListView
-from gridctl.tui.views.registry import ABOUT
+from gridctl.tui.views.registry import PLACES
 
-_ABOUT = tuple(view.name for view in ABOUT)
+_ABOUT = tuple(name for name, place in PLACES.items() if place.about)
 #: Action name -> the kinds of subject that it applies to.
 _SUBJECT_KINDS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
 
@@ -79,7 +79,7 @@ class Commands:
         value = value.strip()
         if not verb or self._flow.command(text):
             return
-        if verb in _ABOUT and value:
+        if verb in PLACES and value:
             self._open_subject(verb, value)
         elif verb in self._app.views and verb not in _ABOUT and not value:
             self._app.action_view(verb)

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from gridctl.errors import UsageError
+from gridctl.home import Home
 from gridctl.model.policy import Policy
 from gridctl.tui.data.replay import Player
 
@@ -68,4 +69,5 @@ class Preferences:
     problems: Callable[[], list[str]] = list  #: checks the home's files: errors first, then warnings
     play: Callable[[str], Player] = _no_replay  #: a file, or an incident by its id; raises `GridctlError`
     ascii: bool = False  #: ASCII only, no blocks or dots
+    home: Home | None = None  #: for the calls of `control.hosted`
     context: str = ""  #: its name, if the controller is on another machine

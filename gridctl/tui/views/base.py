@@ -62,7 +62,7 @@ class Host(Protocol):
     lost: str
     seat: Preferences
     client: "Callable[[], Client]"
-    views: "dict[str, View]"
+    views: "Mapping[str, View]"
 
     @property
     def current_view(self) -> "View": ...
@@ -71,6 +71,8 @@ class Host(Protocol):
     @property
     def replaying(self) -> str: ...
     def go(self, name: str, about: str = "") -> None: ...
+    def command(self, text: str) -> None: ...
+    def replay(self, what: str) -> None: ...
     def say(self, text: str) -> None: ...
     def show_footer(self) -> None: ...
     def filter(self, text: str) -> None: ...
@@ -131,7 +133,7 @@ class View(Vertical):
         """Handle the view being opened on the subject `about` ("": none)."""
 
     def apply_change(self, change: Change) -> None:
-        """Handle an update of the fleet state. Also called while the view is hidden."""
+        """Handle an update of the fleet state. Called from its first opening on, also while it is hidden."""
 
     def lost(self) -> None:
         """Handle the loss of updates: everything shown is now stale."""
@@ -149,6 +151,15 @@ class View(Vertical):
     def notes(self) -> list[str]:
         """Return the view's notes for the footer."""
         return []
+
+    @property
+    def keeps_keys(self) -> bool:
+        """Return whether all global keys but Esc are off, as they are while a text field has the focus."""
+        return False
+
+    def back(self) -> bool:
+        """Handle Esc within the view, as by leaving an editor. Return False to go to the previous view."""
+        return False
 
     def take_focus(self) -> None:
         """Take the focus immediately; doing so later would steal it from a user who types ahead."""

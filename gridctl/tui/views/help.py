@@ -35,7 +35,7 @@ class HelpView(PageView):
 
     def capture(self, view: View) -> None:
         """Capture the bindings and actions of `view`, which must still be visible."""
-        self._keys = self._describe_keys(self.screen.active_bindings.values())
+        self._keys = self._describe_keys(view.screen.active_bindings.values())
         self._actions = self.console.offers(view)
 
     def _describe_keys(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:

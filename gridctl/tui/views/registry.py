@@ -1,28 +1,41 @@
-"""The views, in the order of their keys. To add one, put its class in a new module and list it here."""
+"""The views. To add one, put its class in a new module and list it here; it is imported when first opened."""
 
-from gridctl.tui.views.base import View
-from gridctl.tui.views.fleet import FleetView
-from gridctl.tui.views.help import HelpView
-from gridctl.tui.views.incident import IncidentView
-from gridctl.tui.views.job import JobView
-from gridctl.tui.views.lists import IncidentsView, JobsView, NodesView, RunsView, SparesView
-from gridctl.tui.views.log import LogView
-from gridctl.tui.views.node import NodeView
-from gridctl.tui.views.policy import PolicyView
-from gridctl.tui.views.rehearsals import RehearsalsView
-from gridctl.tui.views.runbook import RunbookView
+from dataclasses import dataclass
 
-#: Opened from anywhere with the keys 1, 2, 3 and so on.
-BY_NUMBER: tuple[type[View], ...] = (
-    FleetView,
-    NodesView,
-    JobsView,
-    IncidentsView,
-    SparesView,
-    RunsView,
-    PolicyView,
-    LogView,
+
+@dataclass(frozen=True)
+class Place:
+    """A view that `:name` opens."""
+
+    name: str
+    source: str  #: "module:Class", below `gridctl.tui.views`
+    text: str  #: what it shows, for the help and the palette
+    plain: str  #: the command that stands for it in `--plain`; a subject's name is appended
+    key: str = ""  #: opens it from anywhere, and gives it a tab
+    about: bool = False  #: it needs a subject: `:name SUBJECT`
+
+
+_PLACES = (
+    # The console opens on the first.
+    Place("fleet", "fleet:FleetView", "the map of racks, nodes and GPUs", "fleet", key="1"),
+    Place("nodes", "lists:NodesView", "every node, with its verdict and risk", "nodes", key="2"),
+    Place("jobs", "lists:JobsView", "training jobs and their progress", "jobs", key="3"),
+    Place("incidents", "lists:IncidentsView", "open and recent incidents", "incidents", key="4"),
+    Place("spares", "lists:SparesView", "warm spares", "spares", key="5"),
+    Place("runs", "lists:RunsView", "swaps and other runbook runs", "run list", key="6"),
+    Place("policy", "policy:PolicyView", "the rules and settings in force", "policy list", key="7"),
+    Place("log", "log:LogView", "the journal, live", "audit show", key="8"),
+    # Maintenance
+    # History
+    # Hardware
+    Place("node", "node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
+    # Jobs and their protection
+    Place("job", "job:JobView", "a job's ranks, loss and step time", "job", about=True),
+    Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
+    # Others
+    Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),
+    Place("runbook", "runbook:RunbookView", "the steps of a plan or a run", "run show", about=True),
+    Place("help", "help:HelpView", "keys, actions and views", "--help"),
 )
-#: Opened on a named subject, by the command `VIEW NAME`.
-ABOUT: tuple[type[View], ...] = (NodeView, JobView, IncidentView, RunbookView)
-OTHERS: tuple[type[View], ...] = (RehearsalsView, HelpView)
+PLACES = {place.name: place for place in _PLACES}
+HOME = _PLACES[0].name

@@ -14,7 +14,7 @@ from textual.filter import ANSIToTruecolor
 from textual.geometry import Region, Size
 from textual.screen import Screen
 from textual.strip import Strip
-from textual.widget import AwaitMount, Widget
+from textual.widget import Widget
 from textual.widgets import ContentSwitcher
 
 #: Beyond this share of changed lines one whole repaint costs less than many small ones.
@@ -186,21 +186,6 @@ class CoveredScreen(Screen[None]):
 
 
 class CoveredSwitcher(ContentSwitcher):
-    """A switcher that its children cover. It mounts only the first at start, to paint sooner."""
+    """A switcher that its children cover."""
 
     BLANK = True
-
-    def __init__(self, first: Widget, *others: Widget) -> None:
-        super().__init__(first, initial=first.id)
-        self._others = others
-        self._mounting: AwaitMount | None = None
-
-    async def complete(self) -> None:
-        """Mount the remaining children and wait for them."""
-        if self._mounting is None:
-            for child in self._others:
-                child.display = False
-            self._mounting = self.mount(*self._others)
-        if self._others:
-            await self._mounting
-            self._others = ()

@@ -66,7 +66,9 @@ def footer_text(message: str, rest: Iterable[str], width: int) -> str:
 
 def hints(keys: Mapping[str, str], names: Mapping[str, str]) -> str:
     """Return each of `names` after its first key. Both are by the binding's id."""
-    return "  ".join(f"{key_word(keys[name].partition(',')[0])} {word}" for name, word in names.items())
+    return "  ".join(
+        f"{key_word(keys[name].partition(',')[0])} {word}" for name, word in names.items() if name in keys
+    )
 
 
 def key_word(key: str) -> str:
