@@ -33,6 +33,7 @@ from gridagent.telemetry.batching import batches
 from gridagent.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
+    DeviceReport,
     FreezeReply,
     FreezeRequest,
     Introduction,
@@ -74,6 +75,10 @@ class Node(Protocol):
     snapshots: Snapshots
     checkpoints: Checkpoints
 
+    async def devices(self) -> DeviceReport:
+        """Return the body of GET /v1/devices."""
+        ...
+
     def status(self) -> NodeStatus:
         """Return the body of GET /v1/status."""
         ...
@@ -96,6 +101,7 @@ class Service:
             [
                 web.get("/v1/status", self._for_roles(ANY, self._status)),
                 web.get("/v1/stream", self._for_roles(READERS, self._stream)),
+                web.get("/v1/devices", self._for_roles(READERS, self._devices)),
                 web.get("/v1/launch", self._for_roles(OPERATOR, self._launch)),
                 web.post("/v1/lease", self._for_roles(OPERATOR, self._lease)),
                 web.post("/v1/freeze", self._for_roles(OPERATOR, self._freeze)),
@@ -157,6 +163,9 @@ class Service:
 
     async def _status(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         return _json(self._node.status())
+
+    async def _devices(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.devices())
 
     async def _stream(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         after = _number(request, "after", 0)

@@ -39,13 +39,15 @@ from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.peers import Meetings
 from gridagent.sessions import Session, Sessions
+from gridagent.signals.recent import RecentDevices
 from gridagent.telemetry import Source
 from gridagent.telemetry.coverage import Coverage
+from gridagent.telemetry.gpu.owners import with_processes
 from gridagent.telemetry.heartbeat import Heartbeat
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
-from gridagent.wire import Ask, NodeStatus
+from gridagent.wire import Ask, DeviceReport, NodeStatus
 
 HOUSEKEEPING_S = 1.0
 #: Interval between checks whether the certificate must be renewed.
@@ -77,6 +79,7 @@ class Daemon:
             if isinstance(source, Polled):
                 source.stored = self.spool.stored
         self.samples = Samples()
+        self._recent = RecentDevices()
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
         self.sessions = Sessions(
@@ -144,6 +147,12 @@ class Daemon:
             "spare.park": self._park,
             "evidence.collect": self.evidence,
         }
+
+    async def devices(self) -> DeviceReport:
+        """Return the body of GET /v1/devices."""
+        found = {gpu: on for source in self._coverage.gpu_sources for gpu, on in source.processes.items()}
+        report, root = self._recent.report(time.time()), Path(self._config.sysroot)
+        return await asyncio.to_thread(with_processes, report, found, self.status(), root)
 
     def status(self) -> NodeStatus:
         """Return the node's current status."""
@@ -279,6 +288,7 @@ class Daemon:
         try:
             async for reading in source:
                 self.spool.append(reading.kind, reading.v)
+                self._recent.take(reading.kind, reading.v, time.time())
                 if reading.kind == "sample":
                     self.samples.take(reading.v)
         except (OSError, ValueError, KeyError, EOFError) as error:

@@ -32,6 +32,7 @@ from gridagent.wire.checkpoint import (
     Terms,
     Vitals,
 )
+from gridagent.wire.devices import DeviceReadings, DeviceReport, GpuProcess, XidCount
 from gridagent.wire.exits import RankExit
 from gridagent.wire.maintenance import (
     MICRO_BATCHES_MAX,
@@ -119,6 +120,8 @@ __all__ = [
     "Command",
     "Copy",
     "CutReport",
+    "DeviceReadings",
+    "DeviceReport",
     "DiskStatus",
     "Evidence",
     "EvidenceItem",
@@ -128,6 +131,7 @@ __all__ = [
     "FreezeRequest",
     "FromSession",
     "Gpu",
+    "GpuProcess",
     "HandoverCut",
     "HandoverJoin",
     "HandoverOpen",
@@ -186,5 +190,6 @@ __all__ = [
     "ToSession",
     "Transferred",
     "Vitals",
+    "XidCount",
     "plain",
 ]

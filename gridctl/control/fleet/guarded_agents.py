@@ -4,7 +4,15 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import FreezeReply, FreezeRequest, LeaseReply, LeaseRequest, OpRequest, OpStatus
+from gridagent.wire import (
+    DeviceReport,
+    FreezeReply,
+    FreezeRequest,
+    LeaseReply,
+    LeaseRequest,
+    OpRequest,
+    OpStatus,
+)
 from gridctl.control.fleet.role import Role
 from gridctl.errors import Refused
 from gridctl.ports.agents import AgentRefused, Agents
@@ -32,6 +40,10 @@ class GuardedAgents(Agents):
     async def put_controllers(self, url: str, urls: list[str]) -> None:
         """Tell the agent where it can renew its certificate."""
         await self._call("PUT", f"{url}/v1/controllers", dict[str, Any], content=msgspec.json.encode(urls))
+
+    async def devices(self, url: str) -> DeviceReport:
+        """Return the node's recent readings. An agent of an earlier release refuses."""
+        return await self._call("GET", f"{url}/v1/devices", DeviceReport)
 
     def _check_leads(self) -> None:
         try:

@@ -170,7 +170,7 @@ Return nvmlDeviceGetComputeRunningProcesses_v3(Device d, U *count, struct proces
     Return r = as_uint(d, "processes", 2, count);
     if (r || *count == 0) return r;
     if (!out || room < *count) return SMALL;
-    memset(out, 0, *count * sizeof *out);
+    for (U i = 0; i < *count; i++) out[i] = (struct process){.pid = 4000 + i, .used = i ? ~0ULL : 3ULL << 30};
     return OK;
 }
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from gridagent.telemetry.gpu.worker import Answer, Identity, Value
+from gridagent.telemetry.gpu.worker import PROCESSES_MAX, Answer, Identity, Processes, Value
 
 _Call = Callable[["GpuReader"], tuple[object, ...]]
 
@@ -103,7 +103,7 @@ SLOW: dict[tuple[str, ...], _Call] = {
     ("ecc_sbe_total", "ecc_dbe_total"): lambda gpu: gpu.ecc_error_counts(),
     ("retired_pages",): lambda gpu: (len(gpu.smi.amdsmi_get_gpu_bad_page_info(gpu.handle)),),
     ("pcie_gen", "pcie_gen_max", "pcie_width", "pcie_width_max", "pcie_replay_total"): _link,
-    ("processes",): lambda gpu: (len(gpu.smi.amdsmi_get_gpu_process_list(gpu.handle)),),
+    ("processes",): lambda gpu: gpu.list_processes(),
 }
 
 
@@ -122,6 +122,7 @@ class GpuReader:
         self._index, self._devices, self._lost_s = index, root / "sys/bus/pci/devices", lost_s
         self._identity = Identity()
         self._errors: dict[str, str] = {}
+        self._processes: Processes = []
         self._counting: set[int] = set()  #: the GPU blocks that have reported error counts before
         self._silent_since_s: float | None = None
 
@@ -151,9 +152,15 @@ class GpuReader:
             values.update(
                 zip(group, (_number(value, *none) for value in self.query(group, call)), strict=True)
             )
-        return Answer(
-            self._index, self._identity, values, self._errors, lost=None if responds is None else False
-        )
+        lost = None if responds is None else False
+        return Answer(self._index, self._identity, values, self._errors, lost, self._processes)
+
+    def list_processes(self) -> tuple[object, ...]:
+        """Note the GPU's processes, and return their count."""
+        found = self.smi.amdsmi_get_gpu_process_list(self.handle)
+        sizes = ((p["pid"], _number(p["memory_usage"]["vram_mem"], *_NONE)) for p in found[:PROCESSES_MAX])
+        self._processes = [(pid, None if size is None else int(size) >> 20) for pid, size in sizes]
+        return (len(found),)
 
     def temperature(self, sensor: str, metric: str) -> int | None:
         """Return a temperature in degrees Celsius."""

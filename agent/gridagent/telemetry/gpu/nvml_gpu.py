@@ -11,7 +11,7 @@ from typing import Any
 
 from gridagent.signals.nvidia import canonical_pci
 from gridagent.telemetry.counters import Total
-from gridagent.telemetry.gpu.worker import Answer, Identity, Value
+from gridagent.telemetry.gpu.worker import PROCESSES_MAX, Answer, Identity, Processes, Value
 
 _Call = Callable[[Any, Any], tuple[Value, ...]]
 
@@ -136,7 +136,6 @@ FAST: dict[tuple[str, ...], _Call] = {
     ("pcie_width",): _plain("nvmlDeviceGetCurrPcieLinkWidth"),
     ("pcie_width_max",): _plain("nvmlDeviceGetMaxPcieLinkWidth"),
     ("recovery_action",): lambda nvml, handle: (_field(nvml, handle, 230),),
-    ("processes",): lambda nvml, handle: (len(nvml.nvmlDeviceGetComputeRunningProcesses(handle)),),
     ("mig_mode", "mig_mode_pending"): _mig,
 }
 #: Read less often: firmware values, which frequent polling disturbs, and counters, which miss nothing.
@@ -173,12 +172,13 @@ class GpuReader:
         self._was_up: set[int] = set()
         self._link_sums: dict[str, Total] = {}  #: the metrics that the driver has counted by link
         self._unsupported: set[str] = set()  #: in the current read
+        self._processes: Processes = []
         self.handle: Any = None  #: NVML's handle, once there is one
         self.identity = Identity()
 
     def read(self, *, slow: bool) -> Answer:
         """Read the `FAST` metrics and, with `slow`, the `SLOW` ones and the NVLinks too."""
-        calls = {**FAST, **SLOW} if slow else FAST
+        calls = {**FAST, ("processes",): self._list_processes, **(SLOW if slow else {})}
         names = [name for group in calls for name in group] + (list(LINKS) if slow else [])
         values: dict[str, Value] = dict.fromkeys(names)
         self._errors, self._unsupported = {}, set()
@@ -198,7 +198,13 @@ class GpuReader:
         unresponsive = self._errors and all(value is None for value in values.values())
         if "recovery_action" in self._unsupported and any(value is not None for value in values.values()):
             values["recovery_action_supported"] = 0  # before driver 565: a reset must not wait for it
-        return Answer(self._index, self.identity, values, self._errors, lost=None if unresponsive else False)
+        lost = None if unresponsive else False
+        return Answer(self._index, self.identity, values, self._errors, lost, self._processes)
+
+    def _list_processes(self, nvml: Any, handle: Any) -> tuple[Value, ...]:
+        found = nvml.nvmlDeviceGetComputeRunningProcesses(handle)
+        self._processes = [(p.pid, p.usedGpuMemory and p.usedGpuMemory // MIB) for p in found[:PROCESSES_MAX]]
+        return (len(found),)
 
     def _query(self, group: tuple[str, ...], call: _Call) -> tuple[Value, ...]:
         """Return the values of one call. Raises NVML's error only if the GPU is lost."""

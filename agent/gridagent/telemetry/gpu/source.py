@@ -21,7 +21,16 @@ import msgspec
 from gridagent.plural import plural
 from gridagent.telemetry import STARTING, WORKING, Condition, Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
-from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Notice, Ready, XidEvent
+from gridagent.telemetry.gpu.worker import (
+    Answer,
+    Failed,
+    Identity,
+    Message,
+    Notice,
+    Processes,
+    Ready,
+    XidEvent,
+)
 
 #: With this many hung children, a silent GPU is not retried.
 HUNG_MAX = 3
@@ -103,6 +112,7 @@ class Gpus:
 
     def __init__(self, command: Sequence[str], expected: int, timing: Timing | None) -> None:
         self.driver = ""  #: its version, once the library has started
+        self.processes: dict[str, Processes] = {}  #: by device, as last listed; they are not streamed
         self.kernel_log_is_read: Callable[[], bool] = lambda: False  #: then that reports the Xids
         self._problem: Condition | None = None  #: why the library's last start gave no GPUs
         self._expected = expected
@@ -322,6 +332,8 @@ class Gpus:
         yield gpu.blank()
 
     def _handle_answer(self, gpu: _Gpu, answer: Answer, slow: bool) -> Iterator[Reading]:
+        if answer.v.get("processes") is not None:
+            self.processes[gpu.device] = answer.processes
         gpu.metrics.update(dict.fromkeys(answer.v))
         gpu.backoff.succeed()
         gpu.answers = answer.lost is not None or any(value is not None for value in answer.v.values())

@@ -18,6 +18,9 @@ import msgspec
 from gridagent.errors import GridagentError
 
 Value = int | float | None
+#: The pid and the MiB of GPU memory of each.
+Processes = list[tuple[int, int | None]]
+PROCESSES_MAX = 64
 PR_SET_PDEATHSIG = 1
 
 
@@ -38,6 +41,7 @@ class Answer(msgspec.Struct, tag="answer"):
     v: dict[str, Value]
     errors: dict[str, str] = {}
     lost: bool | None = False  #: None: unknown
+    processes: Processes = []  #: valid if `v` has their count
 
 
 class Ready(msgspec.Struct, tag="ready"):
