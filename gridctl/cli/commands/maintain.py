@@ -1,13 +1,24 @@
 """`gridctl maintain`: service nodes one after another within a window, while their jobs keep training."""
 
 import time
-from collections import Counter
 from enum import StrEnum
 from typing import Annotated
 
 import typer
 from msgspec.structs import replace
 
+from gridctl.actions.maintenance import (
+    APPLY,
+    CANCEL,
+    DONE,
+    PAUSE,
+    RESUME,
+    maintain,
+    maintenances,
+    phase_counts,
+    propose,
+)
+from gridctl.actions.verb import Verb
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes, node_names, time_option, to_gate
 from gridctl.cli.exits import Exit
@@ -26,8 +37,7 @@ from gridctl.cli.page import (
     to_full_builtins,
 )
 from gridctl.errors import UsageError
-from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, MaintenanceRequest, Terms
-from gridctl.model.plans import Gate
+from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -49,7 +59,7 @@ MAINTENANCES = (
     Column("id", lambda m: m.id),
     Column("state", lambda m: m.state),
     Column("start_unix_s", lambda m: m.start_unix_s, local_time),
-    Column("nodes", lambda m: _phase_counts(m)),
+    Column("nodes", phase_counts),
     Column("why", lambda m: m.why, wraps=True),
 )
 
@@ -98,7 +108,7 @@ def page(maintenance: Maintenance) -> Page:
         ),
         ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} per rack"),
         ("per node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
-        ("nodes", _phase_counts(maintenance)),
+        ("nodes", phase_counts(maintenance)),
         *(("note", note) for note in maintenance.notes if maintenance.state in ("planned", "scheduled")),
     ]
     return Page(data=to_full_builtins(maintenance), columns=NODES, items=maintenance.visits, facts=facts)
@@ -120,7 +130,7 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
     reported = {(visit.node, visit.phase, visit.why) for visit in maintenance.visits}
     while maintenance.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
-        maintenance = _call(console, "show", MaintenanceRequest(id=maintenance.id))
+        maintenance = maintain(console.controller, "show", id=maintenance.id)
         for update in sorted(
             {(visit.node, visit.phase, visit.why) for visit in maintenance.visits} - reported
         ):
@@ -182,7 +192,7 @@ def replan(
     """
     if window:
         _check_window(window)
-    terms = _call(Console.of(context), "show", MaintenanceRequest(id=name)).terms
+    terms = maintain(Console.of(context).controller, "show", id=name).terms
     terms = replace(terms, window=window or terms.window)
     _propose(
         context, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output
@@ -206,33 +216,24 @@ def apply(
     console = Console.of(context)
     console.require_writable("apply a maintenance")
     check_can_confirm(yes=yes, reason=reason)
-    maintenance = _call(console, "show", MaintenanceRequest(id=name))
+    maintenance = maintain(console.controller, "show", id=name)
     if not yes:
         print_preview(page(maintenance))
     confirmation = to_gate(consent(name, yes=yes, reason=reason), maintenance.digest)
-    follow(
-        console,
-        _call(console, "apply", MaintenanceRequest(id=name, gate=confirmation)),
-        output,
-        detach=detach,
-    )
+    follow(console, APPLY.call(console.controller, name, confirmation), output, detach=detach)
 
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List all maintenances, oldest first."""
-    found = Console.of(context).controller.maintenance(
-        "maintain/list", MaintenanceRequest(), list[Maintenance]
-    )
+    found = maintenances(Console.of(context).controller)
     present(listing(found, MAINTENANCES, "no maintenances: `gridctl maintain plan` creates one"), output)
 
 
 @app.command()
 def show(context: typer.Context, name: Id, output: Output = Format.table, watch: Watch = False) -> None:
     """Show each node's progress and what it is waiting for."""
-    fetch_and_present(
-        lambda: _call(Console.of(context), "show", MaintenanceRequest(id=name)), page, output, watch
-    )
+    fetch_and_present(lambda: maintain(Console.of(context).controller, "show", id=name), page, output, watch)
 
 
 @app.command()
@@ -247,31 +248,27 @@ def done(
 
     After a replacement, the serial numbers must have changed.
     """
-    _send_action(context, "done", MaintenanceRequest(id=name, node=node), reason, yes=yes)
+    _send_action(context, DONE, node, reason, yes=yes, maintenance=name)
 
 
-def _add_action_command(verb: str, text: str) -> None:
-    @app.command(verb, help=text)
+def _add_action_command(verb: Verb[Maintenance], text: str) -> None:
+    @app.command(verb.name, help=text)
     def command(context: typer.Context, name: Id, yes: Yes = False, reason: Reason = "") -> None:
-        _send_action(context, verb, MaintenanceRequest(id=name), reason, yes=yes)
+        _send_action(context, verb, name, reason, yes=yes)
 
 
-_add_action_command("pause", "Pause a maintenance. Swaps and work in progress finish.")
-_add_action_command("resume", "Resume a paused maintenance.")
-_add_action_command("cancel", "Cancel a maintenance. Nodes whose work has not started return to service.")
+_add_action_command(PAUSE, "Pause a maintenance. Swaps and work in progress finish.")
+_add_action_command(RESUME, "Resume a paused maintenance.")
+_add_action_command(CANCEL, "Cancel a maintenance. Nodes whose work has not started return to service.")
 
 
 def _send_action(
-    context: typer.Context, verb: str, request: MaintenanceRequest, reason: str, *, yes: bool
+    context: typer.Context, verb: Verb[Maintenance], name: str, reason: str, *, yes: bool, **values: str
 ) -> None:
     console = Console.of(context)
     console.require_writable("change a maintenance")
-    maintenance = _call(
-        console,
-        verb,
-        replace(request, gate=to_gate(consent(request.node or request.id, yes=yes, reason=reason))),
-    )
-    print_notice(f"{maintenance.id} is {maintenance.state}: {_phase_counts(maintenance)}")
+    gate = to_gate(consent(name, yes=yes, reason=reason))
+    print_notice(verb.result(name, verb.call(console.controller, name, gate, **values)))
 
 
 def _check_window(text: str) -> None:
@@ -284,15 +281,14 @@ def _check_window(text: str) -> None:
 
 
 def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> None:
-    request = MaintenanceRequest(id=old, terms=terms, gate=Gate(who=who()))
     console = Console.of(context)
-    if why := console.read_only_reason():
-        present(page(_call(console, "preview", request)), form)
-        print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")
-        return
-    made = _call(console, "replan" if old else "plan", request)
+    why = console.read_only_reason()
+    made = propose(console.controller, terms, old, who(), preview=bool(why))
     present(page(made), form)
-    print_notice(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
+    if why:
+        print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")
+    else:
+        print_notice(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
 
 
 def _override_terms(terms: Terms, *given: float | None) -> Terms:
@@ -301,14 +297,4 @@ def _override_terms(terms: Terms, *given: float | None) -> Terms:
         raise typer.BadParameter("--takes, --soak and --checkpoint-age must not exceed one year")
     return replace(
         terms, **{name: value for name, value in zip(names, given, strict=True) if value is not None}
-    )
-
-
-def _call(console: Console, verb: str, request: MaintenanceRequest) -> Maintenance:
-    return console.controller.maintenance(f"maintain/{verb}", request, Maintenance)
-
-
-def _phase_counts(maintenance: Maintenance) -> str:
-    return ", ".join(
-        f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.visits).items()
     )

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from gridctl.actions.maintenance import QUARANTINE, RELEASE, RETURN, quarantine
 from gridctl.cli.commands.maintain import Soak, follow
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.confirm import consent
@@ -11,7 +12,7 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.follow import Detach
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, age, listing, local_time, present
-from gridctl.model.maintenance import Maintenance, MaintenanceRequest, QuarantineCase, Terms
+from gridctl.model.maintenance import Terms
 from gridctl.model.plans import Gate
 
 app = typer.Typer(no_args_is_help=True, help="Keep nodes out of service until they pass a test.")
@@ -30,9 +31,7 @@ CASES = (
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List quarantined nodes, with reasons and repair deadlines."""
-    found = Console.of(context).controller.maintenance(
-        "quarantine/list", MaintenanceRequest(), list[QuarantineCase]
-    )
+    found = quarantine(Console.of(context).controller)
     present(listing(found, CASES, "no node is in quarantine"), output)
 
 
@@ -44,8 +43,8 @@ def add(
 
     Ranks on the node keep running; move them with `gridctl swap plan`.
     """
-    request = MaintenanceRequest(node=node, gate=_confirm(context, node, reason, yes=yes))
-    found = Console.of(context).controller.maintenance("quarantine/add", request, list[QuarantineCase])
+    gate = _confirm(context, node, reason, yes=yes)
+    found = QUARANTINE.call(Console.of(context).controller, node, gate)
     present(listing([case for case in found if case.node == node], CASES, ""), output)
 
 
@@ -67,22 +66,17 @@ def return_(
     The same hardware gets a limited number of attempts.
     """
     console = Console.of(context)
-    terms = Terms(work="replace" if replaced else "repair", soak_s=Terms().soak_s if soak is None else soak)
-    request = MaintenanceRequest(node=node, terms=terms, gate=_confirm(context, node, reason, yes=yes))
-    follow(
-        console,
-        console.controller.maintenance("quarantine/return", request, Maintenance),
-        output,
-        detach=detach,
-    )
+    soak_s = Terms().soak_s if soak is None else soak
+    gate = _confirm(context, node, reason, yes=yes)
+    test = RETURN.call(console.controller, node, gate, replaced=replaced, soak_s=soak_s)
+    follow(console, test, output, detach=detach)
 
 
 @app.command()
 def release(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
     """End a quarantine without a test; the node stays cordoned."""
-    request = MaintenanceRequest(node=node, gate=_confirm(context, node, reason, yes=yes))
-    Console.of(context).controller.maintenance("quarantine/release", request, list[QuarantineCase])
-    print_notice(f"{node} is released without a test. To return it to service: gridctl uncordon {node}")
+    gate = _confirm(context, node, reason, yes=yes)
+    print_notice(RELEASE.result(node, RELEASE.call(Console.of(context).controller, node, gate)))
 
 
 def _confirm(context: typer.Context, node: str, reason: str, *, yes: bool) -> Gate:

@@ -51,8 +51,12 @@ class Axis:
         fitting = (every_s for every_s in _TICKS_S if every_s >= cell_s * (11 if every_s < 60 else 8))
         every_s = next(fitting, math.ceil(cell_s * 8 / _DAY_S) * _DAY_S)
         form, line = "%H:%M:%S" if every_s < 60 else "%H:%M" if every_s < _DAY_S else "%m-%d", ""
-        for t_unix_s in range(math.ceil(self.start_unix_s / every_s) * every_s, int(self.end_unix_s), every_s):
-            longer = line.ljust(self.cell(t_unix_s, width)) + tick + time.strftime(form, time.gmtime(t_unix_s))
+        for t_unix_s in range(
+            math.ceil(self.start_unix_s / every_s) * every_s, int(self.end_unix_s), every_s
+        ):
+            longer = (
+                line.ljust(self.cell(t_unix_s, width)) + tick + time.strftime(form, time.gmtime(t_unix_s))
+            )
             line = longer if len(longer) <= width else line
         return line.ljust(width)
 

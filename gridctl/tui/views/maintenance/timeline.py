@@ -20,7 +20,9 @@ _COLUMNS_CELLS_MIN = 44
 
 def _spares(visit: MaintenanceEntry) -> str:
     """Return the spares that the node's ranks went to or are going to, or else how many they need."""
-    if targets := {node for swap in visit.swaps if swap.state in ("running", "done") for node in swap.targets}:
+    if targets := {
+        node for swap in visit.swaps if swap.state in ("running", "done") for node in swap.targets
+    }:
         return ",".join(sorted(targets))
     return f"needs {visit.ranks}" if visit.ranks else "-"
 
@@ -50,7 +52,9 @@ class Timeline(Table[Lane]):
     def legend(self) -> str:
         """Return what the symbols mean."""
         symbols = {name: both[self.ascii] for name, both in _SYMBOLS.items()}
-        return "solid: so far  forecast: {work} work {test} test  {now} now  {end} window ends".format(**symbols)
+        return "solid: so far  forecast: {work} work {test} test  {now} now  {end} window ends".format(
+            **symbols
+        )
 
     def _columns_cells(self, width: int) -> int:
         return min(width, max(_COLUMNS_CELLS_MIN + 16 * self.wide, width * 2 // 5))

@@ -1,0 +1,176 @@
+"""One maintenance: its timeline, the node under the cursor, and the next key to press."""
+
+from operator import attrgetter
+from shlex import quote
+from typing import TYPE_CHECKING, ClassVar
+
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import Horizontal
+from textual.content import Content
+from textual.widgets import Static
+
+from gridctl.actions.maintenance import maintain
+from gridctl.model.maintenance import ACTIVE, OUT, Maintenance
+from gridctl.tui.views.base import Subject, View
+from gridctl.tui.views.fetched import FetchedView
+from gridctl.tui.views.maintenance import schedule, wording
+from gridctl.tui.views.maintenance.guide import Advice, Guide
+from gridctl.tui.views.maintenance.schedule import Lane
+from gridctl.tui.views.maintenance.timeline import COLUMNS, WIDE_CELLS, Timeline
+from gridctl.tui.widgets.panel import Panel
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+_TALL_LINES = 32
+
+
+class WindowView(FetchedView):
+    """The cursor follows the work until the operator moves it."""
+
+    BLANK = False
+    DEFAULT_CSS = """
+    WindowView #terms { height: 4; padding: 0 1; }
+    WindowView #terms Static { text-wrap: nowrap; text-overflow: ellipsis; }
+    WindowView > Horizontal { height: 5; }
+    WindowView.tall > Horizontal { height: 30%; }
+    WindowView > Horizontal > Panel { padding: 0 1; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("c", "change('apply')", "Confirm the plan", id="window.apply"),
+        Binding("d", "done", "Mark manual work as done", id="window.done"),
+        Binding("P", "pause_or_resume", "Pause or resume", id="window.pause"),
+        Binding("r", "replan", "Change the plan, or replan the rest", id="window.replan"),
+        Binding("x", "change('cancel')", "Cancel the maintenance", id="window.cancel"),
+        Binding("Q", "app.view('quarantined')", "Quarantined nodes", id="window.quarantine"),
+    ]
+    name, shown, key = "window", COLUMNS, attrgetter("visit.node")
+    hints = {**View.hints, "console.filter": "filter", "console.back": "back"}
+    refresh_s = 0.5
+    table: Timeline
+    answer: Maintenance | None
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.table = Timeline(COLUMNS, type(self).key, stale=self._is_stale)
+        #: Plans that the controller has not stored, each with the reason, by id.
+        self.previews: dict[str, tuple[Maintenance, str]] = {}
+        self._texts = {name: Static() for name in ("terms", "visit", "events")}
+        self._panels = {name: Panel("", text, id=name) for name, text in self._texts.items()}
+        self._timeline, self._guide = Panel("Timeline", self.table), Guide(self)
+        self._followed = ""  #: the node to which the view itself last moved the cursor
+
+    def compose(self) -> ComposeResult:
+        yield self._panels["terms"]
+        yield self._timeline
+        yield Horizontal(self._panels["visit"], self._panels["events"])
+        yield self._guide
+
+    def on_resize(self) -> None:
+        self.table.wide = self._panels["events"].display = self.app.size.width >= WIDE_CELLS
+        self.set_class(self.app.size.height >= _TALL_LINES, "tall")
+
+    def cli_command(self) -> str:
+        return f"gridctl maintain show {quote(self.about)}"
+
+    def subject(self) -> Subject | None:
+        if self.answer is None or self.about in self.previews:
+            return None
+        return Subject("maintenance", self.answer.id, digest=self.answer.digest)
+
+    def fetch(self, client: "Client") -> Maintenance:
+        preview = self.previews.get(self.about)
+        return preview[0] if preview else maintain(client, "show", id=self.about)
+
+    def rows_of(self, answer: Maintenance) -> list[Lane]:
+        return schedule.lanes(answer, self.picture.t_unix_s)
+
+    def lost(self) -> None:
+        self._show()
+
+    def opened(self, row: Lane) -> None:
+        """Open the node's newest swap, or else the node."""
+        visit = row.visit
+        self.open_subject(Subject("run", visit.swaps[-1].run) if visit.swaps else Subject("node", visit.node))
+
+    def on_table_moved(self, _: Timeline.Moved) -> None:
+        self._show_node()
+
+    def action_change(self, verb: str) -> None:
+        """Start an action on the maintenance."""
+        if self.subject():
+            self.console.command(f"{verb} {quote(self.about)}")
+        else:
+            self.console.say(f"{verb}: no stored maintenance is shown")
+
+    def action_pause_or_resume(self) -> None:
+        """Pause the maintenance, or resume it if it is paused."""
+        self.action_change("resume" if self.answer and self.answer.state == "paused" else "pause")
+
+    def action_replan(self) -> None:
+        """Open the form on this maintenance's terms."""
+        self.console.go("planner", f"replan {self.about}")
+
+    def action_done(self) -> None:
+        """Mark the work as done on the node under the cursor, or on the only one that waits for it."""
+        ready = [lane.visit.node for lane in self.table.rows if lane.visit.awaits_person]
+        node = ready[0] if len(ready) == 1 else self.table.cursor
+        if node in ready:
+            self.console.command(f"done {quote(node)} {quote(self.about)}")
+        else:
+            self.console.say(
+                "move the cursor to a node marked YOUR TURN" if ready else "no node waits for manual work"
+            )
+
+    def _show(self) -> None:
+        super()._show()
+        found = None if self.console.replaying else self.answer
+        if found is None:
+            self._followed = ""
+            self._fill("terms", f"Maintenance {self.about}", [])
+            self._fill("events", "Events", [])
+        else:
+            self._show_maintenance(found)
+        self._show_node()
+        why_stale = self.console.lost or self.error
+        if found is None or why_stale:
+            text = f"Its present state is unknown: {why_stale or 'no answer yet'}"
+            self._guide.show(Advice(text, {"view.maintenance": "all windows"}, tone="blind"))
+        else:
+            why_preview = self.previews.get(found.id, (found, ""))[1]
+            self._guide.show(wording.advice(found, self.picture.t_unix_s, why_preview))
+
+    def _show_maintenance(self, found: Maintenance) -> None:
+        now = {"now": self.picture.t_unix_s} if found.state in ACTIVE else {}
+        self.table.scale(schedule.axis(found, list(self.table.rows)), end=found.end_unix_s, **now)
+        serviced = sum(visit.phase == "renewed" for visit in found.visits)
+        self._timeline.label(
+            f"Timeline (UTC): {serviced} of {len(found.visits)} serviced", self.table.legend()
+        )
+        title = f"Maintenance {found.id}: {found.state}" + " (STALE)" * self._is_stale(found)
+        self._fill("terms", title, list(wording.summary(found, self.picture)))
+        events = wording.events(found, self.app.size.height)
+        self._fill(
+            "events", "Events" if events else "Notes", events or [wording.line(f"- {n}") for n in found.notes]
+        )
+        if self._followed in ("", self.table.cursor):
+            out = [v for v in found.visits if v.phase in OUT and v.node in self.table.order]
+            if out:
+                self.table.move_to(max(out, key=attrgetter("awaits_person")).node)
+            self._followed = self.table.cursor
+
+    def _show_node(self) -> None:
+        if lane := self.row():
+            self._fill(
+                "visit",
+                f"{lane.visit.node}: {lane.status}",
+                list(wording.details(lane, ascii_only=self.ascii)),
+            )
+        else:
+            self._fill("visit", "Node", [])
+
+    def _fill(self, name: str, title: str, lines: list[Content]) -> None:
+        self._panels[name].label(title)
+        if (text := Content("\n").join(lines)) != self._texts[name].content:
+            self._texts[name].update(text)
