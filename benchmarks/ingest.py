@@ -37,6 +37,8 @@ from gridctl.home import Home
 #: A device's state is complete once it has reported each metric twice.
 WARM_UP_S = 22
 FAULTS = 15
+#: The faults fall evenly over the second in which the nodes send.
+FAULT_PAUSE_S = 1 + 1 / FAULTS
 FLOOR_S = 4
 
 
@@ -116,14 +118,14 @@ def decisions(home: Home, sent_unix_s: dict[str, float]) -> str:
 
 
 async def compaction_cores(home: Home, nodes: int) -> float:
-    first, *later = spooled(home.spool)
+    first = spooled(home.spool)[0]
     covered_s = first.read_bytes().count(b'"gpu:') / GPUS / nodes
     aside = Home.at(home.state / "aside")
     aside.spool.mkdir(parents=True)
     aside.journal.mkdir()
     idle_s = await command_cpu_s(aside, "history", "compact")
-    for path in (first, later[0]):
-        path.rename(aside.spool / path.name)
+    first.rename(aside.spool / first.name)
+    (aside.spool / f"{int(first.stem) + 1}.jsonl").touch()  # the newest file is never compacted
     return (await command_cpu_s(aside, "history", "compact") - idle_s) / covered_s
 
 
@@ -139,23 +141,25 @@ async def measure(home: Home, nodes: int, length_s: float, *, older: bool) -> No
         after = await asyncio.to_thread(health, home)
         print(f"  {used:.3f} cores ({used / nodes * 1e6:.0f} us per node and second)", flush=True)
         for agent in fleet.agents[:: max(1, nodes // FAULTS)][:FAULTS]:
-            await asyncio.sleep(0.31)
+            await asyncio.sleep(FAULT_PAUSE_S)
             sent_unix_s[agent.name] = time.time()
             agent.lose_gpu()
         await asyncio.sleep(1)
+        last = await asyncio.to_thread(health, home)
         listing_s = await command_cpu_s(home, "nodes")
         peak_mib = int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
     async with reading(fleet, home, __file__, "--floor") as pid:
         await asyncio.sleep(1)
         floor = await cores(pid, FLOOR_S)
     sending.cancel()
-    shed = [answer.get("samples_shed", 0) for answer in (before, after)]
+    shed = [answer.get("samples_shed", 0) for answer in (before, after, last)]
     print(f"  floor: {floor:.3f} cores")
     print(f"  {peak_mib:.0f} MiB at most; `gridctl nodes` takes {listing_s:.2f} CPU s")
     print(f"  {decisions(home, sent_unix_s)}, {nodes - after['nodes_reachable']} unreachable")
-    print(f"  samples shed: {shed[0]} at the start, {shed[1] - shed[0]} while measuring")
-    if len(spooled(home.spool)) > 1:
-        print(f"  compaction: {await compaction_cores(home, nodes):.2f} cores")
+    print(
+        f"  samples shed: {shed[0]} at the start, {shed[1] - shed[0]} at rest, {shed[2] - shed[1]} in faults"
+    )
+    print(f"  compaction: {await compaction_cores(home, nodes):.3f} cores")
 
 
 def main() -> None:

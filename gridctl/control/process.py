@@ -16,9 +16,10 @@ from gridctl.home import Home
 POLL_S = 2.0
 #: A controller that was just killed may hold its lock for a moment longer.
 LOCK_S = 2.0
-#: The first is above what one pass over a large fleet allocates, so only lasting growth starts a collection.
-#: With Python's own, every few passes would scan the state of all nodes.
-GC_THRESHOLDS = (50_000, 5, 10)
+#: More than a node's records and statuses in flight, so that only lasting growth starts a collection.
+#: With Python's own threshold, the state of all nodes would be scanned every few seconds.
+GC_OBJECTS_PER_NODE = 100
+GC_OBJECTS_MIN = 10_000
 
 
 def serve(home: Home, *, read_only: bool, listen: str) -> None:
@@ -29,7 +30,6 @@ def serve(home: Home, *, read_only: bool, listen: str) -> None:
     logging.getLogger("httpx").setLevel(logging.WARNING)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # two descriptors per node
-    gc.set_threshold(*GC_THRESHOLDS)
     home.make_state()
     lock = take_lock(home, timeout_s=LOCK_S)
     os.chdir(home.state)  # the folder where it was started may be unmounted
@@ -57,6 +57,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
         controller: Controller = FailoverController(home, settings, read_only=read_only)
     else:
         controller = Controller(home, read_only=read_only)
+    gc.set_threshold(max(GC_OBJECTS_MIN, GC_OBJECTS_PER_NODE * len(controller.fleet.config.node)))
     try:
         await controller.start()
         async with listening(controller, stop, listen):

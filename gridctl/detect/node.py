@@ -411,11 +411,11 @@ class NodeWatch:
     ) -> bool:
         """Like `try_skip`, for the normalized body of a `calm` node's line. `Shape` explains the rest."""
         still = self._still.get(body.device)
-        if still is None or not still.equals(body):
+        if still is None or (form := still.find(body)) < 0:
             return False
         if body.device == "node" and not self._memory.try_skip(t_unix_s, free_mib):
             return False
-        still.times_unix_s[still.forms.index(body.v)] = t_unix_s
+        still.times_unix_s[form] = t_unix_s
         self.pulse.mark_seen(now_unix_s)
         load = body.v.util_pct
         if body.device.startswith("gpu:"):

@@ -97,9 +97,12 @@ class UnchangedSamples:
         self.times_unix_s: list[float] = []  #: by form: when it was last skipped, 0.0 for never
         self.fresh = False  #: no sample was fully processed since `learn`
 
-    def equals(self, body: Any) -> bool:
-        """Return whether a normalized sample is known to change nothing."""
-        return self.fresh and body.pci == self.pci and body.v in self.forms
+    def find(self, body: Any) -> int:
+        """Return the form of a normalized sample that is known to change nothing; else -1."""
+        try:
+            return self.forms.index(body.v) if self.fresh and body.pci == self.pci else -1
+        except ValueError:
+            return -1
 
     def full(self) -> None:
         """Note that a sample is about to be fully processed."""

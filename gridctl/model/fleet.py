@@ -144,6 +144,7 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
 
 
 NAMED_MAX = 6
+_JOB = attrgetter("job")
 
 
 def join_names(names: Iterable[str]) -> str:
@@ -258,7 +259,7 @@ class JobIndex:
 
 def jobs_on(node: Node) -> set[str]:
     """Return the jobs that a node is known to have a process of, alive or dead."""
-    return {rank.job for rank in (*(node.status.ranks if node.status else ()), *node.missed)}
+    return set(map(_JOB, node.status.ranks + node.missed if node.status else node.missed))
 
 
 def superseded_ranks(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:

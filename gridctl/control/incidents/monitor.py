@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import NodeStatus, StreamRecord
+from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
@@ -21,7 +22,7 @@ from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.findings import Decision, Finding, Output, Verdict, WatchedNode
-from gridctl.model.fleet import Node, jobs
+from gridctl.model.fleet import Job, Node
 from gridctl.model.live import Saved
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import DetectPolicy, builtin
@@ -75,6 +76,8 @@ class IncidentMonitor:
         self._jobs: dict[str, set[str]] = {}  #: node -> the jobs that have a rank on it
         self._watch = Watch(policy, jobs=self._jobs)
         self._ingest = Ingest(policy, self._watch)
+        self._job_cache = JobCache()
+        self._placed: list[Job] = []
         self._conditions = Conditions()
         self._grouper = Grouper(
             policy.thresholds.grouping, state.incidents.index, self._watch.facts, self._jobs
@@ -100,7 +103,7 @@ class IncidentMonitor:
         """Update detection's view of the fleet. Raises `Refused` if the journal cannot be written."""
         nodes = list(nodes)
         all_reported = all(node.status for node in nodes)
-        known, by_name = jobs(nodes), {node.name: node for node in nodes}
+        known, by_name = self._job_cache.jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
         found = self._stalls.update(
             known, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
@@ -116,7 +119,11 @@ class IncidentMonitor:
                 self._jobs[node.name] = {
                     rank.job for rank in node.status.ranks if rank.state in _ACTIVE_STATES
                 }
-        self._watch.place_ranks({(job.name, r.rank): r.gpus for job in known for r in job.ranks if r.gpus})
+        if known != self._placed:
+            self._watch.place_ranks(
+                {(job.name, r.rank): r.gpus for job in known for r in job.ranks if r.gpus}
+            )
+        self._placed = known
 
     def _apply_conditions(self, name: str, status: NodeStatus) -> None:
         if name in self.rereading:

@@ -1,5 +1,6 @@
 """Maintain a store: archive the journal, ingest and downsample telemetry, and delete replaced files."""
 
+import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -112,6 +113,10 @@ def open_writer(place: HistoryPaths) -> "Iterator[tuple[Archiver, Telemetry, duc
         try:
             database.execute(
                 f"SET temp_directory = {quoted(str(staging / 'temp'))}; SET memory_limit = '1GB'"
+            )
+            # Even at the lowest priority, a thread on every core slows the controller down.
+            database.execute(
+                f"SET threads = least(current_setting('threads'), {(os.cpu_count() or 1) // 2 or 1})"
             )
             place.store.attach(database)
             archiver = Archiver(place.store, staging, database)
