@@ -1,4 +1,4 @@
-"""The console app: views of the controller's state, the age of that state, and a prompt."""
+"""The console app: navigation between views, the global keys, and the prompt."""
 
 import asyncio
 import os
@@ -6,7 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 from textual import events
 from textual.app import ComposeResult
@@ -15,24 +15,27 @@ from textual.command import Provider
 from textual.filter import LineFilter
 from textual.screen import ModalScreen
 from textual.theme import Theme
-from textual.widgets import Static
 
 from gridagent.plural import plural
-from gridctl.errors import GridctlError, Refused, UsageError
+from gridctl.errors import UsageError
 from gridctl.model.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
+from gridctl.tui.actions.local import LOCAL
 from gridctl.tui.actions.palette import PaletteProvider
-from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS, YIELDING
-from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Told, in_thread
+from gridctl.tui.bindings import ACTIONS, BINDINGS, REPLAY_HINTS, hints, taken_by_view
+from gridctl.tui.data.feed import in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
+from gridctl.tui.frame.footer import Footer, Status
+from gridctl.tui.frame.tabs import Tabs
+from gridctl.tui.live import NO_REPLAY, LiveApp
 from gridctl.tui.settings.keys import bindings
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
 from gridctl.tui.terminal.monochrome import AsciiFilter, Colourless
-from gridctl.tui.terminal.screen_diff import ScreenDiffApp
+from gridctl.tui.terminal.mouse import toggle_mouse
 from gridctl.tui.typeahead import edits_text, handle_key_now
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
@@ -42,24 +45,17 @@ from gridctl.tui.views.loading import Views, view_class
 from gridctl.tui.views.registry import HOME, PLACES
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
-from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
-from gridctl.tui.widgets.status_bar import SUMMARY_FIELDS, fleet_summary, footer_text, hints, seat_text
+from gridctl.tui.widgets.scroll import CoveredScreen
 from gridctl.tui.widgets.table import Table
 from gridctl.tui.widgets.text import short
-from gridctl.visible import visible
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
 
-T = TypeVar("T")
-
-#: Updates arrive once a second; data older than this is marked stale.
-STALE_S = 3.0
-#: Width limits for the header and footer, so that one long name does not crowd out the rest.
-_NAME_CELLS, _WHY_CELLS = 24, 60
+_CRUMB_CELLS = 24
 
 
-class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
+class ConsoleApp(LiveApp, inherit_bindings=False):
     """The console.
 
     Args:
@@ -73,13 +69,10 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {PaletteProvider}
     CSS = """
     Screen { overflow: hidden; layers: default above; }
-    ContentSwitcher { height: 1fr; }
-    #top, #foot { height: auto; background: $panel; text-wrap: nowrap; text-overflow: ellipsis; }
-    #top.replay { background: $accent; color: $background; text-style: bold; }
-    #top.old { background: $blind; color: $background; text-style: bold; }
-    #nothing { height: auto; padding: 1 2; }
+    .tiny #tabs { display: none; }
     #line { display: none; height: 1; border: none; padding: 0; layer: above; dock: bottom; offset-y: -1; }
     """
+    VERTICAL_BREAKPOINTS = [(0, "tiny"), (12, "framed")]
     BINDINGS: ClassVar[list[BindingType]] = [*BINDINGS]
 
     def __init__(
@@ -91,22 +84,10 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         player: Player | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        super().__init__()
-        self.picture = Picture()
-        self.lost = ""  #: why updates have stopped
-        self.player = player
-        self.seat = seat or Preferences()
-        self.clock = clock
+        super().__init__(listen, client, seat or Preferences(), player, clock)
         self.action_flow = ActionFlow(self, self.seat.who, self.seat.why_not)
         self.commands = Commands(self, self.action_flow)
-        self.client = client
-        self._updated_s, self._summary = 0.0, ""
-        self._listen, self._key_priority = listen, KeyPriority()
-        self._feed = self._new_feed()
-        # Kept as attributes, not queried: they are still updated during shutdown.
-        self._top = Static("", id="top", markup=False)
-        self._foot = Static("", id="foot", markup=False)
-        self._empty_notice = Static("", id="nothing", markup=False)
+        self._tabs, self._footer = Tabs(self.action_view), Footer(id="foot")
         self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
         self._trail = Trail((HOME, ""))
         self._message = self.seat.saved_layouts.problem
@@ -115,8 +96,6 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             self.register_theme(theme)
         self.theme = self.seat.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
         self.views: Mapping[str, View] = Views()
-        self._opened = [self.views[HOME]]  #: the views that are mounted, and get updates
-        self._switcher = CoveredSwitcher(*self._opened, initial=HOME)
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
         """Return the CSS variables that our widgets need before one of our themes is active."""
@@ -133,24 +112,24 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         return CoveredScreen(id="_default")
 
     def compose(self) -> ComposeResult:
-        yield self._top
-        yield self._empty_notice
-        yield self._switcher
-        yield self._line
-        yield self._foot
+        yield from (self._header, self._tabs, self._stage, self._line, self._footer)
 
-    def on_mount(self) -> None:
+    async def on_mount(self) -> None:
         loop = asyncio.get_running_loop()
         # Exit cleanly to restore the terminal. Not in a browser: it has none, and its driver would not end.
         for number in () if self.is_web else (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self.exit, return_code=128 + number))
         self.set_keymap(dict(self.seat.keys))
-        self.draw_ascii(self.seat.ascii)
+        View.ascii = self.seat.ascii
+        await self._mount_current()
         self.call_after_refresh(in_thread, self, self.seat.problems, self._say_problems, self._show_error)
         self._feed.start()
         self.set_interval(1.0, self.show_age)
-        self.current_view.take_focus()
         self.show_age()
+
+    def on_resize(self) -> None:
+        self.call_later(self._show_tabs)
+        self.call_later(self.show_age)
 
     async def on_event(self, event: events.Event) -> None:
         """Handle an event. Input waits for a view that is being opened, since it is meant for that one."""
@@ -160,149 +139,39 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if not (isinstance(event, events.Key) and await handle_key_now(self, event)):
             await super().on_event(event)
 
-    def post_display_hook(self) -> None:
-        self._key_priority.painted()
-
-    def on_unmount(self) -> None:
-        self._feed.end()
-        if self.player:
-            self.player.end()
-
-    # Updates
-
-    @property
-    def replaying(self) -> str:
-        """Return the name of the recording being replayed, or "" if the view is live."""
-        return self.player.name if self.player else ""
-
-    def replay(self, what: str) -> None:
-        """Replay a recording: a file, or the stored data of an incident."""
-        if not what:
-            raise UsageError("usage: :replay FILE or :replay INCIDENT")
-        self.say(f"opening {what} ...")
-        in_thread(self, lambda: self.seat.play(what), self._follow, self._show_error)
-
-    def live(self) -> None:
-        """Return to the live fleet."""
-        if self.player:
-            self._follow(None)
-
-    def seek(self, to: str) -> None:
-        """Jump to another time in the replay. Raises `UsageError`."""
-        if not self.player:
-            raise UsageError("no replay is open: :replay FILE or :replay INCIDENT")
-        self.player.seek(to)
-
     def _follow(self, player: Player | None) -> None:
-        """Take all further updates from this player, or (None) from the controller."""
-        self._feed.end()
-        if self.player:
-            self.player.end()
-        self.player, self.picture, self.lost = player, Picture(), ""
-        self._feed = self._new_feed()
-        self._feed.start()
+        super()._follow(player)
         self.action_flow.disarm()
         self.go(HOME)
 
-    def _new_feed(self) -> Feed:
-        """Create the feed. A player's updates are responses to keys, so typing does not delay them."""
-        return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._key_priority)
-
-    def on_told(self, update: Told) -> None:
-        # During shutdown the views have lost their styles, and can no longer paint.
-        if update.feed is not self._feed or not self.is_running:
-            return
-        change = Change.by(update.line, self.picture, was_stale=bool(self.lost))
-        self.picture, self.lost, self._updated_s = change.now, "", self.clock()
-        now, before = ((p.rollout, p.health and p.health.lag_s) for p in (change.now, change.before))
-        if change.touches(*SUMMARY_FIELDS) or now != before or update.line.incidents is not None:
-            self._summary = fleet_summary(self.picture)
-        for view in self._opened:
-            view.apply_change(change)
-        self.show_age()
-
-    def on_lost(self, lost: Lost) -> None:
-        if lost.feed is not self._feed or not self.is_running:
-            return
-        self.lost = lost.why
-        for view in self._opened:
-            view.lost()
-        self.show_age()
-
-    def ask(
-        self,
-        call: "Callable[[Client], T]",
-        then: Callable[[T], None],
-        on_error: Callable[[GridctlError], None] | None = None,
-    ) -> None:
-        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: show it)."""
-        on_error = on_error or self._show_error
-        if self.replaying:
-            error = Refused("read-only", "controller queries are not available in a replay")
-            self.call_later(on_error, error)
-            return
-
-        def call_controller() -> T:
-            with self.client() as client:
-                return call(client)
-
-        in_thread(self, call_controller, then, on_error)
-
-    @property
-    def age_s(self) -> float:
-        """Return the seconds since the last update."""
-        return self.clock() - self._updated_s
+    # Header, tabs and footer
 
     def show_age(self) -> None:
-        """Update the header: the fleet's name, the age of the data and a summary."""
-        top, health = self._top, self.picture.health
-        old = bool(self.lost) or self.age_s > STALE_S
-        if old and health and not (self.lost or self.player):
-            self.on_lost(Lost(self._feed, "no updates from the controller"))
-        top.set_class(old and health is not None, "old")
-        top.set_class(bool(self.player), "replay")
-        if health is None:
-            text = f"no controller yet: {short(self.lost, _WHY_CELLS) or 'connecting'}"
-        elif self.player:
-            text = f"{self.player.status_text}  {self._summary}  {short(self.replaying, _WHY_CELLS)}"
-        else:
-            age = f"{self.age_s:.0f} s"
-            freshness = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
-            seat = seat_text(self.seat.context, self.picture)
-            text = f"{short(health.fleet, _NAME_CELLS)}  {seat}{self._mode}  {freshness}  {self._summary}"
-            if health.why_read_only:
-                text += f"  controller: {health.why_read_only}"
-        top.update(visible(f" {text}"), layout=False)
+        """Update the header and the footer."""
+        self._show_header(self.action_flow.arming.left_s)
         self.show_footer()
 
-    @property
-    def _mode(self) -> str:
-        left_s = self.action_flow.arming.left_s
-        return f"ARMED {left_s // 60:.0f}:{left_s % 60:02.0f}" if left_s else "read-only"
+    def _show_tabs(self) -> None:
+        """Mark the visible view's tab, or that of the view from which its subject was opened."""
+        names = (name for name, _ in reversed(self._trail.crumbs) if not PLACES[name].about)
+        self._tabs.show(next(names, ""), self.seat.keys)
 
     def show_footer(self) -> None:
-        """Update the footer: message, breadcrumbs, key hints and the equivalent command."""
+        """Update the footer and the view's frame."""
         view = self.current_view
-        if view not in self._opened:
+        if view not in self._stage.views or not self.is_running:
             return
-        if nothing := view.empty_text():
-            answered = self.picture.health is not None
-            self._empty_notice.update(nothing if answered else "No data yet: no controller has responded.")
-        self._empty_notice.display = bool(nothing)
+        notice = view.empty_text()
+        if notice and self.picture.health is None:
+            notice = "No data yet: no controller has responded."
+        self._stage.describe(view, self._trail.at[1], notice)
         crumbs = " > ".join(
-            name if name == "help" else short(about, _NAME_CELLS) or name
+            name if name == "help" else short(about, _CRUMB_CELLS) or name
             for name, about in self._trail.crumbs
         )
-        keys = bindings(
-            kind for node in (self, *view.walk_children(with_self=True)) for kind in type(node).mro()
-        )
-        bound = {name: binding.key for name, binding in keys.items()} | dict(self.seat.keys)
-        key_hints = "" if self._message else hints(bound, REPLAY_HINTS if self.player else view.hints)
-        text = footer_text(
-            self._message, [crumbs, *view.notes(), view.cli_command(), key_hints], max(1, self.size.width - 1)
-        )
-        if text != self._foot.content:
-            self._foot.update(text, layout=text.count("\n") != str(self._foot.content).count("\n"))
+        first = REPLAY_HINTS if self.player else {"replay.pause": "resume"} if self.paused else {}
+        (help_key, _), *keys = hints({**self._stage.keys, **self.seat.keys}, first, view.hints)
+        self._footer.show(Status(self._message, crumbs, view.notes(), view.cli_command(), keys, help_key))
 
     def say(self, text: str) -> None:
         """Show a message in the footer until another view is opened."""
@@ -312,9 +181,6 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def _say_problems(self, problems: list[str]) -> None:
         if problems:
             self.say(f"{plural(len(problems), 'problem')} in the configuration (see :policy): {problems[0]}")
-
-    def _show_error(self, error: GridctlError) -> None:
-        self.say(str(error))
 
     # Navigation
 
@@ -330,28 +196,28 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def _open(self) -> None:
         self._message = ""
-        if self.current_view in self._opened:
+        if self.current_view in self._stage.views:
             self._show_current()
         else:
             self.call_next(self._mount_current)
 
     async def _mount_current(self) -> None:
-        while (view := self.current_view) not in self._opened:
-            view.display = False
-            await self._switcher.mount(view)
-            self._opened.append(view)
+        while (view := self.current_view) not in self._stage.views:
+            await self._stage.add(view)
             view.draw_ascii(View.ascii)
             if view is self.current_view:
                 self._show_current()
-            view.apply_change(Change(Picture(), self.picture, None, True, set(self.picture.nodes)))
+            if self.picture.health:
+                view.apply_change(Change.between(Picture(), self.picture))
             if self.lost:
                 view.lost()
             self.show_footer()
 
     def _show_current(self) -> None:
-        name, about = self._trail.at
-        self._switcher.current = name
-        self.current_view.open(about)
+        self._stage.switch_to(self.current_view)
+        self._show_tabs()
+        self.current_view.open(self._trail.at[1])
+        self.resume()
         if not self._line.display:
             self.current_view.take_focus()
         self.show_footer()
@@ -398,19 +264,13 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             return False
         if edits_text(self.focused) or self.current_view.keeps_keys:
             return action == "return"
-        binding = YIELDING.get(f"{action}({parameters[0]!r})" if parameters else action)
-        if binding is None or self.focused is None or (self.player and str(binding.id).startswith("replay.")):
+        if self.player and action in ("pause", "pace", "event"):
             return True
-        key = self.seat.keys.get(str(binding.id), binding.key)
-        return not any(
-            key in keys.key_to_bindings for node, keys in self.screen._binding_chain if node is not self
-        )
+        return not taken_by_view(self.screen, action, parameters, self.seat.keys)
 
     def action_type(self, begin: str) -> None:
         """Open the prompt: `:` for a command, `/` for a filter."""
         line = self._line
-        if begin == "/" and self._report_unavailable("type('/')"):
-            return
         line.value = begin
         line.cursor_position = 1
         line.display = True
@@ -429,6 +289,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def command(self, text: str) -> None:
         """Run a command typed after `:`."""
+        self.resume()  # nobody may act on a paused picture
         try:
             self.commands.run(text)
         except UsageError as error:
@@ -453,6 +314,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def action_acts(self) -> None:
         """Show the action menu for the marked rows or the row under the cursor."""
+        self.resume()
         self.action_flow.menu()
 
     def action_arm(self) -> None:
@@ -472,67 +334,32 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         """Copy the command that prints what is shown."""
         self.say(copy(self, self.current_view.cli_command()))
 
-    # Replay
-
-    def action_pause(self) -> None:
-        """Pause or resume the replay."""
-        if not self._report_unavailable("pause") and self.player:
-            self.player.pause()
-            self.show_age()
-
-    def action_pace(self, by: int) -> None:
-        """Change the replay's speed."""
-        if not self._report_unavailable("pace") and self.player:
-            self.player.faster(by)
-            self.show_age()
-
-    def action_event(self, by: int) -> None:
-        """Jump to the next or previous finding or decision."""
-        if not self._report_unavailable("event") and self.player:
-            self.player.event(by)
+    # Appearance
 
     def why_not(self, action: str) -> str:
         """Return why a key's action does nothing in the visible view, or "" if it applies."""
-        if action in ("pause", "pace", "event") and not self.player:
-            return "no replay is open: :replay FILE or :replay INCIDENT"
-        where, what = ONLY_IN.get(action, ("name", ""))
-        return "" if hasattr(self.current_view, where) else what
+        name, _, argument = action.partition("(")
+        if name == "local":
+            local = LOCAL[argument.strip("')")]
+            return "" if hasattr(self.current_view, local.needs) else local.why_not
+        return NO_REPLAY if name in ("pace", "event") and not self.player else ""
 
-    def _report_unavailable(self, action: str) -> bool:
-        if why := self.why_not(action):
+    def action_local(self, name: str) -> None:
+        """Apply one of `LOCAL` to the visible view, or say why it does not apply."""
+        if why := self.why_not(f"local('{name}')"):
             self.say(why)
-        return bool(why)
-
-    def action_sort(self, by: int) -> None:
-        """Sort by the next or previous column."""
-        if not self._report_unavailable("sort") and hasattr(self.current_view, "sort_on"):
-            self.current_view.sort_on(by)
-
-    def action_faults(self) -> None:
-        """Toggle showing only unhealthy nodes."""
-        if not self._report_unavailable("faults") and hasattr(self.current_view, "toggle_faults"):
-            self.current_view.toggle_faults()
-
-    def action_wide(self) -> None:
-        """Toggle between all columns and the usual ones."""
-        if not self._report_unavailable("wide") and hasattr(self.current_view, "table"):
-            self.current_view.table.wide = not self.current_view.table.wide
-
-    def action_freeze(self) -> None:
-        """Freeze or unfreeze the order of the rows."""
-        if not self._report_unavailable("freeze") and hasattr(self.current_view, "table"):
-            self.current_view.table.frozen = not self.current_view.table.frozen
+        else:
+            LOCAL[name].run(self.current_view)
             self.show_footer()
 
-    def action_mode(self) -> None:
-        """Switch to the fleet view's next colour mode."""
-        if not self._report_unavailable("mode"):
-            self.colour_by()
+    def action_mouse(self) -> None:
+        """Switch the mouse on or off."""
+        self.say(toggle_mouse(self))
 
     def draw_ascii(self, only: bool) -> None:
         """Switch between ASCII only and drawing with blocks and dots."""
         View.ascii = only
-        for view in self._opened:
+        for view in self._stage.views:
             view.draw_ascii(only)
         for widget in self.query("*"):
             widget.refresh()  # everything painted so far is outdated
@@ -543,6 +370,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.theme = name
 
     def colour_by(self, mode: str = "") -> None:
+        """Set the colour mode of the visible map, or else open the fleet's."""
         if not hasattr(self.current_view, "colour_by"):
             self.go("fleet")
         if hasattr(self.current_view, "colour_by"):

@@ -1,9 +1,12 @@
-"""The console's global key bindings, and the views to which some of them are limited."""
+"""The console's global key bindings, and the footer's hints."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from textual.binding import Binding
+from textual.screen import Screen
 
+from gridctl.tui.settings.keys import YIELDING, key_word
 from gridctl.tui.views.registry import PLACES
 
 _KEYS = (
@@ -17,22 +20,23 @@ _KEYS = (
     Binding("right_square_bracket", "forward", "forward", id="console.forward"),
     Binding("minus", "last", "toggle last view", id="console.toggle"),
     Binding("colon", "type(':')", "command", id="console.command"),
-    Binding("slash", "type('/')", "filter", id="console.filter"),
-    Binding("e", "faults", "only unhealthy nodes", id="console.faults"),
-    Binding("w", "wide", "all columns", id="console.wide"),
-    Binding("F", "freeze", "freeze", id="console.freeze"),
+    Binding("slash", "local('filter')", "filter", id="console.filter"),
+    Binding("e", "local('faults')", "only unhealthy nodes", id="console.faults"),
+    Binding("w", "local('wide')", "all columns", id="console.wide"),
+    Binding("F", "local('freeze')", "freeze the order of rows", id="console.freeze"),
     Binding("a", "acts", "actions", id="console.acts"),
     Binding("A", "arm", "arm or disarm", id="console.arm"),
-    Binding("m", "mode", "colours", id="console.mode"),
-    Binding("s", "sort(1)", "sort by the next column", id="console.sort"),
-    Binding("S", "sort(-1)", "sort by the previous column", id="console.sort_before"),
+    Binding("m", "local('mode')", "colours", id="console.mode"),
+    Binding("s", "local('sort')", "sort by the next column", id="console.sort"),
+    Binding("S", "local('sort_before')", "sort by the previous column", id="console.sort_before"),
     Binding("y", "copy", "copy the selection", id="console.copy"),
     Binding("Y", "copy_command", "copy the command that prints this", id="console.copy_command"),
-    Binding("p", "pause", "pause or resume (replay)", id="replay.pause"),
+    Binding("p", "pause", "pause or resume", id="replay.pause"),
     Binding("greater_than_sign", "pace(1)", "faster (replay)", id="replay.faster"),
     Binding("less_than_sign", "pace(-1)", "slower (replay)", id="replay.slower"),
     Binding("n", "event(1)", "next event (replay)", id="replay.next"),
     Binding("N", "event(-1)", "previous event (replay)", id="replay.before"),
+    Binding("M", "mouse", "mouse on or off", id="console.mouse"),
     Binding("ctrl+l", "repaint", "redraw the screen", id="console.repaint"),
     Binding("q,ctrl+c", "quit", "quit", id="console.quit"),
 )
@@ -40,26 +44,32 @@ _KEYS = (
 BINDINGS: tuple[Binding, ...] = tuple(replace(binding, priority=True) for binding in _KEYS)
 #: The actions of these keys, which are disabled while a dialog is open.
 ACTIONS = frozenset(binding.action.partition("(")[0] for binding in BINDINGS) - {"repaint"}
-#: Global keys that apply only in some views, by action. A view that binds the same key gets it.
-YIELDING = {
-    binding.action: binding
-    for binding in BINDINGS
-    if binding.key in ("e", "w", "F", "m", "s", "S", "slash") or str(binding.id).startswith("replay.")
-}
+_YIELDING = {binding.action: binding for binding in BINDINGS if binding.id in YIELDING}
+_GLOBAL_KEYS = {str(binding.id): binding.key for binding in BINDINGS}
 #: Key hints during a replay, like `View.hints`.
 REPLAY_HINTS = {
-    "view.help": "help",
     "replay.pause": "pause",
     "replay.faster": "faster",
     "replay.next": "next event",
     "replay.before": "prev event",
 }
-#: Actions limited to some views: the attribute that those have, and the message shown elsewhere.
-ONLY_IN: dict[str, tuple[str, str]] = {
-    "type('/')": ("filter", "only lists can be filtered"),
-    "sort": ("sort_on", "only lists can be sorted"),
-    "wide": ("table", "only lists have columns"),
-    "freeze": ("table", "only lists have a row order to freeze"),
-    "faults": ("toggle_faults", "only the nodes view can hide healthy rows"),
-    "mode": ("colour_by", "only the fleet view has colour modes"),
-}
+
+
+def hints(keys: Mapping[str, str], *wanted: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return key and word of the help, then of those `wanted`. `keys` adds to the global ones."""
+    words = {"view.help": "help"}
+    for group in wanted:
+        words |= {name: word for name, word in group.items() if name not in words}
+    keys = {**_GLOBAL_KEYS, **keys}
+    return [(key_word(keys[name]), word) for name, word in words.items() if name in keys]
+
+
+def taken_by_view(
+    screen: Screen[object], action: str, parameters: tuple[object, ...], custom: Mapping[str, str]
+) -> bool:
+    """Return whether a global action yields its key to the focused widget or its view."""
+    binding = _YIELDING.get(f"{action}({parameters[0]!r})" if parameters else action)
+    if binding is None:
+        return False
+    key = custom.get(str(binding.id), binding.key)
+    return any(key in keys.key_to_bindings for node, keys in screen._binding_chain if node is not screen.app)

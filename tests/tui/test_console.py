@@ -66,7 +66,7 @@ def test_filters_use_the_cli_syntax_and_an_invalid_one_changes_nothing() -> None
             await pilot.press("enter")
 
         await pilot.press("slash")
-        assert "only lists (views 2 to 8) can be filtered" in world.text("foot")
+        assert "only lists can be filtered" in world.text("foot")
         await pilot.press("2")
         await types("/risk>60 & rack~=r1")
         assert "1 of 3" in world.text("foot")

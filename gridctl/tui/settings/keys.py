@@ -13,7 +13,7 @@ from typing import Any
 
 from textual.binding import Binding
 from textual.dom import DOMNode
-from textual.keys import Keys, _character_to_key, key_to_character
+from textual.keys import Keys, _character_to_key, format_key, key_to_character
 
 from gridagent.toml_file import did_you_mean
 from gridctl import toml_file
@@ -22,12 +22,24 @@ from gridctl.errors import ConfigError
 #: Keys that may never reach the console: tmux (ctrl+b), screen (ctrl+a), suspend (ctrl+z), flow control
 #: (ctrl+s, ctrl+q), Enter (ctrl+j), and one that terminals discard (ctrl+o).
 RESERVED = frozenset(f"ctrl+{letter}" for letter in "basqjoz")
+#: Global bindings that apply only in some views. A view whose own binding has the same key gets it.
+YIELDING = frozenset(
+    [f"console.{name}" for name in ("filter", "faults", "wide", "freeze", "mode", "sort", "sort_before")]
+    + [f"replay.{name}" for name in ("pause", "faster", "slower", "next", "before")]
+)
+
+
+def key_word(keys: str) -> str:
+    """Return the display name of the first of a binding's keys, in ASCII."""
+    key = keys.partition(",")[0]
+    shown = format_key(key)
+    return shown if shown.isascii() else key.capitalize()
 
 
 def bindings(kinds: Iterable[type[DOMNode]]) -> dict[str, Binding]:
-    """Return every binding of these classes that has an id."""
+    """Return every binding of these classes and their bases that has an id."""
     found: dict[str, Binding] = {}
-    for kind in kinds:
+    for kind in dict.fromkeys(base for one in kinds for base in one.__mro__):
         for binding in kind.__dict__.get("BINDINGS", ()):
             if isinstance(binding, Binding) and binding.id:
                 found[binding.id] = binding
@@ -72,14 +84,15 @@ def _flattened(table: dict[str, Any], path: tuple[str, ...]) -> Iterator[tuple[t
 
 def _refuse_clash(file: Path, known: Mapping[str, Binding], configured: Mapping[str, str]) -> None:
     """Raise `ConfigError` if two bindings of one group, or a global one and any other, share a key."""
-    owners: dict[tuple[str, str], str] = {}
+    owners: dict[str, list[str]] = {}
     for name, binding in known.items():
-        group = _group(name)
         for key in _split(configured.get(name, binding.key)):
-            for other in (group, *({_group(binding_id) for binding_id in known} if group == "" else {""})):
-                if (owner := owners.get((other, key))) is not None:
+            for owner in owners.setdefault(key, []):
+                groups = {_group(owner), _group(name)}
+                by_default = all(key in _split(known[one].key) for one in (owner, name))  # see `YIELDING`
+                if (len(groups) == 1 or "" in groups) and not by_default:
                     raise ConfigError(f"{file}: {key} is bound to both {owner} and {name}")
-            owners[group, key] = name
+            owners[key].append(name)
 
 
 def _is_key(key: str) -> bool:

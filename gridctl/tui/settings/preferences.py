@@ -69,5 +69,6 @@ class Preferences:
     problems: Callable[[], list[str]] = list  #: checks the home's files: errors first, then warnings
     play: Callable[[str], Player] = _no_replay  #: a file, or an incident by its id; raises `GridctlError`
     ascii: bool = False  #: ASCII only, no blocks or dots
+    simulated: bool = False  #: the fleet is made up, and the header says so
     home: Home | None = None  #: for the calls of `control.hosted`
     context: str = ""  #: its name, if the controller is on another machine

@@ -47,6 +47,11 @@ class Change:
         nodes = None if whole else rows.union(map(attrgetter("name"), line.figures))
         return cls(before, before.updated(line), nodes, whole, rows)
 
+    @classmethod
+    def between(cls, before: Picture, now: Picture) -> "Change":
+        """Return a change in which anything may differ."""
+        return cls(before, now, None, whole=True, rows={*before.nodes, *now.nodes})
+
     def touches(self, *fields: str) -> bool:
         """Return whether a node came, went, or changed in one of `fields`, which are not `Figures`."""
         values, was, now = attrgetter(*fields), self.before.nodes, self.now.nodes
@@ -70,6 +75,8 @@ class Host(Protocol):
     def age_s(self) -> float: ...
     @property
     def replaying(self) -> str: ...
+    @property
+    def paused(self) -> bool: ...
     def go(self, name: str, about: str = "") -> None: ...
     def command(self, text: str) -> None: ...
     def replay(self, what: str) -> None: ...
@@ -96,6 +103,7 @@ class View(Vertical):
     name = ""
     #: The keys that a new user needs in this view: binding id -> one-word label.
     hints: ClassVar[Mapping[str, str]] = {"view.help": "help"}
+    framed = True  #: the console draws a frame around it, unless it contains a `Panel`
     ascii = False  #: ASCII only, no blocks or dots; set by the app
 
     @property

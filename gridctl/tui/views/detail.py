@@ -1,5 +1,6 @@
 """The base class of views that show a page of text, about one subject or none."""
 
+import re
 from collections.abc import Iterable, Sequence
 from textwrap import wrap
 from typing import ClassVar
@@ -15,12 +16,14 @@ from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.related import related
 
 _HANGING_INDENT = 4
+#: The name of a fact, as `widgets.text.table` writes it.
+_LABEL = re.compile(r"[a-z][a-z ]{0,11}: ")
 
 
 class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
     """The scrolling area of a page view."""
 
-    DEFAULT_CSS = "Page { scrollbar-size-vertical: 1; }"
+    DEFAULT_CSS = "Page { scrollbar-size-vertical: 1; padding-left: 1; }"
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("j,down", "scroll_down", "Down", show=False, id="page.down"),
@@ -78,8 +81,8 @@ class PageView(View):
 
     @property
     def line_width(self) -> int:
-        """Return the width of a line in cells, excluding the scrollbar."""
-        return max(1, self.app.size.width - 2)  # the view's own width is 0 until it has been shown
+        """Return the width of a line in cells, excluding frame, padding and scrollbar."""
+        return max(1, self.app.size.width - 4)  # the view's own width is 0 until it has been shown
 
     def open(self, about: str) -> None:
         if about != self.about:
@@ -161,4 +164,7 @@ def _folded(line: str | Content, line_width: int) -> str | Content:
 def _content(line: str | Content) -> Content:
     if isinstance(line, Content):
         return line
-    return Content.styled(line, "bold") if isinstance(line, Heading) else Content(line)
+    if isinstance(line, Heading):
+        return Content.styled(line, "bold $accent")
+    label = _LABEL.match(line)
+    return Content(line).stylize("$dim", 0, label.end()) if label else Content(line)

@@ -1,13 +1,16 @@
 """The help view: what each key does in the previous view, or why not, built from the active bindings."""
 
 from collections.abc import Iterable
+from itertools import zip_longest
 
 from textual.binding import ActiveBinding
+from textual.content import Content
 
+from gridctl.tui.settings.keys import key_word
 from gridctl.tui.views.base import View
 from gridctl.tui.views.detail import Heading, PageView
-from gridctl.tui.widgets.status_bar import key_word
-from gridctl.tui.widgets.text import hanging
+from gridctl.tui.views.registry import PLACES
+from gridctl.tui.widgets.text import fitted, hanging
 from gridctl.visible import visible
 
 _LEGEND = """\
@@ -16,14 +19,16 @@ A row that ends with ~ is stale: it may be out of date.
 Filters: regex, !regex, ~fuzzy (letters in order), or risk>60 & rack~=r1, like --where on the command line.
 The console starts read-only. Every action asks for confirmation and shows its command.
 """
-_KEY_WIDTH = 16
+#: Entries stand side by side in columns of at least this width.
+_COLUMN_CELLS = 62
+_GAP_CELLS = 2
 
 
 class HelpView(PageView):
     """Help for the view whose name it was opened with."""
 
     name = "help"
-    hints = {"page.down": "down", "console.back": "back"}
+    hints = {"page.down": "down", "page.next_section": "next section", "console.back": "back"}
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,18 +48,21 @@ class HelpView(PageView):
         lines: dict[tuple[str, str], list[str]] = {}
         for active in found:
             action = active.binding.action.removeprefix("app.")
-            why = self.console.why_not(action) or self.console.why_not(action.partition("(")[0])
+            why = self.console.why_not(action)
+            if action.startswith("view(") and action != "view('help')":
+                continue  # listed with the views
             if active.binding.id or action == "command_palette":  # the others are Textual's
                 key = key_word(active.binding.key)
-                lines.setdefault((active.binding.description, why), []).append(key)
+                lines.setdefault((_lower_first(active.binding.description), why), []).append(key)
         return [(" ".join(keys), text, why) for (text, why), keys in lines.items()]
 
-    def lines(self) -> list[str]:
-        lines: list[str] = []
+    def lines(self) -> list[str | Content]:
+        lines: list[str | Content] = []
         if self._actions:
             lines += [Heading("Actions for the selection"), *self._table(self._actions), ""]
         lines += [Heading(f"Keys in {self.about or 'this view'}")]
         lines += self._table([key for key in self._keys if not key[2]])
+        lines += ["", Heading("Views"), *self._table(self._views())]
         lines += ["", Heading("Keys that do nothing here")]
         lines += self._table([key for key in self._keys if key[2]])
         return [
@@ -63,9 +71,32 @@ class HelpView(PageView):
             *(line for text in _LEGEND.splitlines() for line in hanging("", text, self.line_width)),
         ]
 
-    def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
-        lines = []
-        for keys, text, why in found:
+    def _views(self) -> list[tuple[str, str, str]]:
+        found = []
+        for name, place in sorted(
+            PLACES.items(), key=lambda item: (not item[1].key, item[1].key, item[1].about)
+        ):
+            key = key_word(self.console.seat.keys.get(f"view.{name}", place.key)) if place.key else " "
+            found.append((f"{key} :{name}{' NAME' * place.about}", place.text, ""))
+        return found
+
+    def _table(self, found: list[tuple[str, str, str]]) -> list[Content]:
+        """Lay the entries out in as many columns as fit."""
+        count = max(1, self.line_width // _COLUMN_CELLS)
+        width, per_column = self.line_width // count, -(-len(found) // count)
+        key_width = max((len(keys) for keys, _, _ in found), default=0) + _GAP_CELLS
+        columns: list[list[Content]] = [[] for _ in range(count)]
+        for at, (keys, text, why) in enumerate(found):
             words = f"{text} (unavailable: {why})" if why else text
-            lines += hanging(f" {keys:<{_KEY_WIDTH}} ", visible(words), self.line_width)
-        return lines
+            for line in hanging(f" {keys:<{key_width}}", visible(words), max(1, width - _GAP_CELLS)):
+                cell = Content(fitted(line, width))
+                columns[at // per_column].append(
+                    cell.stylize("$dim") if why else cell.stylize("bold", 0, key_width)
+                )
+        return [
+            Content.assemble(*row).rstrip() for row in zip_longest(*columns, fillvalue=Content(" " * width))
+        ]
+
+
+def _lower_first(text: str) -> str:
+    return text if text[:2].isupper() else text[:1].lower() + text[1:]

@@ -68,14 +68,14 @@ def _clock(t_unix_s: float) -> str:
 
 
 COLUMNS: tuple[Column[Line], ...] = (
-    Column("seq", "SEQ", lambda r: r.seq or None, column_width=7, right=True, pinned=True),
+    Column("seq", "SEQ", lambda r: r.seq or None, column_width=6, right=True, pinned=True),
     Column("t_unix_s", "TIME", lambda r: r.t_unix_s, _clock, column_width=15),
     Column("kind", "KIND", lambda r: r.kind, lambda t: t or "-", column_width=9),
     Column("node", "NODE", lambda r: r.node, lambda t: t or "-", column_width=10),
-    Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", column_width=10),
     Column(
-        "text", "TEXT", lambda r: r.text, column_width=20, share=1, tone=lambda r: "" if r.seq else "blind"
+        "text", "TEXT", lambda r: r.text, column_width=28, share=1, tone=lambda r: "" if r.seq else "blind"
     ),
+    Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", column_width=10),
 )
 
 
@@ -92,12 +92,14 @@ class LogView(ListView):
 
     name, command, shown = "log", "gridctl audit show", COLUMNS
     none = "No journal records received yet."
+    hints = {"replay.pause": "pause", **ListView.hints}
     key = staticmethod(lambda line: str(line.at))
 
     def __init__(self) -> None:
         super().__init__()
         self._lines: deque[Line] = deque(maxlen=LINES_MAX)
         self._seq = self._at = 0
+        self._painted: list[Line] = []  #: what stays on screen during a pause
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -106,7 +108,7 @@ class LogView(ListView):
         return Subject("incident", row.incident) if row is not None and row.incident else None
 
     def apply_change(self, change: Change) -> None:
-        """Repaint after a reconnect; the fleet state has nothing else for this view."""
+        """Repaint after a reconnect or a pause; the fleet state has nothing else for this view."""
         if change.whole and self.is_current:
             self._paint()
 
@@ -115,6 +117,10 @@ class LogView(ListView):
             self._thread = threading.Thread(target=self._follow, name="log", daemon=True)
             self._thread.start()
         self._paint()
+
+    def notes(self) -> list[str]:
+        waiting = self._at - (self._painted[-1].at + 1 if self._painted else 0)
+        return [f"paused, {waiting} new"] * self.console.paused + super().notes()
 
     def opened(self, row: Line) -> None:
         if row.incident:
@@ -133,6 +139,7 @@ class LogView(ListView):
             self._append(line_of(record, self._at))
         if self.is_current:
             self._paint()
+            self.console.show_footer()
 
     def _gap(self, text: str) -> None:
         if self._lines and not self._lines[-1].seq:
@@ -144,6 +151,9 @@ class LogView(ListView):
         self._at += 1
 
     def _paint(self) -> None:
+        if self.console.paused:
+            return
+        self._painted = list(self._lines)
         order = self.table.order
         at_end = not order or self.table.cursor == order[-1]
         self.table.show(self._rows(self.picture))
@@ -173,4 +183,4 @@ class LogView(ListView):
             self._stopped.wait(RECONNECT_S)
 
     def _rows(self, picture: Picture) -> list[Any]:
-        return [] if self.console.replaying else list(self._lines)
+        return [] if self.console.replaying else self._painted

@@ -109,8 +109,9 @@ def _word(value: Any) -> str:
 
 
 COLUMNS: tuple[Column[Row], ...] = (
-    Column("rule", "RULE", lambda r: r.rule, column_width=24, pinned=True),
-    Column("kind", "KIND", lambda r: r.kind, column_width=16),
+    Column("rule", "RULE", lambda r: r.rule, column_width=30, pinned=True),
+    Column("meaning", "VALUE OR MEANING", lambda r: r.meaning, column_width=30, share=1,
+           tone=lambda r: "accent" if r.table == SITE else ""),
     Column("severity", "SEVERITY", lambda r: r.severity, lambda t: t or "-", column_width=8,
            tone=lambda r: _TONES.get(r.severity, "")),
     Column("action", "ACTION", lambda r: r.action, lambda t: t or "-", column_width=14),
@@ -118,7 +119,7 @@ COLUMNS: tuple[Column[Row], ...] = (
     Column("when", "WHEN", lambda r: r.when, lambda t: t or "-", column_width=9, wide=True),
     Column("table", "BY", lambda r: r.table, lambda t: t or "-", column_width=12,
            tone=lambda r: "accent" if r.table == SITE else ""),
-    Column("meaning", "MEANING", lambda r: r.meaning, column_width=20, share=1),
+    Column("kind", "KIND", lambda r: r.kind, column_width=16),
 )  # fmt: skip
 
 

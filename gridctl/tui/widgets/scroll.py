@@ -15,7 +15,6 @@ from textual.geometry import Region, Size
 from textual.screen import Screen
 from textual.strip import Strip
 from textual.widget import Widget
-from textual.widgets import ContentSwitcher
 
 #: Beyond this share of changed lines one whole repaint costs less than many small ones.
 WHOLE_REPAINT_SHARE = 0.3
@@ -181,11 +180,5 @@ def exactly(segments: list[Segment], cells: int, line_width: int, blank: Style) 
 
 class CoveredScreen(Screen[None]):
     """A screen that its children cover completely."""
-
-    BLANK = True
-
-
-class CoveredSwitcher(ContentSwitcher):
-    """A switcher that its children cover."""
 
     BLANK = True

@@ -12,8 +12,8 @@ from gridctl.model.live import Picture
 from gridctl.model.policy import Policy
 from gridctl.model.rows import node_row
 from gridctl.runbook.swap.preflight import _mismatch_blockers, uncompared
+from gridctl.tui.frame.header import fleet_summary
 from gridctl.tui.views.fleet_colours import MODES, colours
-from gridctl.tui.widgets.status_bar import fleet_summary
 
 LOW = DiskStatus(free_bytes=1, total_bytes=99, reserve_bytes=0, state="low", warning="low", since_unix_s=5.0)
 
@@ -56,7 +56,7 @@ def test_the_console_shows_it_in_the_header_the_list_and_the_heat_map(gpus: int)
         now_unix_s=9.0,
     )
     picture = Picture(nodes={"n1": row})
-    assert fleet_summary(picture).startswith("1 node: 1 UNMONITORED ")
+    assert [item.text for item in fleet_summary(picture)][:2] == ["1 node:", "1 UNMONITORED"]
     assert row.why == "unmonitored: no source works"
     for mode in MODES.keys() - {"job", "step time"}:
         assert {letter for _, letter in colours(picture, mode)("n1")} == {"?"}, mode

@@ -1,0 +1,161 @@
+"""The header: which fleet, what is wrong in it, how old that knowledge is, and whether keys can act."""
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
+
+from textual.content import Content
+
+from gridagent.plural import plural
+from gridctl.contexts import LOCAL
+from gridctl.model.live import LETTERS, Picture, without_members
+from gridctl.model.team import OPERATOR
+from gridctl.tui.frame.bar import Bar, spread
+from gridctl.tui.settings.preferences import Preferences
+from gridctl.tui.views.base import Change
+from gridctl.tui.widgets.text import short
+from gridctl.visible import visible
+
+#: Width limits, so that one long name does not crowd out the rest.
+_NAME_CELLS, _WHY_CELLS = 20, 60
+#: The header takes at most one in so many lines of the screen.
+_SCREEN_SHARE = 6
+#: Verdicts that are counted, worst first, and their colours.
+_WRONG = {"faulty": "bad", "blind": "blind", "suspect": "warn", "unmonitored": "blind", "unknown": "blind"}
+
+
+@dataclass(frozen=True)
+class Item:
+    """A piece of the header, which is never split between lines."""
+
+    text: str
+    style: str = ""
+    brief: str | None = None  #: replaces `text` if that saves a line
+    gap: str = "  "  #: before it
+
+
+def badge(text: str, tone: str) -> Item:
+    """Return an item that stands out even without colour."""
+    return Item(f" {text} ", f"bold reverse ${tone}", gap=" ")
+
+
+def fleet_summary(picture: Picture) -> list[Item]:
+    """Summarise alarms, nodes by verdict, unmonitored GPUs that no verdict covers, and open incidents."""
+    verdicts: Counter[str] = Counter()
+    unmonitored = 0
+    alike = Counter(map(attrgetter("verdict", "devices", "unmonitored"), picture.nodes.values()))
+    for (verdict, devices, why_unmonitored), count in alike.items():
+        verdicts["unmonitored" if verdict == "blind" and why_unmonitored else verdict] += count
+        unmonitored += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
+    counts = [(f"{verdicts[word]} {word.upper()}", tone) for word, tone in _WRONG.items() if verdicts[word]]
+    counts += [(f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind")] * bool(unmonitored)
+    if verdicts and not counts:
+        counts = [("all healthy", "good")]
+    unclosed = sum(incident.state == "open" for incident in without_members(picture.incidents))
+    return [
+        *_alarms(picture),
+        Item(plural(verdicts.total(), "node") + ":" * bool(counts)),
+        *(
+            Item(text + "," * (at < len(counts)), f"bold ${tone}", gap=" ")
+            for at, (text, tone) in enumerate(counts, 1)
+        ),
+        Item(plural(unclosed, "open incident"), "$warn" * bool(unclosed), plural(unclosed, "incident")),
+    ]
+
+
+def _alarms(picture: Picture) -> list[Item]:
+    alarms = []
+    if picture.health and picture.health.lag_s:
+        alarms.append(f"CONTROLLER {picture.health.lag_s:.0f} s BEHIND")
+    if scopes := sorted(set(chain.from_iterable(map(attrgetter("frozen"), picture.nodes.values())))):
+        alarms.append(f"FROZEN: {short(' '.join(scopes), _NAME_CELLS)}")
+    if picture.rollout and picture.rollout.state == "disarmed":
+        alarms.append("AUTO DISARMED")
+    return [badge(alarm, "warn") for alarm in alarms]
+
+
+def _user(context: str, picture: Picture) -> list[Item]:
+    """Return who uses the console in which context, and what waits for them; nothing on a single machine."""
+    if (seat := picture.seat) is None:
+        return []
+    waiting = sum(approval.who != seat.caller.name for approval in seat.pending) * seat.caller.may(OPERATOR)
+    who = f"{short(seat.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
+    return [Item(f"{who} ({seat.caller.role})"), *[badge(f"{waiting} TO :approve", "warn")] * bool(waiting)]
+
+
+def header_lines(left: list[Item], right: list[Item], width: int) -> list[Content]:
+    """Lay the items out on one line, briefly if need be, or else on as many as they take."""
+    for brief in (False, True):
+        begin, end = _joined(left, brief=brief), _joined(right, brief=brief)
+        if begin.cell_length + end.cell_length + 3 <= width:
+            return [spread(begin, end, width)]
+    rows: list[list[Item]] = [[]]
+    for item in (*left[:1], *right, *left[1:]):  # a tiny screen shows only the first line
+        if rows[-1] and _joined([*rows[-1], item]).cell_length >= width:
+            rows.append([])
+        rows[-1].append(item)
+    return [Content(" ") + _joined(row) for row in rows]
+
+
+def _joined(items: list[Item], *, brief: bool = False) -> Content:
+    parts: list[str | tuple[str, str]] = []
+    for item in items:
+        if text := item.brief if brief and item.brief is not None else item.text:
+            parts += [item.gap, (visible(text), item.style)]
+    return Content.assemble(*parts[1:])
+
+
+class Header(Bar):
+    """The top of the screen. It grows by a line rather than lose an item."""
+
+    DEFAULT_CSS = "Header.old { background: $blind; color: $background; text-style: bold; }"
+
+    def __init__(self) -> None:
+        super().__init__(id="top")
+        self._picture = Picture()
+        self._summary: list[Item] = []
+
+    def apply_change(self, change: Change) -> None:
+        """Take an update. Nodes are counted again only if the result can differ."""
+        self._picture = change.now
+        now, before = (
+            (p.rollout, p.health and p.health.lag_s, p.incidents) for p in (change.now, change.before)
+        )
+        if change.touches("verdict", "devices", "frozen", "unmonitored") or now != before:
+            self._summary = fleet_summary(change.now)
+
+    def show_waiting(self, why: str) -> None:
+        """Show that no update has arrived yet."""
+        self._show([Item(f"no controller yet: {short(why, _WHY_CELLS) or 'connecting'}")], [])
+
+    def show_replay(self, status: str, name: str) -> None:
+        """Show a replay's position and the fleet at that time."""
+        self._show([badge(status, "accent"), *self._summary], [Item(short(name, _WHY_CELLS), brief="")])
+
+    def show_live(
+        self, seat: Preferences, *, age_s: float, lost: str, armed_s: float, paused_s: float | None
+    ) -> None:
+        """Show the live fleet. `armed_s` is the time left; `paused_s`, the time since the view was paused."""
+        health = self._picture.health
+        assert health is not None
+        left = [Item(short(health.fleet, _NAME_CELLS), "bold $accent"), *self._summary]
+        if health.why_read_only:
+            left.append(Item(f"controller: {health.why_read_only}", "$warn"))
+        right = [badge("SIMULATION", "accent")] * seat.simulated
+        if lost:
+            right.append(Item(f"STALE {age_s:.0f} s: {short(lost, _WHY_CELLS)}"))
+        if paused_s is not None:
+            right.append(badge(f"PAUSED {paused_s:.0f} s", "warn"))
+        minutes, seconds = divmod(round(armed_s), 60)
+        right += _user(seat.context, self._picture)
+        right.append(badge(f"ARMED {minutes}:{seconds:02}", "bad") if armed_s else Item("read-only"))
+        if not lost:
+            right.append(Item(f"{age_s:.0f} s old", "$dim", brief=""))
+        self._show(left, right, stale=bool(lost))
+
+    def _show(self, left: list[Item], right: list[Item], *, stale: bool = False) -> None:
+        width, height = self.app.size
+        lines = header_lines(left, right, width)[: max(1, height // _SCREEN_SHARE)]
+        self.set_class(stale, "old")
+        self.show_lines([Content(line.plain) for line in lines] if stale else lines)  # nothing stale is green
