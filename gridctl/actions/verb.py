@@ -42,6 +42,7 @@ class Param:
     choices: tuple[str, ...] = ()
     required: bool = True
     parse: Callable[[str], Any] = str  #: raises `ValueError` or `UsageError`
+    spell: Callable[[str], str] = quote  #: the text as the command line takes it
 
     @classmethod
     def flag(cls, name: str, label: str, option: str) -> "Param":
@@ -65,7 +66,7 @@ class Param:
         """Return how the command line is given this text."""
         if self.choices == _NO_YES:
             return [self.option] * (text == "yes")
-        return [*self.option.split(), quote(text)] if text else []
+        return [*self.option.split(), self.spell(text)] if text else []
 
 
 @dataclass(frozen=True)
@@ -112,6 +113,9 @@ class Verb(Generic[T]):
     opens: str = ""  #: "VIEW ABOUT" to open afterwards; {name}, {result} and the params are filled in
     together: bool = False  #: acts once on all marked nodes: the name that it gets is a hostlist
     views: tuple[str, ...] = ()  #: if any, only their menus offer it
+    plans: bool = False  #: `call` only returns the `Request` for a plan, which is reviewed and then applied
+    #: (subject's name, texts of `params`) -> the name to type as confirmation
+    confirms: Callable[[str, Mapping[str, str]], str] = lambda name, _: name
 
     @property
     def only_opens(self) -> bool:
@@ -121,6 +125,21 @@ class Verb(Generic[T]):
     def level_of(self, names: Sequence[str]) -> str:
         """Return the confirmation level for acting on all of these at once."""
         return self.level if self.level == READ_ONLY or len(names) < BLAST_FROM else BLAST
+
+    def given(self, words: Sequence[str]) -> dict[str, str]:
+        """Return the texts in `VALUE ... NAME=VALUE ...`. The first param takes all unnamed words."""
+        if words and not self.params:
+            raise UsageError(f"{self.name} takes no value: {words[0][:40]!a}")
+        names, found, unnamed = [param.name for param in self.params], {}, []
+        for word in words:
+            name, equals, text = word.partition("=")
+            if equals and name in names:
+                found[name] = text
+            elif word.startswith("--"):
+                raise UsageError(f"{self.name}: write values as {' '.join(f'{n}=...' for n in names)}")
+            else:
+                unnamed.append(word)
+        return ({names[0]: " ".join(unnamed)} if unnamed else {}) | found
 
     def texts(self, entered: Answers) -> dict[str, str]:
         """Return each param's text, or its default."""

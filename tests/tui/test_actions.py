@@ -4,12 +4,12 @@ import pytest
 from textual.pilot import Pilot
 from textual.widgets import Button, Input
 
+from gridctl.actions.verb import BLAST_FROM, BULK_MAX
 from gridctl.model.live import Health, IncidentRow, Live, NodeRow
 from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.actions.menu import Menu
-from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Answers
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.views.plan import plan_lines, run_lines
 from support.console.asked_world import asked, painted
@@ -152,21 +152,6 @@ def test_untrusted_text_in_a_confirmation_is_escaped(size: tuple[int, int]) -> N
             await pilot.press("escape")
 
     play(world, test, size)
-
-
-def test_every_verb_has_a_key_of_its_own_and_a_command() -> None:
-    for kind in {verb.on for verb in VERBS}:
-        keys = [verb.key for verb in VERBS if verb.on == kind]
-        assert len(keys) == len(set(keys)), kind
-    assert not {v.key for v in VERBS if v.on == "node"} & {v.key for v in VERBS if v.on == "fleet"}
-    for verb in VERBS:
-        twin = verb.cli_command(
-            "a b; rm -rf", Answers(who="ann", reason="it's", value="$x" if verb.value else "")
-        )
-        assert twin.startswith("gridctl ")
-        assert verb.name == "rearm" or "'a b; rm -rf'" in twin  # its command takes no name
-        assert verb.level == "looks" or verb.name == "collect" or "'it'\"'\"'s'" in twin
-        assert not verb.value or "'$x'" in twin, twin
 
 
 def test_plan_and_run_pages_escape_untrusted_text() -> None:

@@ -27,6 +27,7 @@ class _Subject(msgspec.Struct):
 
     scope: str = _FLEET
     target: str = ""
+    node: str = ""
     plan: str = ""
     value: str = ""
 
@@ -63,6 +64,11 @@ class Approvals:
             return await handler(request)
         body = await read_body(request, _Subject)
         in_body = {"collect": body.target, "apply": body.plan, "freeze": body.scope, "thaw": body.scope}
+        if request.path.startswith("/v1/slurm/"):
+            in_body[action] = body.target
+        elif request.path.startswith("/v1/quarantine/"):
+            action = action.replace("add", "quarantine")
+            in_body[action] = body.node
         subject = route.get("id") or route.get("name") or in_body.get(action, "")
         if name:
             request[ADMISSION].second = self._use(name, caller(request), action, subject, body.value)

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable
 from itertools import chain
 
+from gridctl.actions.registry import VERBS
 from gridctl.errors import UsageError
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.host import ActionHost
-from gridctl.tui.actions.registry import VERBS
 from gridctl.tui.views.base import View
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.lists import ListView

@@ -11,6 +11,7 @@ from textual.containers import Horizontal, VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Button, Input, Label, Static
 
+from gridctl.errors import UsageError
 from gridctl.visible import visible
 
 #: Input is ignored for this long, so that keys typed before the dialog appeared do not answer it.
@@ -26,10 +27,14 @@ class Field:
     wanted: tuple[str, ...] = ()
     initial: str = ""
     rejected_user: str = ""  #: a user name that is rejected, on any host
+    required: bool = True
+    check: Callable[[str], object] = str  #: raises `UsageError`
 
     def wrong(self, text: str) -> str:
         """Return what is wrong with an answer, or "" if it is valid."""
         text = text.strip()
+        if not (text or self.required):
+            return ""
         if not text:
             choices = f" ({' or '.join(self.wanted)})" if len(self.wanted) > 1 else ""
             return f"{self.label}: required{choices}"
@@ -37,6 +42,10 @@ class Field:
             return f"{self.label}: must not be your own"
         if self.wanted and text not in self.wanted:
             return f"{self.label}: expected {' or '.join(self.wanted)}"
+        try:
+            self.check(text)
+        except UsageError as error:
+            return str(error)
         return ""
 
 
@@ -56,6 +65,7 @@ class Question:
     cli_command: Callable[[dict[str, str]], str]
     age: Callable[[], str]
     why_not: Callable[[], str] = str
+    low: bool = False  #: sits at the bottom, so that the plan above it stays readable
 
 
 class Confirm(ModalScreen[dict[str, str] | None]):
@@ -65,6 +75,9 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     Confirm { align: center middle; }
     Confirm > VerticalScroll { width: 90%; max-width: 110; height: auto; max-height: 100%;
                                background: $surface; border: round $warning; padding: 0 1; }
+    Confirm.low { align: center bottom; background: transparent; }
+    Confirm.low > VerticalScroll { width: 100%; max-width: 100%; }
+    Confirm.low #buttons { margin-top: 0; }
     Confirm #told { height: auto; max-height: 10; }
     Confirm Static, Confirm Label { width: 1fr; height: auto; }
     Confirm Horizontal { height: 1; }
@@ -79,13 +92,15 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         Binding("tab,down", "go(1)", "Next", priority=True, id="confirm.next"),
         Binding("shift+tab,up", "go(-1)", "Previous", priority=True, id="confirm.before"),
         Binding("enter", "enter", "Next field, or press button", priority=True, id="confirm.enter"),
+        Binding("pagedown", "page(1)", show=False, priority=True),
+        Binding("pageup", "page(-1)", show=False, priority=True),
         Binding("right", "go(1)", show=False),
         Binding("left", "go(-1)", show=False),
         Binding("escape", "cancel", "Cancel", priority=True, id="confirm.cancel"),
     ]
 
     def __init__(self, question: Question) -> None:
-        super().__init__()
+        super().__init__(classes="low" if question.low else "")
         self.question = question
         self.accepts_input = False  #: `GUARD_S` has passed
 
@@ -99,6 +114,8 @@ class Confirm(ModalScreen[dict[str, str] | None]):
                 with Horizontal():
                     yield Label(f"{visible(field.label)}:", markup=False)
                     line = Input(field.initial, id=f"field-{field.name}", compact=True, disabled=True)
+                    if not field.required:
+                        line.placeholder = ", ".join(("optional", *field.wanted))
                     line.cursor_blink = False
                     yield line
             yield Static("", id="twin", markup=False)
@@ -147,6 +164,11 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         for line in self.query(Input):
             line.select_on_focus = True
         (self.focus_next if by > 0 else self.focus_previous)()
+
+    def action_page(self, by: int) -> None:
+        """Scroll a long description."""
+        told = self.query_one("#told")
+        told.scroll_relative(y=by * told.size.height, animate=False)
 
     def action_enter(self) -> None:
         """Press the focused button, or move to the next field. Never move from a field to a button."""

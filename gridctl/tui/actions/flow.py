@@ -1,11 +1,16 @@
 """The flow from a key press to an action: menu, arming, confirmation and result."""
 
 import math
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from shlex import join
+from typing import TYPE_CHECKING, Any
 
 from gridagent import duration
 from gridagent.plural import plural
+from gridctl.actions.nodes import REHEARSE, preview_rehearsal
+from gridctl.actions.registry import VERBS, words
+from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model import hostlist
 from gridctl.model.rehearsals import CONFIRMATION, NODES_MIN, Rehearsal
@@ -14,20 +19,8 @@ from gridctl.tui.actions.arm import MINUTES, Arming
 from gridctl.tui.actions.confirm import Confirm, Field, Question
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.menu import Menu
-from gridctl.tui.actions.registry import (
-    BLAST,
-    BULK_MAX,
-    DISRUPTIVE,
-    FLEET,
-    READ_ONLY,
-    REHEARSE,
-    VERBS,
-    Answers,
-    Verb,
-    find,
-    preview_rehearsal,
-    words,
-)
+from gridctl.tui.actions.report import Report
+from gridctl.tui.actions.subjects import describe, resolve
 from gridctl.tui.views.base import Subject, View
 
 if TYPE_CHECKING:
@@ -75,20 +68,22 @@ class ActionFlow:
         if not offers:
             self._app.say("no actions available here")
             return
-        title = f"{_abbreviate([subject.name for subject in subjects])}: choose an action"
+        title = f"{_abbreviate([subject.name for subject in subjects]) or FLEET}: choose an action"
 
-        def chosen(verb: Verb | None) -> None:
+        suggested = self._from_view("suggested_values") or {}
+
+        def chosen(verb: Verb[Any] | None) -> None:
             if verb is not None:
-                self.begin(verb, _targets(verb, subjects))
+                self._begin(verb, _targets(verb, subjects), suggested, ask=bool(suggested))
 
         self._app.push_screen(Menu(title, offers), chosen)
 
-    def offers(self, view: View) -> list[tuple[Verb, str]]:
+    def offers(self, view: View) -> list[tuple[Verb[Any], str]]:
         """Return the actions for a view's selection, each with why it is unavailable now, or ""."""
         subjects = view.subjects()
         kinds = {subject.kind for subject in subjects[:1]}
         kinds |= {FLEET} if "node" in kinds else set()
-        found = [verb for verb in VERBS if verb.on in kinds]
+        found = [verb for verb in VERBS if _is_offered(verb, view.name, kinds)]
         return [(verb, self._why_not(verb, _targets(verb, subjects))) for verb in found]
 
     def command(self, text: str) -> bool:
@@ -101,100 +96,116 @@ class ActionFlow:
                 raise UsageError(f"arm {rest[0][:20]!a}: expected a number of minutes, or 30m, 1h") from None
         elif verb == "disarm":
             self.disarm()
-        elif verb == REHEARSE.name:
-            self.begin(REHEARSE, _nodes_to_rehearse(rest) or self._selected_nodes())
-        elif any(known.name == verb for known in VERBS):
-            self._run_named(verb, rest)
+        elif verb == "options" and rest and _is_verb(rest[0]):
+            self._run_named(rest[0], rest[1:], ask=True)
+        elif _is_verb(verb) and (rest or verb not in self._app.places):
+            self._run_named(verb, rest, ask=False)
         else:
             return False
         return True
 
-    def _selected_nodes(self) -> list[Subject]:
-        return [subject for subject in self._app.current_view.subjects() if subject.kind == "node"]
+    def _run_named(self, word: str, rest: list[str], *, ask: bool) -> None:
+        verb, subjects, values = resolve(word, rest, self._app.picture, self._app.current_view.subjects())
+        self._begin(verb, subjects, verb.given(values), ask=ask)
 
-    def _run_named(self, word: str, rest: list[str]) -> None:
-        if not rest and find(word, "approval") and (seat := self._app.picture.seat):
-            if not seat.pending:
-                raise UsageError("nothing waits for approval")
-            rest = [min(seat.pending, key=lambda approval: approval.who == seat.caller.name).id]
-        if not rest:
-            raise UsageError(f"{word}: missing name; usage: :{word} NAME")
-        name, value = rest[0], " ".join(rest[1:])
-        subject = self._subject(name)
-        if (verb := find(word, subject.kind)) is None:
-            on = " or ".join(verb.on for verb in VERBS if verb.name == word)
-            raise UsageError(f"{word} {name[:40]!a}: applies only to: {on}")
-        self.begin(verb, [subject], value)
+    def _from_view(self, method: str, *arguments: object) -> Any:
+        """Call a method that only some views have."""
+        found = getattr(self._app.current_view, method, None)
+        return found(*arguments) if found else None
 
-    def _subject(self, name: str) -> Subject:
-        picture = self._app.picture
-        if name == FLEET:
-            return Subject(FLEET, FLEET)
-        if name in picture.nodes:
-            return Subject("node", name)
-        if run := next((run for run in picture.runs if run.id == name), None):
-            return Subject("run", name, run.node)
-        for kind, rows in (
-            ("incident", {i.id for i in picture.incidents}),
-            ("job", {j.name for j in picture.jobs}),
-        ):
-            if name in rows:
-                return Subject(kind, name)
-        if (selected := self._app.current_view.subject()) and selected.name == name:
-            return selected
-        if name.startswith(("rehearsal-", "approval-")):
-            return Subject(name.partition("-")[0], name)
-        if name.startswith("p-"):
-            raise UsageError(f"review the plan first: :runbook {name}")
-        raise UsageError(f"unknown name {name[:40]!a}")
-
-    def begin(self, verb: Verb, subjects: Sequence[Subject], value: str = "") -> None:
+    def begin(self, verb: Verb[Any], subjects: Sequence[Subject], value: str = "") -> None:
         """Prompt for what the action needs and run it, or show why it is unavailable."""
+        self._begin(verb, subjects, {param.name: value for param in verb.params[:1] if value}, ask=False)
+
+    def _begin(
+        self, verb: Verb[Any], subjects: Sequence[Subject], values: Mapping[str, str], *, ask: bool
+    ) -> None:
+        """With `ask`, a plan's values are shown for editing even if none is missing."""
         if why := self._why_not(verb, subjects):
             self._app.say(f"{verb.name}: {why}")
         elif verb.level == READ_ONLY:
-            self._open_plan(verb, subjects[0], value)
+            name = _joined(verb, subjects)[0].name
+            ask = (
+                ask
+                or not verb.plans
+                or any(field.wrong(field.initial) for field in _value_fields(verb, values))
+            )
+            if ask:
+                self._ask_values(verb, name, values, partial(self._look, verb, name))
+            else:
+                self._look(verb, name, values)
         elif not self.arming.left_s:
-            self._offer_arming(lambda: self.begin(verb, subjects, value))
+            self._offer_arming(lambda: self._begin(verb, subjects, values, ask=ask))
         elif verb is REHEARSE:
             nodes = [subject.name for subject in subjects]
             self._app.say("checking that the nodes are idle ...")
             self._app.ask(lambda client: preview_rehearsal(client, nodes), self._confirm_rehearsal)
+        elif verb.preview:
+            self._ask_values(
+                verb, _joined(verb, subjects)[0].name, values, partial(self._preview, verb, subjects)
+            )
         else:
-            self._confirm(verb, subjects, value)
+            self._confirm(verb, subjects, values)
 
-    def _why_not(self, verb: Verb, subjects: Sequence[Subject]) -> str:
+    def _why_not(self, verb: Verb[Any], subjects: Sequence[Subject]) -> str:
         if self._app.replaying:
             return "actions are not available in a replay"
         if verb is REHEARSE and not NODES_MIN <= len(subjects) <= BULK_MAX:
             return f"mark {NODES_MIN} to {BULK_MAX} nodes, or :rehearse HOSTLIST"
-        if len(subjects) > BULK_MAX:
+        if not subjects:
+            return f"mark nodes, or :{verb.name} HOSTLIST"
+        if len(subjects) > BULK_MAX and not verb.together:
             return f"{len(subjects)} rows marked; the limit for one action is {BULK_MAX}"
-        if verb.level == READ_ONLY and len(subjects) > 1:
+        if verb.level == READ_ONLY and len(subjects) > 1 and not verb.together:
             return "one at a time: unmark the rows"
         wrong = [why for subject in subjects if (why := verb.unless(self._app.picture, subject.name))]
         return "; ".join(wrong[:3])
 
-    def _open_plan(self, verb: Verb, subject: Subject, value: str) -> None:
-        if not verb.value or value:
-            self._app.go("runbook", verb.opens.format(name=subject.name, value=value).strip())
+    def _ask_values(
+        self, verb: Verb[Any], name: str, values: Mapping[str, str], then: Callable[[Mapping[str, str]], None]
+    ) -> None:
+        if not verb.params:
+            then({})
             return
         question = Question(
-            title=f"{verb.name} {subject.name}",
+            title=f"{verb.name} {name}",
             lines=lambda: [verb.text],
-            fields=(Field("value", verb.value),),
-            button_label="Plan",
-            cli_command=lambda answers: verb.cli_command(
-                subject.name, Answers(who=self._who, value=answers["value"])
-            ),
+            fields=_value_fields(verb, values),
+            button_label="Plan" if verb.plans else "Next",
+            cli_command=lambda texts: verb.cli_command(name, Answers(self._who, values=texts)),
             age=self._age,
         )
+        self._app.push_screen(Confirm(question), lambda texts: None if texts is None else then(texts))
 
-        def answered(entered: dict[str, str] | None) -> None:
-            if entered is not None:
-                self._open_plan(verb, subject, entered["value"])
+    def _look(self, verb: Verb[Any], name: str, values: Mapping[str, str]) -> None:
+        entered = Answers(self._who, values=values)
+        if verb.plans:
+            texts = verb.texts(entered)
+            given = [f"{p.name}={texts[p.name]}" for p in verb.params if texts[p.name] != p.default]
+            self._app.go("runbook", join([verb.name, name, *given]))
+            self._from_view("renew")
+        elif verb.only_opens:
+            self._open(verb, name, entered, None)
+        else:
+            self._run(verb, name, entered)
 
-        self._app.push_screen(Confirm(question), answered)
+    def _preview(self, verb: Verb[Any], subjects: Sequence[Subject], values: Mapping[str, str]) -> None:
+        entered = Answers(self._who, values=values)
+
+        def check(client: "Client") -> list[str]:
+            assert verb.preview
+            return [
+                line
+                for subject in _joined(verb, subjects)
+                for line in verb.preview(client, subject.name, entered.gate, **verb.read(entered))
+            ]
+
+        def checked(lines: list[str]) -> None:
+            self._app.say("")
+            self._confirm(verb, subjects, values, lines)
+
+        self._app.say(f"{verb.name}: checking ...")
+        self._app.ask(check, checked)
 
     def _offer_arming(self, then: Callable[[], None]) -> None:
         if why := self._arming_refusal():
@@ -229,21 +240,39 @@ class ActionFlow:
 
     # Running an action
 
-    def _confirm(self, verb: Verb, subjects: Sequence[Subject], value: str) -> None:
+    def _confirm(
+        self,
+        verb: Verb[Any],
+        chosen: Sequence[Subject],
+        values: Mapping[str, str],
+        preview: Sequence[str] = (),
+    ) -> None:
+        subjects = _joined(verb, chosen)
         names = [subject.name for subject in subjects]
         level = verb.level_of(names)
         phrase = self._phrase(verb, subjects) if len(names) > 1 or level == BLAST else ""
+        plan = self._from_view("plan_summary", subjects[0])
+        title = plan[0] if plan else _abbreviate(names)
+
+        def lines() -> list[str]:
+            states = [line for subject in subjects for line in describe(subject, self._app.picture)]
+            return plan[1:] if plan else [verb.text, *preview, *states]
+
+        def answers(subject: Subject, entered: Mapping[str, str]) -> Answers:
+            return self._build_answers(subject, {**values, **entered}, phrase)
+
         question = Question(
-            title=f"{verb.name} {_abbreviate(names)}  ({level})",
-            lines=lambda: [verb.text, *(line for subject in subjects for line in self._describe(subject))],
-            fields=self._fields(verb, subjects, level, phrase, value),
+            title=f"{verb.name} {title}  ({level})",
+            lines=lines,
+            low=bool(plan),
+            fields=self._fields(verb, subjects, level, phrase, values),
             button_label=verb.name.capitalize(),
-            cli_command=lambda answers: (
-                verb.cli_command(names[0], self._build_answers(subjects[0], answers, phrase))
+            cli_command=lambda entered: (
+                verb.cli_command(names[0], answers(subjects[0], entered))
                 + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
             ),
             age=self._age,
-            why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "arming has expired",
+            why_not=lambda: self._why_not(verb, chosen) if self.arming.left_s else "arming has expired",
         )
 
         def answered(entered: dict[str, str] | None) -> None:
@@ -251,15 +280,37 @@ class ActionFlow:
                 self._app.say("nothing was done")
                 return
             self._app.say(f"{verb.name} ...")
-            wanted = [(s.name, self._build_answers(s, entered, phrase)) for s in subjects]
+            wanted = [(s.name, answers(s, entered)) for s in subjects]
             if level == BLAST and "second" not in entered:
                 self._run_when_approved(verb, wanted)
+            elif len(wanted) == 1:
+                self._run(verb, *wanted[0])
             else:
-                self._app.ask(lambda client: _run_all(client, verb, wanted), self._app.say)
+                self._app.ask(lambda client: _run_all(client, verb, wanted), self._tell)
 
         self._app.push_screen(Confirm(question), answered)
 
-    def _run_when_approved(self, verb: Verb, wanted: Sequence[tuple[str, Answers]]) -> None:
+    def _run(self, verb: Verb[Any], name: str, entered: Answers) -> None:
+        def done(result: object) -> None:
+            self._open(verb, name, entered, result)
+            self._tell(verb.result(name, result))
+
+        self._app.say(f"{verb.name} ...")
+        self._app.ask(lambda client: verb.run(client, name, entered), done)
+
+    def _open(self, verb: Verb[Any], name: str, entered: Answers, result: object) -> None:
+        if verb.opens:
+            view, _, about = verb.opens.format(name=name, result=result, **verb.texts(entered)).partition(" ")
+            self._app.go(view, about.strip())
+
+    def _tell(self, result: str) -> None:
+        headline, _, more = result.partition("\n")
+        self._from_view("reload")
+        self._app.say(headline)
+        if more:
+            self._app.push_screen(Report(result))
+
+    def _run_when_approved(self, verb: Verb[Any], wanted: Sequence[tuple[str, Answers]]) -> None:
         from gridctl.client import approvals
 
         entered = wanted[0][1]
@@ -267,7 +318,7 @@ class ActionFlow:
             action=verb.name,
             subjects=[name for name, _ in wanted],
             reason=entered.reason or verb.text,
-            value=entered.value if verb.on == "incident" else "",
+            value=entered.values.get("value", "") if verb.on == "incident" else "",
         )
 
         def run(client: "Client", approval: Approval) -> str:
@@ -276,7 +327,7 @@ class ActionFlow:
 
         def asked(approval: Approval) -> None:
             self._app.say(f"waiting for another operator to :approve {approval.id}; :disarm withdraws it")
-            self._app.ask(lambda client: run(client, approval), self._app.say)
+            self._app.ask(lambda client: run(client, approval), self._tell)
 
         self._app.ask(lambda client: approvals.ask(client, request), asked)
 
@@ -297,31 +348,23 @@ class ActionFlow:
             why_not=lambda: "" if self.arming.left_s else "arming has expired",
         )
 
-        def started(text: str) -> None:
-            self._app.go(REHEARSE.opens)
-            self._app.say(text)
-
         def answered(entered: dict[str, str] | None) -> None:
             if entered is None or not self.arming.left_s:
                 self._app.say("nothing was done")
                 return
-            answers = self._build_answers(nodes, entered, "")
-            self._app.say("rehearse ...")
-            self._app.ask(lambda client: REHEARSE.do(client, nodes.name, answers), started)
+            self._run(REHEARSE, nodes.name, self._build_answers(nodes, entered, ""))
 
         self._app.say("")
         self._app.push_screen(Confirm(question), answered)
 
     def _fields(
-        self, verb: Verb, subjects: Sequence[Subject], level: str, phrase: str, value: str
+        self, verb: Verb[Any], subjects: Sequence[Subject], level: str, phrase: str, values: Mapping[str, str]
     ) -> tuple[Field, ...]:
-        fields = []
-        if verb.value:
-            fields.append(Field("value", verb.value, wanted=verb.choices, initial=value))
+        fields = [] if verb.preview else [*_value_fields(verb, values)]  # what was previewed must not change
         if phrase:
             fields.append(Field("phrase", f'type "{phrase}"', wanted=(phrase,)))
         elif level == DISRUPTIVE:
-            typed = subjects[0].typed or subjects[0].name
+            typed = subjects[0].typed or verb.confirms(subjects[0].name, values)
             fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
         seat = self._app.picture.seat
         if level == BLAST and not (seat and seat.second_person):
@@ -331,7 +374,7 @@ class ActionFlow:
             fields.append(Field("reason", verb.reason_label))
         return tuple(fields)
 
-    def _phrase(self, verb: Verb, subjects: Sequence[Subject]) -> str:
+    def _phrase(self, verb: Verb[Any], subjects: Sequence[Subject]) -> str:
         kind = subjects[0].kind
         if kind == FLEET:
             return f"{verb.name} {len(self._app.picture.nodes)} nodes"
@@ -342,34 +385,14 @@ class ActionFlow:
         if second := entered.get("second", ""):
             reason = f"{reason} (with {second} as second person)"
         typed = "" if phrase else entered.get("typed", "")
-        return Answers(
-            who=self._who, reason=reason, typed=typed, value=entered.get("value", ""), digest=subject.digest
-        )
-
-    def _describe(self, subject: Subject) -> list[str]:
-        """Describe the subject's location and state."""
-        picture = self._app.picture
-        name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
-        if subject.kind == "approval" and picture.seat and (approval := picture.seat.find(name)):
-            return approval.lines()
-        if row := picture.nodes.get(name):
-            ranks = f", ranks {' '.join(row.ranks[:8])}" if row.ranks else ", no ranks"
-            return [
-                f"{subject.name}: node {row.name}, rack {row.rack or '-'}, {row.state}, {row.verdict}{ranks}"
-            ]
-        if incident := next((i for i in picture.incidents if i.id == name), None):
-            severity = incident.severity or "-"
-            return [f"{name}: {incident.state}, {severity}, node {incident.node}: {incident.title}"]
-        if subject.kind == FLEET:
-            return [f"{plural(len(picture.nodes), 'node')}, {plural(len(picture.jobs), 'job')}"]
-        return [subject.name]
+        return Answers(who=self._who, reason=reason, typed=typed, values=entered, digest=subject.digest)
 
     def _age(self) -> str:
         lost = f", {self._app.lost}" if self._app.lost else ""
         return f"data is {self._app.age_s:.0f} s old{lost}"
 
 
-def _run_all(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Answers]]) -> str:
+def _run_all(client: "Client", verb: Verb[Any], wanted: Sequence[tuple[str, Answers]]) -> str:
     """Run the action on each subject in turn; a refusal for one does not stop the others."""
     if len(wanted) == 1:
         return verb.do(client, *wanted[0])
@@ -383,16 +406,26 @@ def _run_all(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Answers]]
     return f"{done}; REFUSED {'; '.join(refused[:3])}" if refused else done
 
 
-def _nodes_to_rehearse(arguments: Sequence[str]) -> list[Subject]:
-    if any(word.startswith("-") for word in arguments):
-        raise UsageError("usage: :rehearse HOSTLIST; for options or your own job, run `gridctl rehearse`")
-    try:
-        return [Subject("node", name) for name in hostlist.expand(" ".join(arguments))] if arguments else []
-    except ValueError as error:
-        raise UsageError(f"rehearse: {error}") from None
+def _is_verb(word: str) -> bool:
+    return any(verb.name == word for verb in VERBS)
 
 
-def _targets(verb: Verb, subjects: Sequence[Subject]) -> Sequence[Subject]:
+def _is_offered(verb: Verb[Any], view: str, kinds: set[str]) -> bool:
+    return view in verb.views and verb.on in {FLEET, *kinds} if verb.views else verb.on in kinds
+
+
+def _value_fields(verb: Verb[Any], values: Mapping[str, str]) -> tuple[Field, ...]:
+    return tuple(
+        Field(p.name, p.label, p.choices, values.get(p.name, p.default), required=p.required, check=p.read)
+        for p in verb.params
+    )
+
+
+def _joined(verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
+    return [Subject(verb.on, hostlist.compress([s.name for s in subjects]))] if verb.together else subjects
+
+
+def _targets(verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
     return [Subject(FLEET, FLEET)] if verb.on == FLEET else subjects
 
 

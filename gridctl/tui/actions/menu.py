@@ -1,7 +1,7 @@
 """The action menu: every applicable action, with its key and any reason why it is unavailable."""
 
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from textual import events
 from textual.app import ComposeResult
@@ -10,16 +10,16 @@ from textual.containers import VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Static
 
-from gridctl.tui.actions.registry import Verb
+from gridctl.actions.verb import Verb
 from gridctl.visible import visible
 
 
-class Menu(ModalScreen[Verb | None]):
+class Menu(ModalScreen[Verb[Any] | None]):
     """A menu that returns the chosen verb. `verbs` pairs each with why it is unavailable, or ""."""
 
     CSS = """
     Menu { align: center middle; }
-    Menu > VerticalScroll { width: 90%; max-width: 110; height: auto; max-height: 100%;
+    Menu > VerticalScroll { width: 96%; max-width: 110; height: auto; max-height: 100%;
                             background: $surface; border: round $accent; padding: 0 1; }
     Menu Static { width: 1fr; height: auto; }
     Menu .off { color: $dim; }
@@ -31,7 +31,7 @@ class Menu(ModalScreen[Verb | None]):
         Binding("escape", "cancel", "Back", priority=True, id="menu.back"),
     ]
 
-    def __init__(self, title: str, verbs: Sequence[tuple[Verb, str]]) -> None:
+    def __init__(self, title: str, verbs: Sequence[tuple[Verb[Any], str]]) -> None:
         super().__init__()
         self._title, self.verbs = title, tuple(verbs)
         self._at = 0  #: the verb that Enter chooses
@@ -47,8 +47,8 @@ class Menu(ModalScreen[Verb | None]):
 
     def _line(self, at: int) -> str:
         verb, why_not = self.verbs[at]
-        text = f"{'>' if at == self._at else ' '}{verb.key}  {verb.name:<9} {verb.text}"
-        return f"{text}\n              unavailable: {visible(why_not)}" if why_not else text
+        text = f"{'>' if at == self._at else ' '}{verb.key}  {verb.name:<10} {verb.text}"
+        return f"{text}\n               unavailable: {visible(why_not)}" if why_not else text
 
     def on_key(self, event: events.Key) -> None:
         for verb, why_not in self.verbs:
@@ -56,13 +56,13 @@ class Menu(ModalScreen[Verb | None]):
                 event.stop()
                 self._chosen(verb, why_not)
 
-    def _chosen(self, verb: Verb, why_not: str) -> None:
+    def _chosen(self, verb: Verb[Any], why_not: str) -> None:
         if why_not:
             self.query_one("#said", Static).update(visible(f"{verb.name}: {why_not}"))
         else:
             self._end(verb)
 
-    def _end(self, verb: Verb | None) -> None:
+    def _end(self, verb: Verb[Any] | None) -> None:
         """Dismiss the menu once, however often a key was pressed."""
         if self.is_active:
             self.dismiss(verb)

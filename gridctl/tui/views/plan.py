@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gridagent.plural import plural
+from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.text import hanging, table
@@ -43,6 +44,23 @@ def plan_lines(plan: Plan, now_unix_s: float, width: int) -> list[str]:
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
     return [*_table(facts, width), "", "Steps, and how each is undone:", *_steps(plan, width)]
+
+
+def plan_summary(plan: Plan) -> list[str]:
+    """Return a title and a few lines: what moves where, at what cost, and what must be accepted."""
+    routes: dict[str, list[str]] = {}
+    for move in plan.moves:
+        routes.setdefault(f"{move.origin or move.source.node} -> {move.target.node}", []).append(
+            str(move.rank)
+        )
+    targets = compress(sorted({move.target.node for move in plan.moves}))
+    lines = [f"{plan.id}: {plan.purpose}" + f" for {targets}" * bool(targets)]
+    lines += [f"rank{'s' * (len(ranks) > 1)} {' '.join(ranks)}: {route}" for route, ranks in routes.items()]
+    if plan.has_cutover:
+        lost, identity = plural(plan.cost.steps_lost, "step"), plan.identity
+        lines.append(f"{lost} lost, a pause of about {_span(plan.cost.pause_s)}; bit-identical: {identity}")
+    lines += ["cannot be undone"] * (plan.runbook == "reset")
+    return lines + [f"you accept: {blocker.text}" for blocker in plan.blockers]
 
 
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:

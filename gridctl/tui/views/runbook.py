@@ -1,18 +1,20 @@
 """The guided runbook: a plan and its cost, the confirmation, then its run step by step."""
 
+from collections.abc import Callable
 from shlex import quote
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec.structs import replace
 from textual.binding import Binding, BindingType
 
-from gridctl.errors import GridctlError, Refused
+from gridctl.actions.registry import VERBS, words
+from gridctl.actions.verb import Answers, Verb
+from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import ROLLBACK, RUNBOOKS
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import PageView
-from gridctl.tui.views.plan import plan_lines, run_lines
+from gridctl.tui.views.plan import plan_lines, plan_summary, run_lines
 from gridctl.visible import visible
 
 if TYPE_CHECKING:
@@ -24,21 +26,17 @@ No plan or run is open.
 On a node, press a, then s to plan moving its ranks to a warm spare. Planning changes nothing.
 In the runs view, press Enter to open a run, including one that someone else started.
 """
-#: Command -> its runbook, and whether its argument is a job (else a node).
-_RUNBOOKS = {
-    "swap": ("hot-swap", False),
-    "fence": ("fence", False),
-    "recover": ("recover-rank", True),
-    "rewind": (ROLLBACK, True),
-}
-_PLANNED = tuple(f"{word} " for word in (*_RUNBOOKS, "reset"))
+_PLANNERS = {verb.name: verb for verb in VERBS if verb.plans}
 
 
 class RunbookView(PageView):
-    """Plans `swap NODE` or `reset NODE gpu|reboot` when opened, or shows a plan (p-...) or run (r-...)."""
+    """Plans `ACTION NAME [VALUE ...]` when opened, or shows a plan (p-...) or run (r-...)."""
 
     name = "runbook"
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("R", "again", "plan again", id="runbook.again")]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("R", "again", "plan again", id="runbook.again"),
+        Binding("O", "options", "change the plan's options", id="runbook.options"),
+    ]
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,16 +45,22 @@ class RunbookView(PageView):
         self._pending_text = ""  #: message shown while a query is pending
         self._refused: list[str] = []
         self._preview_reason = ""  #: why the open plan is only a preview
+        self._query = 0  #: counts the queries; only the newest one's answer is shown
 
     def cli_command(self) -> str:
         if (run := self.run) is not None:
             return f"gridctl run attach {quote(run.id)}"
         if self.plan is not None:
             return self.plan.apply_command
-        verb, _, rest = self.about.partition(" ")
-        if verb in _RUNBOOKS:
-            return f"gridctl {RUNBOOKS[_RUNBOOKS[verb][0]][0].format(node=rest, job=rest)}"
-        return f"gridctl {verb} plan {rest}" if rest else "gridctl run list"
+        try:
+            verb, name, entered = self._action()
+        except UsageError:
+            return "gridctl run list"
+        return verb.cli_command(name, entered)
+
+    def plan_summary(self, subject: Subject) -> list[str]:
+        """Return the title and lines for the confirmation, if `subject` is the open plan."""
+        return plan_summary(self.plan) if self.plan and self.plan.id == subject.name else []
 
     def subject(self) -> Subject | None:
         if (run := self.run) is not None:
@@ -77,11 +81,24 @@ class RunbookView(PageView):
 
     def open(self, about: str) -> None:
         if about != self.about:
+            self._query += 1
             self.plan = self._run = None
             self._refused, self._pending_text, self._preview_reason = [], "", ""
         super().open(about)
         if about and not (self.plan or self._run or self._pending_text or self._refused):
             self._begin()
+
+    def renew(self) -> None:
+        """Plan afresh: the same action was chosen again, and its earlier plan or run is still shown."""
+        if self._is_action and not self._pending_text:
+            self._begin()
+
+    def action_options(self) -> None:
+        """Edit the values that the plan was made with, such as the spare."""
+        if self._is_action and self.run is None:
+            self.console.command(f"options {self.about}")
+        else:
+            self.console.say("only a plan that was made here and is not yet applied has options")
 
     def action_again(self) -> None:
         """Create a new plan like the open one."""
@@ -89,24 +106,27 @@ class RunbookView(PageView):
             self.console.say("planning is not available in a replay")
         elif self.run is not None:
             self.console.say("this plan was already applied; press a for actions")
-        elif self.plan is not None or self.about.startswith(_PLANNED):
-            request = (
-                self._request() if self.plan is None else _repeat_request(self.plan, self.console.seat.who)
-            )
-            self.plan = None
-            self._plan(request)
+        elif (plan := self.plan) is not None:
+            self._plan(plan.name, lambda _: _repeat_request(plan, self.console.seat.who))
+        elif self._is_action:
+            self._begin()
 
     def lines(self) -> list[str]:
         now_unix_s = self.picture.t_unix_s + self.console.age_s
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.line_width)
         if self.plan is not None:
-            prompt = f"To apply: press a, then a. Confirm by typing {visible(self.plan.name)} and a reason."
+            prompt = f"To apply: press a, then a; type {visible(self.plan.name)} and a reason."
+            prompt += " O: options." * self._is_action
             if self._preview_reason:
                 prompt = f"This is a preview and cannot be applied: {visible(self._preview_reason)}."
             return [prompt, "", *plan_lines(self.plan, now_unix_s, self.line_width)]
         if self._refused:
-            return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
+            return [
+                *map(visible, self._refused),
+                "",
+                "Nothing was done. R: try again. O: options. Esc: back.",
+            ]
         return [self._pending_text] if self._pending_text else _EMPTY.splitlines()
 
     def apply_change(self, change: Change) -> None:
@@ -117,38 +137,56 @@ class RunbookView(PageView):
     # Queries
 
     def _begin(self) -> None:
-        if self.about.startswith(_PLANNED):
-            self._plan(self._request())
+        if self._is_action:
+            try:
+                verb, name, entered = self._action()
+            except UsageError as error:
+                self._on_error(error)
+            else:
+                self._plan(name, lambda client: verb.run(client, name, entered))
         elif self.about.startswith("p-"):
             name = self.about
             self._pending_text = f"Loading plan {visible(name)} ..."
-            self.ask(lambda client: client.get("plan", name, Plan), self._planned, self._on_error)
+            self._ask(lambda client: client.get("plan", name, Plan), self._planned)
         elif self.run is None:
             name = self.about
             self._pending_text = f"Loading run {visible(name)} ..."
-            self.ask(lambda client: client.get("run", name, Run), self._found, self._on_error)
+            self._ask(lambda client: client.get("run", name, Run), self._found)
         self.show()
 
-    def _request(self) -> Request:
-        verb, node, *what = [*self.about.split(" "), ""]
-        if verb in _RUNBOOKS:
-            runbook, of_job = _RUNBOOKS[verb]
-            request = Request(runbook=runbook, who=self.console.seat.who)
-            return replace(request, job=node) if of_job else replace(request, node=node)
-        gpu = what[0].removeprefix("gpu:")
-        devices = [] if gpu == "reboot" else [f"gpu:{gpu}"]
-        return Request(node=node, devices=devices, who=self.console.seat.who, runbook="reset")
+    @property
+    def _is_action(self) -> bool:
+        return self.about.partition(" ")[0] in _PLANNERS
 
-    def _plan(self, request: Request) -> None:
-        self._refused = []
-        node = visible(request.node or request.job)
+    def _action(self) -> tuple[Verb[Request], str, Answers]:
+        if not self._is_action or len(given := words(self.about)) < 2:
+            raise UsageError(f"usage: :{self.about} NAME")
+        verb = _PLANNERS[given[0]]
+        return verb, given[1], Answers(self.console.seat.who, values=verb.given(given[2:]))
+
+    def _ask(self, call: "Callable[[Client], Any]", then: Callable[[Any], None]) -> None:
+        self._query = query = self._query + 1
+
+        def take(answer: object) -> None:
+            if query != self._query:
+                return
+            if isinstance(answer, GridctlError):
+                self._on_error(answer)
+            else:
+                then(answer)
+
+        self.ask(call, take, take)
+
+    def _plan(self, name: str, build: "Callable[[Client], Request]") -> None:
+        self.plan, self._refused, node = None, [], visible(name)
         self._pending_text = f"Planning for {node}: waiting for its ranks' next step; nothing is changed ..."
 
         def plan(client: "Client") -> Plan:
+            request = build(client)
             self._preview_reason = self.console.seat.why_not()
             return client.preview(request) if self._preview_reason else client.plan(request)
 
-        self.ask(plan, self._planned, self._on_error)
+        self._ask(plan, self._planned)
         self.show()
 
     def _planned(self, plan: Plan) -> None:

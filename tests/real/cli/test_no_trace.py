@@ -10,10 +10,11 @@ import typer.main
 
 from gridagent import journal
 from gridagent.wire import Cadence
+from gridctl.actions.registry import VERBS
+from gridctl.actions.verb import READ_ONLY
 from gridctl.cli.app import root
 from gridctl.cli.exits import Exit
 from gridctl.model.plans import Request
-from gridctl.tui.actions.registry import READ_ONLY, VERBS
 from gridctl.tui.views.base import Subject
 from support.fleets.command_line import data, environment, gridctl
 from support.fleets.console_person import Person, sit
@@ -156,11 +157,12 @@ def test_no_action_of_a_read_only_console_leaves_a_trace(fleet: SwapFleet) -> No
     async def play(person: Person) -> None:
         await person.sees("the ranks", lambda: bool(person.app.picture.nodes["n2"].ranks))
         await person.sees("the view of plans", lambda: bool(person.app.query("#runbook")))
-        for verb in VERBS:
+        for verb in (verb for verb in VERBS if verb.plans or verb.level != READ_ONLY):
+            value = "reboot" if verb.name == "reset" else "1" * any(p.required for p in verb.params[:1])
             subject = Subject(verb.on, "n4" if verb.name == "reset" else names.get(verb.on, "x"))
             with no_trace(fleet, verb.name):
                 person.app.say("")
-                person.app.action_flow.begin(verb, [subject], "reboot")
+                person.app.action_flow.begin(verb, [subject], value)
                 if verb.level != READ_ONLY:
                     await person.sees("a refusal", lambda: bool(person.foot()))
                     assert len(person.app.screen_stack) == 1, "nothing is offered for confirmation"

@@ -20,6 +20,7 @@ from gridagent import enrolment, identity
 from gridagent.enrolment import new_request
 from gridagent.journal import read
 from gridctl import contexts
+from gridctl.actions.registry import find
 from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit
 from gridctl.client import approvals
@@ -35,7 +36,6 @@ from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import IncidentAction
 from gridctl.model.team import APPROVAL_HEADER, ApprovalRequest
 from gridctl.trust import Authority, people
-from gridctl.tui.actions.registry import find
 from gridctl.tui.views.base import Subject
 from support.fleets.agents import wait_for
 from support.fleets.command_line import OnTerminal, data, gridctl
