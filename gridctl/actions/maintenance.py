@@ -81,7 +81,8 @@ def _change(verb: str, key: str, text: str, level: str) -> Verb[Maintenance]:
             return [_state(name, found)]
         nodes, jobs = [v.node for v in found.visits], {job for v in found.visits for job in v.jobs}
         return [
-            f"{plural(len(nodes), 'node')} ({join_names(nodes)}) in {found.terms.window}: {WORKS[found.terms.work]}",
+            f"{plural(len(nodes), 'node')} ({join_names(nodes)}) in {found.terms.window}",
+            f"work: {WORKS[found.terms.work]}",
             f"jobs whose ranks move: {join_names(jobs) or 'none'}",
             *[f"this ends {found.replaces}"] * bool(found.replaces),
             *found.notes,
@@ -130,7 +131,7 @@ def _in_service(picture: "Picture", name: str) -> str:
 
 PLAN: Verb[None] = Verb(
     "maintain",
-    "m",
+    "w",
     "node",
     "plan a maintenance window; plan only",
     READ_ONLY,
@@ -153,7 +154,7 @@ RESUME = _change("resume", "e", "continue with the next node", DISRUPTIVE)
 CANCEL = _change("cancel", "x", "end it; nodes whose work has not started return to service", DISRUPTIVE)
 DONE = _MarkDone(
     "done",
-    "D",
+    "k",
     "node",
     "mark the manual work as done and start the acceptance test",
     DISRUPTIVE,
@@ -176,7 +177,7 @@ QUARANTINE: Verb[list[QuarantineCase]] = Verb(
 )
 RETURN = Verb(
     "return",
-    "t",
+    "Q",
     "node",
     "test the repaired node; it leaves quarantine if it passes",
     DISRUPTIVE,

@@ -26,6 +26,10 @@ _PLACES = (
     Place("policy", "policy:PolicyView", "the rules and settings in force", "policy list", key="7"),
     Place("log", "log:LogView", "the journal, live", "audit show", key="8"),
     # Maintenance
+    Place("maintenance", "maintenance.lists:MaintenancesView", "service windows", "maintain list", key="9"),
+    Place("planner", "maintenance.planner:PlannerView", "plan a maintenance", "maintain plan --help"),
+    Place("window", "maintenance.window:WindowView", "a maintenance's timeline", "maintain show", about=True),
+    Place("quarantined", "maintenance.lists:QuarantineView", "nodes in quarantine", "quarantine list"),
     # History
     # Hardware
     Place("node", "node:NodeView", "a node's GPUs, findings and risk", "node", about=True),

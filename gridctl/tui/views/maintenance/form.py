@@ -27,7 +27,8 @@ def _limit(text: str) -> int:
 FIELDS = {
     Param(
         "nodes", "nodes", "--nodes", required=False
-    ): "Type a hostlist such as gpu[001-032], a filter such as /rack=r1, or / for all. None: only the work that the watchdog has deferred.",
+    ): "Type a hostlist such as gpu[001-032], a filter such as /rack=r1, or / for all."
+    " Empty: only the work that the watchdog has deferred.",
     Param(
         "window", "window", "--window"
     ): "When: now+4h, Sat 02:00-06:00 Europe/Berlin, or 2027-01-09 22:00-04:00 UTC.",

@@ -105,8 +105,8 @@ class MaintenancesView(_GuidedList):
         keys = {"maintenance.plan": "plan a maintenance", "maintenance.quarantine": "quarantine"}
         if (row := self.row()) is None:
             text = (
-                "A maintenance services nodes while their jobs keep training: for each node in turn it swaps the"
-                " ranks to spares, has the work done, tests the node and returns it."
+                "A maintenance services nodes while their jobs keep training: for each node in turn it"
+                " swaps the ranks to spares, has the work done, tests the node and returns it."
             )
             return Advice(text, keys)
         text = f"{row.id}, {plural(len(row.visits), 'node')}: {row.why or 'not confirmed yet'}"

@@ -61,7 +61,7 @@ class Axis:
         return line.ljust(width)
 
     def runs(self, spans: tuple[Span, ...], width: int) -> list[tuple[Span | None, int]]:
-        """Divide `width` cells among spans and gaps (None). A span gets at least one cell while any is left."""
+        """Divide `width` cells among spans and gaps (None). Even a brief span gets a cell."""
         cells: list[Span | None] = []
         for span in spans:
             cells += [None] * (min(width - 1, self.cell(span.start_unix_s, width)) - len(cells))

@@ -47,7 +47,8 @@ def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str) -> Advice:
     if now_unix_s + plan.terms.per_node_s > plan.end_unix_s:
         return Advice("This plan's window is over.", change | look, "review", "warn")
     if blocked:
-        text = f"{len(blocked)} of {plural(len(plan.visits), 'node')} blocked. {blocked[0].node}: {blocked[0].why}"
+        nodes = plural(len(plan.visits), "node")
+        text = f"{len(blocked)} of {nodes} blocked. {blocked[0].node}: {blocked[0].why}"
         return Advice(text, change | {"window.apply": "confirm anyway"} | look, "review", "warn")
     return Advice("No blockers. Nothing happens until you confirm.", confirm | change | look, "review")
 
@@ -111,7 +112,7 @@ def _forecast(visit: MaintenanceEntry) -> str:
 
 
 def _steps(lane: Lane, tick: str) -> Iterator[Content]:
-    """A step is ticked only if the node went on from it to a later one, rather than back or into quarantine."""
+    """A step is ticked only if the node went on from it to a later one."""
     order = [*OUT[:-1], "renewed"]
     reached = max((order.index(phase) for phase, _ in lane.visit.entered if phase in order), default=-1)
     for at, step in enumerate(STEPS[phase] for phase in order[:-1]):
