@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 #: What each kind of work that can be requested does.
 WORKS = {
-    "command": "run `renew` from the node's agent.toml",
+    "command": "run `renew` from agent.toml",
     "reboot": "collect evidence and reboot",
     "repair": "you do the work and mark it as done",
     "replace": "you replace a part; a serial number must change",

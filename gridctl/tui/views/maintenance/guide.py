@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from textual.content import Content
 from textual.widgets import Static
 
+from gridctl.tui.settings.keys import key_word
 from gridctl.tui.views.base import View
 from gridctl.tui.widgets.panel import Panel
-from gridctl.tui.widgets.status_bar import key_word
 from gridctl.tui.widgets.text import short
 
 _STAGES = ("choose", "review", "follow", "finish")

@@ -43,8 +43,8 @@ class PlannerView(View):
     DEFAULT_CSS = """
     PlannerView #form { height: auto; padding: 0 1; }
     PlannerView Horizontal { height: 1; }
-    PlannerView .label { width: 17; }
-    PlannerView Horizontal:focus-within .label { color: $accent; text-style: bold reverse; }
+    PlannerView .label { width: 18; }
+    PlannerView Table > .table--cursor { text-style: none; }
     PlannerView Input { width: 30%; background: $panel; }
     PlannerView .meaning { width: 1fr; padding-left: 1; text-wrap: nowrap; text-overflow: ellipsis; }
     """
@@ -61,15 +61,14 @@ class PlannerView(View):
         self._inputs = {
             name: Input(text, name=name, compact=True, select_on_focus=False) for name, text in texts.items()
         }
+        self._labels = {field.name: Static(classes="label") for field in form.FIELDS}
         self._meanings = {name: Static(classes="meaning") for name in texts}
         self._table: Table[NodeRow] = Table(
             columns.NODES, attrgetter("name"), stale=lambda _: bool(self.console.lost)
         )
         self._table.can_focus = False
         rows = (
-            Horizontal(
-                Static(field.label, classes="label"), self._inputs[field.name], self._meanings[field.name]
-            )
+            Horizontal(self._labels[field.name], self._inputs[field.name], self._meanings[field.name])
             for field in form.FIELDS
         )
         self._form, self._chosen, self._guide = (
@@ -92,7 +91,7 @@ class PlannerView(View):
 
     def open(self, about: str) -> None:
         self._asking, self._refusal = None, ""
-        if about.startswith("replan ") and about != self._about:
+        if about.startswith("replan "):
             self._load(about)
         elif about != self._about:
             self._about = about
@@ -221,6 +220,11 @@ class PlannerView(View):
                 else line(meanings.get(name, ""), "dim")
             )
             shown.update(text, layout=False)
+        for field in form.FIELDS:
+            label = (
+                line(f"> {field.label}", "accent") if field.name == self._field else line(f"  {field.label}")
+            )
+            self._labels[field.name].update(label, layout=False)
         wrong = self._refusal or problems.get(self._field, "")
         text = (
             "Asking the controller; nothing is changed ..."

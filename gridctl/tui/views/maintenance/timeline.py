@@ -52,7 +52,7 @@ class Timeline(Table[Lane]):
     def legend(self) -> str:
         """Return what the symbols mean."""
         symbols = {name: both[self.ascii] for name, both in _SYMBOLS.items()}
-        return "solid: so far  forecast: {work} work {test} test  {now} now  {end} window ends".format(
+        return "solid: steps so far  {work} work, {test} test to come  {now} now  {end} window ends".format(
             **symbols
         )
 

@@ -33,9 +33,9 @@ class WindowView(FetchedView):
     DEFAULT_CSS = """
     WindowView #terms { height: 4; padding: 0 1; }
     WindowView #terms Static { text-wrap: nowrap; text-overflow: ellipsis; }
-    WindowView > Horizontal { height: 5; }
-    WindowView.tall > Horizontal { height: 30%; }
-    WindowView > Horizontal > Panel { padding: 0 1; }
+    WindowView > Horizontal { height: auto; }
+    WindowView > Horizontal > Panel { height: auto; min-height: 5; max-height: 7; padding: 0 1; }
+    WindowView.tall > Horizontal > Panel { height: 30vh; max-height: 30vh; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("c", "change('apply')", "Confirm the plan", id="window.apply"),

@@ -6,6 +6,7 @@ from textual.content import Content
 
 from gridagent.plural import plural
 from gridctl.model.fleet import join_names
+from gridctl.model.hostlist import compress
 from gridctl.model.live import Picture
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceSwap
 from gridctl.tui.data.times import clock, format_duration, utc
@@ -59,7 +60,7 @@ def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]
     keys = more if state == "ending" else keys
     if ready := join_names(visit.node for visit in visits if visit.awaits_person):
         left = format_duration(maintenance.end_unix_s - now_unix_s)
-        text = f"Your turn: work on {ready}. Not marked as done in {left} means quarantine."
+        text = f"Your turn: work on {ready} within {left}, or it is quarantined."
         return Advice(text, {"window.done": "work is done"} | keys, "follow", "warn")
     if state == "paused":
         return Advice(f"Paused ({maintenance.why}).", keys, "follow", "warn")
@@ -80,15 +81,16 @@ def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
     terms, length = maintenance.terms, format_duration(maintenance.end_unix_s - maintenance.start_unix_s)
     limits = f"{terms.max_parallel} at a time, {terms.per_rack} per rack"
     yield line(f"{utc(maintenance.start_unix_s)} for {length}   work: {terms.work}   {limits}")
-    parked = sum(spare.state == "parked" for spare in picture.spares)
+    parked = [spare.node for spare in picture.spares if spare.state == "parked"]
+    spares = f"{plural(len(parked), 'spare')} parked" + f" on {short(compress(set(parked)), 16)}" * bool(
+        parked
+    )
     states = {
         job.name: f"{job.state.replace('standing', 'STALLED')}, step {job.step}" for job in picture.jobs
     }
     names = sorted({job for visit in maintenance.visits for job in visit.jobs})
     jobs = ", ".join(f"{name} ({states.get(name, 'not seen now')})" for name in names)
-    yield line(
-        f"{plural(parked, 'spare')} parked now   {plural(len(names), 'job')} touched{': ' * bool(jobs)}{jobs}"
-    )
+    yield line(f"{spares}   {plural(len(names), 'job')} touched{': ' * bool(jobs)}{jobs}")
 
 
 def details(lane: Lane, *, ascii_only: bool) -> Iterator[Content]:
