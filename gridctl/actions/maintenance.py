@@ -21,7 +21,6 @@ from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.model.live import Picture
 
 #: What each kind of work that can be requested does.
 WORKS = {
@@ -124,9 +123,12 @@ def _return(client: "Client", name: str, gate: Gate, *, replaced: bool, soak_s: 
     )
 
 
-def _in_service(picture: "Picture", name: str) -> str:
-    row = picture.nodes.get(name)
-    return f"{name} is not in quarantine" if row and row.state == "ready" else ""
+def _case(client: "Client", name: str, _: Gate) -> list[str]:
+    """Describe a node's quarantine. The node's own state cannot tell: its agent learns of it later."""
+    for case in quarantine(client):
+        if case.node == name:
+            return [f"in quarantine: {case.reason}", f"{plural(case.attempts, 'attempt')} with this hardware"]
+    raise Refused("not-now", f"{name} is not in quarantine")
 
 
 PLAN: Verb[None] = Verb(
@@ -184,7 +186,6 @@ RETURN = Verb(
     "quarantine return {name}",
     _return,
     lambda name, test: f"{test.id} tests {name}",
-    _in_service,
     params=(
         Param.flag("replaced", "a part was replaced", "--replaced"),
         Param("soak_s", "time under load", "--soak", f"{Terms().soak_s / 60:g}m", parse=parse_s),
@@ -200,7 +201,7 @@ RELEASE: Verb[list[QuarantineCase]] = Verb(
     "quarantine release {name}",
     lambda client, name, gate: quarantine(client, "release", node=name, gate=gate),
     lambda name, _: f"{name} is released without a test. To return it to service: gridctl uncordon {name}",
-    _in_service,
+    preview=_case,
 )
 
 VERBS: tuple[Verb[Any], ...] = (PLAN, QUARANTINE, RETURN, RELEASE, APPLY, DONE, PAUSE, RESUME, REPLAN, CANCEL)

@@ -13,6 +13,7 @@ import pytest
 from gridctl.actions.maintenance import maintenances
 from gridctl.model.runs import Run
 from support.fleets.console_person import PATIENCE_S, Person, console
+from support.fleets.crash_fleet import no_spare
 from support.fleets.fleet import Job
 from support.fleets.maintenance_site import Site, site_of
 from support.fleets.swap_fleet import wait_for
@@ -77,6 +78,7 @@ def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: py
     async def play(person: Newcomer) -> None:
         await person.presses("9")
         await person.chooses("plan a maintenance")
+        await person.reads("Type a hostlist")
         await person.fills("n[1-2]", "", "repair", "1m", "1s")
         await person.chooses("see the schedule")
         await person.reads(r"n1 +j1-ddp +needs 1 +BLOCKED")
@@ -104,10 +106,9 @@ def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: py
 
     with site_of(3) as site:
         monkeypatch.chdir(site.root)
-        run = site.fleet.start(
-            Job(world=3, steps=100_000, options=("--spares", "1")), hold=None, execute=True
-        )
+        run = site.fleet.start(Job(world=2, steps=100_000), hold=None, execute=True)
         run.pace(0.2)
+        run.left.append(site.fleet.park(run, execute=True))
         wait_for("it trains beside its spare", lambda: run.steps(1) > 3 and site.data("spares"))
         sit(site, play)
         assert sorted((r.node, r.state) for r in site.client.view("runs", Run)) == [
@@ -118,7 +119,12 @@ def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: py
         assert not any(agent.client().status().cordoned for agent in site.fleet.agents.values())
         run.limit(0)
         run.write("stop", str(last := run.steps(0) + 5))
-        run.job = Job(world=2, steps=run.job.steps)
+        run.let_run()
+        wait_for("the last spare ends", lambda: no_spare(site.fleet.node(2).client()))
+        wait_for(
+            "the digests",
+            lambda: sum(p.read_text().endswith("}") for p in run.folder.glob("digests-*.json")) == 2,
+        )
         trace = run.finish()
         assert len(trace.losses[0]) == last
         assert all(trace.digests.values())
