@@ -9,6 +9,8 @@ from pathlib import Path
 from gridctl.history.storage.tables import quoted
 
 _COLUMNS = "{t_unix_s: 'DOUBLE', node: 'VARCHAR', device: 'VARCHAR', v: 'JSON'}"
+#: Transposing slows down steeply with a line's width, so the values of wider lines are grouped.
+_TRANSPOSED = "(alone AND len(metrics) <= 48)"
 
 
 def sample_lines(path: Path) -> str:
@@ -27,7 +29,7 @@ def series(lines: str) -> str:
     return f"""
         WITH forms AS (
             SELECT node, device, metrics, list(floor(t_unix_s)) AS times, flatten(list(xs)) AS xs
-            FROM (FROM {lines} WHERE alone ORDER BY t_unix_s)
+            FROM (FROM {lines} WHERE {_TRANSPOSED} ORDER BY t_unix_s)
             GROUP BY node, device, metrics ORDER BY node, device, metrics
         ), by_metric AS (
             SELECT node, device, times, unnest(metrics) AS metric, unnest(
@@ -42,7 +44,7 @@ def series(lines: str) -> str:
             SELECT floor(t), 1, node, device, metric, avg(x), min(x), max(x), arg_max(x, t), count(*)
             FROM (
                 SELECT t_unix_s AS t, node, device, unnest(metrics) AS metric, unnest(xs) AS x
-                FROM {lines} WHERE NOT alone
+                FROM {lines} WHERE NOT {_TRANSPOSED}
             )
             WHERE x IS NOT NULL GROUP BY ALL ORDER BY node, device, metric, floor(t)
         )"""

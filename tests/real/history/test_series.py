@@ -24,6 +24,8 @@ def test_transposed_lines_equal_grouped_values(tmp_path: Path, seed: int) -> Non
         lines.append(json.dumps(about | {"v": v}))
     exact = {"a": chance.random() * 1e-300, "b": 2**64 - 1, "c": chance.random()}
     lines.append(json.dumps({"t_unix_s": 1, "node": "n", "device": "exact", "v": exact}))
+    wide = {f"m{n}": n for n in range(600)}
+    lines.append(json.dumps({"t_unix_s": 1, "node": "n", "device": "wide", "v": wide}))
     path.write_text("\n".join([*lines, '{"t_unix_s":1,"node":"n","device":"torn","v":{"a":1']))
     with duckdb.connect() as database:
         found, wanted = database.sql(series(f"({sample_lines(path)})")), database.sql(spooled_samples([path]))
