@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TextIO
 
+from gridctl.cells import csv_cell, flatten
 from gridctl.cli.exits import Exit
 from gridctl.visible import visible
 
@@ -167,19 +168,6 @@ def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None,
     return "\n".join(lines) + "\n"
 
 
-def flatten(value: Any) -> Any:
-    """Flatten a value into one cell: a list is space-separated, a dict is JSON, None is empty."""
-    if value is None:
-        return ""
-    if isinstance(value, list | tuple):
-        return " ".join(map(str, value))
-    if isinstance(value, dict):
-        return as_json(value, indent=None).strip()
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return value
-
-
 def _line(texts: Sequence[str], widths: Sequence[int], numeric: Sequence[bool], width: int | None) -> str:
     parts = []
     for text, column_width, right in zip(texts, widths, numeric, strict=True):
@@ -233,22 +221,9 @@ def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = Tr
     out = io.StringIO()
     writer = csv.writer(out, lineterminator="\n")
     if header:
-        writer.writerow([_quote_formula(escape(column.title)) for column in columns])
-    writer.writerows(
-        [[_quote_formula(escape(flatten(column.value(item)))) for column in columns] for item in items]
-    )
+        writer.writerow([csv_cell(column.title) for column in columns])
+    writer.writerows([[csv_cell(column.value(item)) for column in columns] for item in items])
     return out.getvalue()
-
-
-def _quote_formula(text: str) -> str:
-    """Quote text that a spreadsheet would run as a formula (OWASP, CSV injection); leave numbers alone."""
-    if not text.startswith(("=", "+", "-", "@")):
-        return text
-    try:
-        float(text)
-    except ValueError:
-        return f"'{text}"
-    return text
 
 
 def emit(text: str) -> None:

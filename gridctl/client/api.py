@@ -102,6 +102,11 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @property
+    def home(self) -> Home:
+        """The home whose controller this calls."""
+        return self._home
+
     def close(self) -> None:
         """Close the connections that are still being read."""
         for connection in list(self._open):
@@ -231,6 +236,10 @@ class Client:
             yield msgspec.json.decode(line, type=Live)
             if count % _RENEW_LINES == 0:  # a console on a wall runs no other command for months
                 self.renew()
+
+    def cordon(self, node: str, gate: Gate) -> Node:
+        """Cordon a node and return its new state."""
+        return self.call("POST", f"/v1/node/{_path(node)}/cordon", Node, gate, PLAN_S)
 
     def uncordon(self, node: str, gate: Gate) -> Node:
         """Uncordon a repaired node and return its new state."""

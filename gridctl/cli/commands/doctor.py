@@ -1,26 +1,12 @@
 """`gridctl doctor`: check the set-up before it is needed, and suggest fixes."""
 
-import contextlib
-import time
-from collections.abc import Iterator
-
 import typer
 
-import gridctl
-from gridagent.plural import plural
-from gridagent.wire import NodeStatus
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present
-from gridctl.control.hosted.checks import Check, check_files, guarded
-from gridctl.errors import GridctlError, NoResponse, Refused
-from gridctl.model.fleet import Node, unmonitored
-from gridctl.model.lag import lag_warning
-from gridctl.model.rollout import RolloutStatus
-
-EXPIRY_WARN_S = 14 * 86400.0
-
+from gridctl.control import doctor as set_up
 
 CHECKS = (
     Column("state", lambda c: c.state),
@@ -36,95 +22,7 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
     the nodes. Exits with 7 if something must be fixed.
     """
     console = Console.of(context)
-    checks = [*guarded("home", _files(console)), *guarded("live", _live(console))]
+    checks = set_up.checks(console.home)
     present(listing(checks, CHECKS, ""), output)
     if any(check.state == "fail" for check in checks):
         raise typer.Exit(Exit.NOT_VERIFIED)
-
-
-def _files(console: Console) -> Iterator[Check]:
-    from gridctl.control import connect
-
-    racks: dict[str, str] = {}
-    with contextlib.suppress(GridctlError), contextlib.closing(connect(console.home)) as controller:
-        racks = {node.name: node.rack for node in controller.view("nodes", Node) if node.status}
-    yield from check_files(console.home, racks)
-
-
-def _live(console: Console) -> Iterator[Check]:
-    from gridctl.control import connect
-
-    try:
-        controller = connect(console.home)
-    except NoResponse as error:
-        yield Check(what="controller", state="unknown", text=str(error))
-        return
-    with contextlib.closing(controller):
-        health = controller.health()
-        text = f"process {health['pid']}, {health['mode']}, version {health['version']}"
-        same = health["version"] == gridctl.__version__
-        yield Check(what="controller", state="ok" if same else "warn", text=text)
-        if warning := lag_warning(health.get("lag_s", 0.0)):
-            yield Check(what="controller lag", state="warn", text=warning)
-        with contextlib.suppress(Refused):  # an older controller has no rollout
-            yield from _rollout(controller.rollout())
-        notices = controller.notify()
-        if notices.read_only:
-            text = f"NOBODY IS NOTIFIED of incidents by this controller: {notices.read_only}"
-            yield Check(what="people", state="warn", text=text)
-        for late in notices.late:
-            attempts = plural(late.attempts, "attempt")
-            text = f"{late.receiver} not notified of {late.thread} after {attempts}: {late.why}"
-            yield Check(what="people", state="warn", text=text)
-        for node in controller.view("nodes", Node):
-            yield from _node(node)
-
-
-def _rollout(status: RolloutStatus) -> Iterator[Check]:
-    if status.state == "disarmed":
-        text = f"disarmed: {status.why}; see `gridctl policy status`, then run `gridctl policy rearm`"
-        yield Check(what="auto", state="warn", text=text)
-    elif status.stage and status.state == "armed":
-        yield Check(what="auto", state="ok", text=f"armed at stage {status.stage}: {status.scope}")
-
-
-def _node(node: Node) -> Iterator[Check]:
-    from gridctl.trust import skew_warning, version_warnings
-
-    what = f"node {node.name}"
-    if not node.reachable or node.status is None:
-        yield Check(what=what, state="unknown", text=f"unreachable: {node.error or 'not polled yet'}")
-        return
-    now = time.time()
-    status = node.status
-    warnings = version_warnings(gridctl.__version__, {node.name: status.version})
-    if skew := skew_warning(now, now + node.skew_s):
-        warnings.append(skew)
-    left_s = status.cert_not_after_unix_s - now
-    if status.cert_not_after_unix_s and left_s < EXPIRY_WARN_S:
-        warnings.append(f"certificate expires in {left_s / 86400:.1f} days and has not been renewed")
-    warnings += status.config_warnings
-    if status.cordoned:
-        warnings.append(f"cordoned by {status.cordon_owner}: {status.cordon_reason}")
-    checks = [*_monitoring(node, status), *(("warn", warning) for warning in warnings)]
-    if status.disk and status.disk.warning:
-        checks.insert(0, ("fail" if status.disk.state == "full" else "warn", status.disk.warning))
-    for state, text in checks:
-        yield Check(what=what, state=state, text=text)
-    if not checks:
-        working = ", ".join(source.name for source in status.sources or () if source.state == "working")
-        text = (
-            f"gridagent {status.version}, {status.attestation}, {plural(status.gpus, 'GPU')}, reads {working}"
-        )
-        yield Check(what=what, state="ok", text=text)
-
-
-def _monitoring(node: Node, status: NodeStatus) -> Iterator[tuple[str, str]]:
-    """Yield the state and text of each gap in a node's monitoring."""
-    if why := unmonitored(node):
-        yield "warn", why
-    elif status.sources is None:
-        yield "unknown", "its agent is too old to report whether its sources work: upgrade gridctl-agent"
-    for source in status.sources or ():
-        if source.state == "failed" and source.why not in why:
-            yield "warn", f"source {source.name} does not work: {source.why}"

@@ -26,6 +26,7 @@ TASKS = {
         "tui": ("tui:tui", "Open the console."),
         "fleet": ("fleet:fleet", "Show the fleet at a glance."),
         "nodes": ("fleet:nodes", "List nodes and what runs on them."),
+        "gpus": ("gpus:gpus", "Show each GPU's readings, errors and processes."),
         "jobs": ("fleet:jobs", "List training jobs and their ranks."),
         "risk": ("risk:risk", "Show each node's failure risk and the recommended action."),
         "topology": ("topology:topology", "Show racks, switches and cooling zones."),
@@ -53,6 +54,7 @@ TASKS = {
     "Maintain nodes": {
         "maintain": ("maintain:app", "Plan and run a maintenance window."),
         "quarantine": ("quarantine:app", "Keep nodes out of service until they pass a test."),
+        "cordon": ("cordons:cordon", "Keep new work off a node."),
         "uncordon": ("cordons:uncordon", "Return a repaired node to service."),
         "slurm": ("slurm:app", "Query and change Slurm's nodes, jobs and reservations."),
     },

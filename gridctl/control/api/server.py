@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import hosted, team
+from gridctl.control.api import devices, hosted, team
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.live import LIVE_S, PictureBuilder
@@ -88,6 +88,7 @@ class Service:
         self.routes = [
             *self._own_routes(),
             *self._approvals.routes(),
+            *devices.routes(controller),
             *team.routes(controller),
             *hosted.routes(controller),
         ]
@@ -138,6 +139,7 @@ class Service:
             *_verbs(f"/v1/run/{item}", ("abort", "rollback", "resume"), (), self._control_run),
             *_verbs(f"/v1/incident/{item}", tuple(actions.VERBS), (), self._incident_action),
             Route("POST", f"/v1/node/{any_segment('name')}/uncordon", OPERATOR, self._uncordon),
+            Route("POST", f"/v1/node/{any_segment('name')}/cordon", OPERATOR, self._cordon),
             *_verbs("/v1", ("freeze", "thaw"), (), self._freeze),
             Route("GET", "/v1/rollout", VIEWER, self._rollout),
             Route("POST", "/v1/rollout/rearm", OPERATOR, self._rearm),
@@ -370,6 +372,10 @@ class Service:
         return json_response(
             await shielded(freeze(self._controller.fleet, body.scope, body.gate, frozen=frozen))
         )
+
+    async def _cordon(self, request: web.Request) -> web.StreamResponse:
+        gate = await read_body(request, Gate)
+        return json_response(await shielded(self._controller.runs.cordon(request.match_info["name"], gate)))
 
     async def _uncordon(self, request: web.Request) -> web.StreamResponse:
         gate = await read_body(request, Gate)

@@ -1,4 +1,4 @@
-"""Lift the cordon that a handover leaves on a node, once an operator reports the node repaired."""
+"""Cordon and uncordon a node at an operator's request."""
 
 import secrets
 
@@ -14,6 +14,16 @@ from gridctl.runbook.engine.scope import Scope
 DEADLINE_S = 15.0
 
 
+async def cordon(fleet: FleetState, name: str, gate: Gate) -> Node:
+    """Cordon a node and return its new state. Raises `Refused`; an existing cordon is never replaced."""
+    gates.check_confirmed(name, gate)
+    node = await _reachable(fleet, name)
+    if node.status and node.status.cordoned:
+        raise Refused("not-now", f"{name} is already cordoned: {node.status.cordon_reason}")
+    gates.check_no_other_run(name, "", fleet.state.all_runs())  # its undo would lift this cordon
+    return await _change(fleet, node, gate, {"what": "cordon"}, {"reason": f"{gate.reason} ({gate.who})"})
+
+
 async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) -> Node:
     """Uncordon a node and return its new state. Raises `Refused`, e.g. while it is in quarantine.
 
@@ -25,7 +35,9 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
         raise Refused(
             "not-now", f"{name} is in quarantine ({case.reason}); use `gridctl quarantine return {name}`"
         )
-    node = await _cordoned(fleet, name)
+    node = await _reachable(fleet, name)
+    if node.status and not node.status.cordoned:
+        raise Refused("not-now", f"{name} is not cordoned: there is nothing to lift")
     gates.check_no_other_run(name, "", fleet.state.all_runs())
     op = node.status.running_op if node.status else ""
     if (
@@ -33,25 +45,26 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     ):  # like `check_no_other_run`, for maintenances
         raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     repaired = repaired and fleet.state.record.unrepaired(name)
-    user = f"u-{secrets.token_hex(4)}"
+    return await _change(fleet, node, gate, {"what": "uncordon", "repaired": repaired}, {})
+
+
+async def _change(
+    fleet: FleetState, node: Node, gate: Gate, audit: dict[str, object], args: dict[str, str]
+) -> Node:
+    name, user = node.name, f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user, Scope.of_nodes([name]))
     try:
-        fleet.state.append(
-            "audit",
-            {"what": "uncordon", "node": name, "who": gate.who, "reason": gate.reason, "repaired": repaired},
-        )
-        await operate(fleet, to_node(node, "node.uncordon", "", {}, DEADLINE_S), gate.who, user)
+        fleet.state.append("audit", {**audit, "node": name, "who": gate.who, "reason": gate.reason})
+        await operate(fleet, to_node(node, f"node.{audit['what']}", "", args, DEADLINE_S), gate.who, user)
     finally:
         await fleet.lease.drop(user)
     return (await fleet.poll_now({name}))[name]
 
 
-async def _cordoned(fleet: FleetState, name: str) -> Node:
+async def _reachable(fleet: FleetState, name: str) -> Node:
     node = (await fleet.poll_now({name})).get(name)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
     if not node.reachable or node.status is None:
         raise Refused("node-unreachable", f"{name} does not answer ({node.error}): unknown, not failed")
-    if not node.status.cordoned:
-        raise Refused("not-now", f"{name} is not cordoned: there is nothing to lift")
     return node

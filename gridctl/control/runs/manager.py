@@ -11,7 +11,7 @@ import msgspec
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.runs.cordons import uncordon
+from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
 from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
@@ -164,6 +164,13 @@ class RunManager:
         self._journal_state.append(
             "run", {**about, "run": run, "state": "aborted", "code": "aborted", "text": why}
         )
+
+    async def cordon(self, node: str, gate: Gate) -> Node:
+        """Cordon a node. Raises `Refused`."""
+        self._fleet.check_may_act()
+        self._fleet.check_config_and_journal()
+        async with self._applying:
+            return await cordon(self._fleet, node, gate)
 
     async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
         """Uncordon a repaired node. Raises `Refused`."""
