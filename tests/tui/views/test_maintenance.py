@@ -123,7 +123,9 @@ def test_a_console_that_may_not_act_only_previews() -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.go("planner", "n1")
-        await pilot.press("enter")
+        await pilot.press("?")
+        assert world.app.current_view.name == "help"
+        await pilot.press("escape", "end", "x", "backspace", "enter")
         await world.until(pilot, lambda: "cannot be applied: --read-only" in painted(world))
         assert "z change the plan" in painted(world)
         await pilot.press("c", "z")

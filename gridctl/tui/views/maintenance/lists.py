@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
+from textual.widgets import Static
 
 from gridagent.plural import plural
 from gridctl.actions.maintenance import maintenances, quarantine
@@ -55,26 +56,33 @@ class _GuidedList(FetchedView):
     """A framed table above the next key to press."""
 
     BLANK = False
+    DEFAULT_CSS = "_GuidedList #notice { height: 1fr; text-align: center; }"
     heading = ""
     refresh_s = 2.0
 
     def __init__(self) -> None:
         super().__init__()
-        self._guide = Guide(self)
+        self._guide, self._notice = Guide(self), Static(id="notice", markup=False)
 
     def compose(self) -> ComposeResult:
-        yield Panel(self.heading, self.table)
+        yield Panel(self.heading, self.table, self._notice)
         yield self._guide
 
     def advice(self) -> Advice:
         """Return what to do with the row under the cursor, or without one."""
         raise NotImplementedError
 
+    def empty_text(self) -> str:
+        """Leave only a filter's notice to the console, which would put the others outside the frame."""
+        return super().empty_text() if self.table.rows else ""
+
     def on_table_moved(self, _: Table.Moved) -> None:
         self._guide.show(self.advice())
 
     def _show(self) -> None:
         super()._show()
+        self._notice.display = not self.table.rows
+        self._notice.update(super().empty_text(), layout=False)
         self._guide.show(self.advice())
 
 

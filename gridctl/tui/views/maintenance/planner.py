@@ -5,6 +5,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, TypeVar, cast
 
 from msgspec.structs import replace
+from textual import events
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.containers import Horizontal
@@ -20,7 +21,7 @@ from gridctl.model.team import OPERATOR
 from gridctl.runbook.maintenance_window import window
 from gridctl.tui.data.times import format_duration, utc
 from gridctl.tui.views import columns
-from gridctl.tui.views.base import Change, View
+from gridctl.tui.views.base import Change, Host, View
 from gridctl.tui.views.maintenance import form
 from gridctl.tui.views.maintenance.guide import Advice, Guide
 from gridctl.tui.views.maintenance.window import WindowView
@@ -35,6 +36,17 @@ T = TypeVar("T")
 
 _KEYS = {"planner.plan": "see the schedule", "planner.next": "next field", "console.back": "back"}
 _EXPLAINED = {field.name: text for field, text in form.FIELDS.items()}
+
+
+class _Field(Input):
+    """No value but a filter can hold a question mark, so elsewhere it opens the help, as the footer says."""
+
+    async def _on_key(self, event: events.Key) -> None:
+        event.prevent_default()
+        if event.character == "?" and not self.value.startswith("/"):
+            cast("Host", self.app).command("help")
+        else:
+            await super()._on_key(event)
 
 
 class PlannerView(View):
@@ -59,7 +71,7 @@ class PlannerView(View):
         super().__init__(id=self.name)
         texts = form.texts_of(form.DEFAULTS)
         self._inputs = {
-            name: Input(text, name=name, compact=True, select_on_focus=False) for name, text in texts.items()
+            name: _Field(text, name=name, compact=True, select_on_focus=False) for name, text in texts.items()
         }
         self._labels = {field.name: Static(classes="label") for field in form.FIELDS}
         self._meanings = {name: Static(classes="meaning") for name in texts}

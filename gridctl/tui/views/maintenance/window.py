@@ -86,6 +86,10 @@ class WindowView(FetchedView):
     def rows_of(self, answer: Maintenance) -> list[Lane]:
         return schedule.lanes(answer, self.picture.t_unix_s)
 
+    def empty_text(self) -> str:
+        """The guide says why there is no answer."""
+        return super().empty_text() if self.table.rows else ""
+
     def lost(self) -> None:
         self._show()
 
@@ -133,7 +137,7 @@ class WindowView(FetchedView):
         else:
             self._show_maintenance(found)
         self._show_node()
-        why_stale = self.console.lost or self.error
+        why_stale = "this is a replay" if self.console.replaying else self.console.lost or self.error
         if found is None or why_stale:
             text = f"Its present state is unknown: {why_stale or 'no answer yet'}"
             self._guide.show(Advice(text, {"view.maintenance": "all windows"}, tone="blind"))
