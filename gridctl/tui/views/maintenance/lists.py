@@ -126,7 +126,7 @@ class QuarantineView(_GuidedList):
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("t", "on_node('return')", "Test the node and return it", id="quarantined.return"),
-        Binding("x", "on_node('release')", "Release the node untested", id="quarantined.release"),
+        Binding("X", "on_node('release')", "Release the node untested", id="quarantined.release"),
     ]
     name, command, shown, key = "quarantined", "gridctl quarantine list", _CASES, attrgetter("node")
     heading, none = "Quarantine", "No node is in quarantine."

@@ -226,12 +226,12 @@ class PlannerView(View):
             start, end = window(terms.window, self.picture.t_unix_s)
             meanings["window"] = f"{utc(start)} for {format_duration(end - start)}"
         for name, shown in self._meanings.items():
-            text = (
+            meaning = (
                 line(f"! {problems[name]}", "bad")
                 if name in problems
                 else line(meanings.get(name, ""), "dim")
             )
-            shown.update(text, layout=False)
+            shown.update(meaning, layout=False)
         for field in form.FIELDS:
             label = (
                 line(f"> {field.label}", "accent") if field.name == self._field else line(f"  {field.label}")

@@ -42,7 +42,7 @@ class WindowView(FetchedView):
         Binding("d", "done", "Mark manual work as done", id="window.done"),
         Binding("P", "pause_or_resume", "Pause or resume", id="window.pause"),
         Binding("r", "replan", "Change the plan, or replan the rest", id="window.replan"),
-        Binding("x", "change('cancel')", "Cancel the maintenance", id="window.cancel"),
+        Binding("X", "change('cancel')", "Cancel the maintenance", id="window.cancel"),
         Binding("Q", "app.view('quarantined')", "Quarantined nodes", id="window.quarantine"),
     ]
     name, shown, key = "window", COLUMNS, attrgetter("visit.node")
