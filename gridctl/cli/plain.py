@@ -5,23 +5,23 @@ import shlex
 import sys
 from collections.abc import Callable
 
+from gridctl.cli.commands.registry import COMMANDS
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import emit, print_notice
+from gridctl.tui.views.registry import PLACES
 
 _HELP = """\
-current state: fleet, nodes, nodes FILTER, node NAME, jobs, job NAME, incidents, incident ID, spares, runs,
-run ID, policy
+nodes FILTER lists the matching nodes; a leading colon, as in the console, is optional
 FILTER uses the syntax of --where: nodes risk>60 & rack~=r1
 other input runs as a gridctl command: swap plan NODE, incident ack ID --yes --reason TEXT, freeze, --help
 quit or end of input exits; every command asks for confirmation before it changes anything
 """
-#: Console command -> the gridctl command that prints the same view.
+#: Console commands whose gridctl command depends on their arguments. The others are `Place.plain`.
 _ALIASES: dict[str, Callable[[list[str]], list[str]]] = {
     "nodes": lambda rest: ["nodes", *(["--where", " ".join(rest)] if rest else [])],
     "node": lambda rest: ["nodes", *rest],
     "job": lambda rest: ["jobs", *rest],
     "incident": lambda rest: ["incident", *(["show"] if len(rest) == 1 else []), *rest],
-    "runs": lambda rest: ["run", "list", *rest],
     "run": lambda rest: ["run", *(["show"] if len(rest) == 1 else []), *rest],
     "policy": lambda rest: ["policy", *(rest or ["list"])],
 }
@@ -33,22 +33,41 @@ def plain(run: Callable[[list[str]], object]) -> Exit:
     print_notice("gridctl line mode. Type help to list commands. Output does not refresh automatically.")
     try:
         while line := _read_line():
-            words = _split(line)
+            words = _split(line.strip().removeprefix(":"))
             if words[:1] in (["quit"], ["q"], ["exit"]):
                 return Exit.OK
-            if words == ["help"]:
-                emit(_HELP)
+            if words in (["help"], ["?"]):
+                emit(_views() + _HELP)
             elif words:
-                _run_command(run, words)
+                for arguments in commands(words):
+                    _run_command(run, arguments)
     except KeyboardInterrupt:
         return Exit.INTERRUPTED
     return Exit.OK
 
 
-def command(words: list[str]) -> list[str]:
-    """Translate a console or shell command into gridctl arguments."""
-    words = words[1:] if words[0] == "gridctl" else words
-    return _ALIASES[words[0]](words[1:]) if words and words[0] in _ALIASES else words
+def commands(words: list[str]) -> list[list[str]]:
+    """Translate a console or shell command into the arguments of one or more gridctl commands."""
+    name, *rest = words
+    if name == "gridctl":
+        return [rest]
+    if name in _ALIASES:
+        return [_ALIASES[name](rest)]
+    place = PLACES.get(name)
+    if place is None or (rest and name in COMMANDS):
+        return [words]
+    return [_filled(template.split(), rest) for template in place.plain.split(";")]
+
+
+def _filled(template: list[str], rest: list[str]) -> list[str]:
+    """Put the subject in place of `{}`, or else at the end, where it replaces a request for help."""
+    if any("{}" in word for word in template):
+        return [*(word.replace("{}", "".join(rest[:1])) for word in template), *rest[1:]]
+    return [*(word for word in template if not (rest and word == "--help")), *rest]
+
+
+def _views() -> str:
+    return "".join(f"{name}{' NAME' * place.about}: {place.text}\n" for name, place in PLACES.items())
 
 
 def _read_line() -> str:
@@ -71,7 +90,7 @@ def _split(line: str) -> list[str]:
 
 def _run_command(run: Callable[[list[str]], object], words: list[str]) -> None:
     try:
-        run(command(words))
+        run(words)
     except SystemExit as ended:
         if ended.code:
             print_notice(f"exit code {ended.code}")

@@ -171,6 +171,8 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         )
         first = REPLAY_HINTS if self.player else {"replay.pause": "resume"} if self.paused else {}
         (help_key, _), *keys = hints({**self._stage.keys, **self.seat.keys}, first, view.hints)
+        if self._editing and not self._line.display:
+            help_key = f"{key_word(self.seat.keys.get('console.back', 'escape'))} {help_key}"
         self._footer.show(Status(self._message, crumbs, view.notes(), view.cli_command(), keys, help_key))
 
     def say(self, text: str) -> None:
@@ -203,7 +205,10 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 
     async def _mount_current(self) -> None:
         while (view := self.current_view) not in self._stage.views:
-            await self._stage.add(view)
+            if self.is_running:
+                await self._stage.add(view)
+            if not (self.is_running and view.is_attached):  # the console was closed meanwhile
+                return
             view.draw_ascii(View.ascii)
             if view is self.current_view:
                 self._show_current()
@@ -256,13 +261,17 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 
     # Input
 
+    @property
+    def _editing(self) -> bool:
+        return edits_text(self.screen_stack[0].focused) or self.current_view.keeps_keys
+
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
         """Disable the app's keys while a dialog, the prompt or a chooser is active."""
         if action not in ACTIONS:
             return True
         if isinstance(self.screen, ModalScreen) or isinstance(self.focused, Chooser):
             return False
-        if edits_text(self.focused) or self.current_view.keeps_keys:
+        if self._editing:
             return action == "return"
         if self.player and action in ("pause", "pace", "event"):
             return True

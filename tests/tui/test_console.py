@@ -19,6 +19,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
     async def test(pilot: Pilot[None]) -> None:
         assert "1 FAULTY, 1 BLIND" in world.text("top")
         assert re.search(r"\b1 open incident\b", world.text("top"))
+        await pilot.press("1")
         shown = world.lines_of("fleet")
         assert all(word in shown for word in ("r1", "f", "??")), shown
         await pilot.press("2")
@@ -51,7 +52,7 @@ def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
         for key in ("1", "2", "enter", "question_mark"):
             await pilot.press(key)
             top, foot = (world.app.query_one(f"#{name}").region for name in ("top", "foot"))
-            assert (top.y, top.height, foot.y, foot.height) == (0, 1, size[1] - 1, 1), key
+            assert (top.y, top.height, foot.bottom) == (0, 1, size[1]), key
 
     play(world, test, size)
 

@@ -156,6 +156,7 @@ def test_a_page_has_the_whole_width_as_soon_as_it_is_opened() -> None:
                          created_unix_s=T0, expires_unix_s=T0 + 300, steps=[Step(name="cordon", text=text)],
                          relied_on={})  # fmt: skip
         world.app.go("runbook", "p-1")
+        await world.until(pilot, lambda: bool(view.text))
         assert f" 1  cordon      {text}" in view.text
 
     play(world, test)
@@ -213,10 +214,11 @@ def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tupl
     world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=MANY))
 
     async def test(pilot: Pilot[None]) -> None:
-        lines = painted(world).splitlines()
-        assert lines[3].count("w?") == lines[3].count("n") > 0, lines[3]
+        await pilot.press("1")
+        line = next(line for line in painted(world).splitlines() if "w?" in line)
+        assert line.count("w?") == line.count("n"), line
         await pilot.press("2")
-        assert " ~" in painted(world).splitlines()[3]
+        assert " ~" in painted(world).splitlines()[6]
 
     play(world, test, size)
 
@@ -227,8 +229,8 @@ def test_data_age_and_a_long_message_are_visible_in_a_narrow_terminal() -> None:
     async def test(pilot: Pilot[None]) -> None:
         world.app.command("grue")
         await pilot.pause()
-        assert ":columns" in painted(world)
-        assert "fleet | colours" in painted(world).splitlines()[-1]
+        assert "the actions" in painted(world)
+        assert "? help" in painted(world).splitlines()[-1]
         world.now_s += 60
         world.app.show_age()
         await pilot.pause()
@@ -326,7 +328,7 @@ def test_a_long_line_wraps_with_a_hanging_indent_at_any_width() -> None:
             await world.until(pilot, lambda width=width: painted(world).count("word") == 30)  # type: ignore[misc]
             lines = [line for line in painted(world).splitlines() if "word" in line]
             assert len(lines) > 1
-            assert all(line.startswith("      word") for line in lines[1:])
+            assert all(line.startswith("│       word") for line in lines[1:])
 
     play(world, test)
 

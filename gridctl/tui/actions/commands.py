@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from itertools import chain
 
+from gridagent.toml_file import did_you_mean
 from gridctl.actions.registry import VERBS
 from gridctl.errors import UsageError
 from gridctl.tui.actions.flow import ActionFlow
@@ -13,8 +14,21 @@ from gridctl.tui.views.lists import ListView
 from gridctl.tui.views.registry import PLACES
 
 _ABOUT = tuple(name for name, place in PLACES.items() if place.about)
+#: Lists whose argument is a filter: `:nodes risk>60`.
+_FILTERED = ("nodes", "jobs", "incidents", "spares", "runs", "policy", "log")
 #: Action name -> the kinds of subject that it applies to.
 _SUBJECT_KINDS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
+#: Other commands -> the kind of name that they take, unless that is the command's own.
+_NAMES_OF = {
+    "runbook": "run",
+    "sort": "list",
+    "columns": "list",
+    "report": "incident",
+    "replay": "incident",
+    "checkpoints": "job",
+    "gpu": "node",
+    "planner": "node",
+}
 
 
 class Commands:
@@ -43,7 +57,10 @@ class Commands:
         verb, space, prefix = text.partition(" ")
         if space:
             return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(prefix)), "")
-        known = (
+        return next((word for word in self._words() if verb and word.startswith(verb)), "")
+
+    def _words(self) -> tuple[str, ...]:
+        return (
             *self._app.places,
             *_ABOUT,
             *self._with_argument,
@@ -52,13 +69,13 @@ class Commands:
             "disarm",
             *_SUBJECT_KINDS,
         )
-        return next((word for word in known if verb and word.startswith(verb)), "")
 
     def _names(self, verb: str) -> Iterable[str]:
         """Return the possible arguments of a command."""
         picture, view = self._app.picture, self._app.current_view
         known: dict[str, Iterable[str]] = {
             "node": picture.nodes,
+            "rack": (row.rack for row in picture.nodes.values() if row.rack),
             "job": (job.name for job in picture.jobs),
             "incident": (incident.id for incident in picture.incidents),
             "run": (run.id for run in picture.runs),
@@ -68,9 +85,7 @@ class Commands:
             "theme": self._app.themes,
             "list": (column.key for column in view.shown) if isinstance(view, ListView) else (),
         }
-        kinds = {"runbook": ["run"], "sort": ["list"], "columns": ["list"]}.get(verb) or _SUBJECT_KINDS.get(
-            verb, [verb]
-        )
+        kinds = [_NAMES_OF[verb]] if verb in _NAMES_OF else _SUBJECT_KINDS.get(verb, [verb])
         return chain.from_iterable(known.get(kind, ()) for kind in kinds)
 
     def run(self, text: str) -> None:
@@ -88,15 +103,19 @@ class Commands:
         elif verb in self._without_argument and not value:
             self._without_argument[verb]()
         else:
-            known = [f"{name} NAME" if name in _ABOUT else name for name in self._app.views]
-            known += ["theme NAME", "mode NAME", "sort COLUMN [desc]", "columns A,B", "replay FILE|INCIDENT"]
-            known += ["seek +10m", "live", "ascii", "arm [MINUTES]", "quit"]
-            raise UsageError(f"unknown command {text!r}; try :{' :'.join(known)}; press a for actions")
+            if verb in _ABOUT:
+                raise UsageError(f"usage: :{verb} NAME; Tab completes names")
+            advice = did_you_mean(verb, self._words()) or "; ? lists the views and commands, a the actions"
+            raise UsageError(f"unknown command {text[:60]!r}{advice}")
 
     def _open_subject(self, verb: str, name: str) -> None:
         if verb == "node" and name not in self._app.picture.nodes:
             raise UsageError(f"unknown node {name!r}")
-        self._app.go(verb, name)
+        if verb in _FILTERED:
+            self._app.go(verb)
+            self._app.filter(name)
+        else:
+            self._app.go(verb, name)
 
     def _theme(self, name: str) -> None:
         if name not in self._app.themes:

@@ -9,6 +9,7 @@ from textual.content import Content
 
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.views.fleet_colours import MODES
+from gridctl.tui.views.registry import PLACES
 from gridctl.visible import visible
 
 _HITS_MAX = 50
@@ -39,7 +40,7 @@ class PaletteProvider(Provider):
 
     def _commands(self, *, nodes: bool) -> Iterator[tuple[str, str]]:
         console = self._console
-        yield from ((name, "open view") for name in console.places)
+        yield from ((name, PLACES[name].text) for name in console.places)
         yield from ((f"mode {mode}", "fleet colour mode") for mode in MODES)
         yield from ((f"theme {name}", "colour theme") for name in console.themes)
         yield from (

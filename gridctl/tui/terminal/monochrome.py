@@ -26,6 +26,8 @@ class AsciiFilter(LineFilter):
     """Replaces non-ASCII symbols with ASCII, whichever widget drew them."""
 
     _REPLACEMENTS: ClassVar[dict[int, int | str]] = {
+        **dict.fromkeys(range(ord("─"), ord("▀")), "+"),  # corners and joints of any frame
+        **str.maketrans("━═┃║▊▎▏▕·▲▼▶◀°", "-=||||||.^v>< "),
         **str.maketrans("…╭╮╰╯─│▔▁▂▃▄▅▆▇█", ">++++-|-        "),
         ord("🔎"): "> ",
     }

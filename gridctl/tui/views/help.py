@@ -19,6 +19,17 @@ A row that ends with ~ is stale: it may be out of date.
 Filters: regex, !regex, ~fuzzy (letters in order), or risk>60 & rack~=r1, like --where on the command line.
 The console starts read-only. Every action asks for confirmation and shows its command.
 """
+_COMMANDS = {
+    ":ACTION NAME": "run an action: :swap gpu-017",
+    ":arm [MINUTES]": "allow actions; :disarm ends that",
+    ":sort COLUMN [desc]": "sort a list",
+    ":columns A,B": "choose a list's columns",
+    ":mode NAME": "colour the map",
+    ":theme NAME": "change the colours",
+    ":ascii": "draw with ASCII only, or stop doing so",
+    ":replay FILE|INCIDENT": "play a recording; :live returns",
+    ":seek +10m": "jump in a replay",
+}
 #: Entries stand side by side in columns of at least this width.
 _COLUMN_CELLS = 62
 _GAP_CELLS = 2
@@ -63,6 +74,7 @@ class HelpView(PageView):
         lines += [Heading(f"Keys in {self.about or 'this view'}")]
         lines += self._table([key for key in self._keys if not key[2]])
         lines += ["", Heading("Views"), *self._table(self._views())]
+        lines += ["", Heading("Commands"), *self._table([(*entry, "") for entry in _COMMANDS.items()])]
         lines += ["", Heading("Keys that do nothing here")]
         lines += self._table([key for key in self._keys if key[2]])
         return [
@@ -76,7 +88,8 @@ class HelpView(PageView):
         for name, place in sorted(
             PLACES.items(), key=lambda item: (not item[1].key, item[1].key, item[1].about)
         ):
-            key = key_word(self.console.seat.keys.get(f"view.{name}", place.key)) if place.key else " "
+            keys = self.console.seat.keys.get(f"view.{name}", place.key)
+            key = " ".join(map(key_word, keys.split(","))) if keys else " "
             found.append((f"{key} :{name}{' NAME' * place.about}", place.text, ""))
         return found
 

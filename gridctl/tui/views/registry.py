@@ -10,7 +10,7 @@ class Place:
     name: str
     source: str  #: "module:Class", below `gridctl.tui.views`
     text: str  #: what it shows, for the help and the palette
-    plain: str  #: the command that stands for it in `--plain`; a subject's name is appended
+    plain: str  #: its commands in `--plain`, separated by ";"; a subject replaces `{}`, or is appended
     key: str = ""  #: opens it from anywhere, and gives it a tab
     about: bool = False  #: it needs a subject: `:name SUBJECT`
 
@@ -34,7 +34,7 @@ _PLACES = (
     # Hardware
     Place("node", "node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
     # Jobs and their protection
-    Place("job", "job:JobView", "a job's ranks, loss and step time", "job", about=True),
+    Place("job", "job:JobView", "a job's ranks, loss and step time", "jobs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
     # Others
     Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from gridctl.cli.exits import Exit
-from gridctl.cli.plain import command
+from gridctl.cli.plain import commands
+from gridctl.tui.views.registry import PLACES
 from support.fleets.command_line import OnTerminal, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
 
@@ -39,6 +40,14 @@ def test_console_commands_and_cli_commands_work_in_a_pipe(fleet: SwapFleet) -> N
     assert fleet.agents["n1"].client().status().frozen == []
 
 
+def test_every_view_has_a_plain_form(fleet: SwapFleet) -> None:
+    subjects = {"node": "n1", "rack": "r1", "gpu": "n1/0"}
+    typed = [f":{name} {subjects.get(name, 'x') * place.about}" for name, place in PLACES.items()]
+    done = gridctl(fleet.root, "tui", "--plain", types="\n".join(typed))
+    assert all(place.text in done.stdout for place in PLACES.values()), "the help lists them"
+    assert f"exit code {Exit.USAGE:d}" not in done.stderr, done.stderr
+
+
 def test_the_end_of_the_input_ends_it(fleet: SwapFleet) -> None:
     assert "n1 " in gridctl(fleet.root, "tui", "--plain", types="nodes").stdout, "a final newline is optional"
     gridctl(fleet.root, "tui", "--plain", types="")
@@ -62,10 +71,11 @@ def test_a_dumb_terminal_asks_for_confirmation(fleet: SwapFleet) -> None:
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [("run r-1", "run show r-1"), ("run abort r-1", "run abort r-1"), ("incident i-1", "incident show i-1"),
+     ("window m-1", "maintain show m-1"), ("planner n1", "maintain plan n1"), ("audit verify", "audit verify"),
      ("gridctl", ""), ("runs", "run list"), ("nodes risk>60 & rack~=r1", "nodes --where risk>60 & rack~=r1")],
 )  # fmt: skip
 def test_console_commands_map_to_cli_commands(typed: str, meant: str) -> None:
-    assert " ".join(command(typed.split())) == meant
+    assert [" ".join(words) for words in commands(typed.split())] == [meant]
 
 
 def test_nodes_are_filtered_by_verdict_and_risk_as_in_the_console(fleet: SwapFleet) -> None:

@@ -149,12 +149,13 @@ def test_the_screen_is_intact_after_many_resizes(tmux: Tmux) -> None:
     for width, height in [(1, 1), (300, 100), (20, 3), (80, 24), (2, 50), (250, 2), (1, 1), (120, 36)] * 3:
         tmux("resize-window", "-x", str(width), "-y", str(height))
     tmux.keys("2")
-    whole = tmux.sees(r"\A.*2 nodes.*\n(.*\n){34}.*gridctl nodes.*\n\Z")
+    whole = tmux.sees(r"\A.*2 nodes.*\n(.*\n){33}.*gridctl nodes.*\n.*\? help\n\Z")
     assert "VERDICT" in whole
 
 
 def test_ctrl_l_clears_output_of_other_programs(tmux: Tmux) -> None:
     tmux.runs("tui")
+    tmux.keys("1")
     tmux.sees(r">n1")
     assert tmux("display-message", "-p", "#{mouse_any_flag}").strip() == "0", "the mouse stays the terminal's"
     with open(tmux("display-message", "-p", "#{pane_tty}").strip(), "w") as terminal:
@@ -162,6 +163,13 @@ def test_ctrl_l_clears_output_of_other_programs(tmux: Tmux) -> None:
     tmux.sees("Broadcast")
     tmux.keys("C-l")
     until("a clean screen", lambda: "Broadcast" not in tmux.screen())
+
+
+def test_the_mouse_can_be_switched_and_is_given_back_at_the_end(tmux: Tmux) -> None:
+    tmux.runs("tui")
+    for key, flag in (("M", "1"), ("M", "0"), ("M", "1"), ("q", "0")):
+        tmux.keys(key)
+        until(key, lambda flag=flag: tmux("display-message", "-p", "#{mouse_any_flag}").strip() == flag)  # type: ignore[misc]
 
 
 def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:

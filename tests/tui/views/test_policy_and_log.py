@@ -121,6 +121,34 @@ def test_the_log_follows_new_records_and_reports_gaps() -> None:
     play(world, test)
 
 
+def test_a_paused_log_stands_still_and_then_catches_up() -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("8")
+        await world.until(pilot, lambda: "may be missing" in world.lines_of("log"))
+        await pilot.press("p")
+        before = world.lines_of("log")
+        log(world).on_written(Written([record(1, what="freeze", who="ann")]))
+        assert world.lines_of("log") == before
+        assert "paused, 1 new" in world.text("foot")
+        await pilot.press("p")
+        assert "ann freeze" in world.lines_of("log")
+
+    play(world, test)
+
+
+def test_a_setting_shows_its_value_at_80_columns() -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+    object.__setattr__(world.app.seat, "policy", lambda: Policy(auto=True))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("7")
+        await world.until(pilot, lambda: "yes (default: no)" in world.lines_of("policy"))
+
+    play(world, test, (80, 24))
+
+
 def test_records_of_any_kind_and_version_can_be_shown() -> None:
     odd = {"what": 7, "state": None, "type": "choice", "plan": 3, "why": HOSTILE, "reason": HOSTILE}
     for kind in (*"finding decision plan gate run step incident notice lease note".split(), HOSTILE):
