@@ -30,7 +30,7 @@ from gridctl.tui.data.replay import Player
 from gridctl.tui.frame.footer import Footer, Status
 from gridctl.tui.frame.tabs import Tabs
 from gridctl.tui.live import NO_REPLAY, LiveApp
-from gridctl.tui.settings.keys import bindings
+from gridctl.tui.settings.keys import bindings, key_word
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy

@@ -71,7 +71,7 @@ def test_a_dumb_terminal_asks_for_confirmation(fleet: SwapFleet) -> None:
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [("run r-1", "run show r-1"), ("run abort r-1", "run abort r-1"), ("incident i-1", "incident show i-1"),
-     ("window m-1", "maintain show m-1"), ("planner n1", "maintain plan n1"), ("audit verify", "audit verify"),
+     ("window m-1", "maintain show m-1"), ("planner n", "maintain plan n"), ("audit verify", "audit verify"),
      ("gridctl", ""), ("runs", "run list"), ("nodes risk>60 & rack~=r1", "nodes --where risk>60 & rack~=r1")],
 )  # fmt: skip
 def test_console_commands_map_to_cli_commands(typed: str, meant: str) -> None:
