@@ -5,7 +5,7 @@ import shlex
 import sys
 from collections.abc import Callable
 
-from gridctl.cli.commands.registry import COMMANDS
+from gridctl.cli.commands.registry import TASKS
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import emit, print_notice
 from gridctl.tui.views.registry import PLACES
@@ -54,7 +54,7 @@ def commands(words: list[str]) -> list[list[str]]:
     if name in _ALIASES:
         return [_ALIASES[name](rest)]
     place = PLACES.get(name)
-    if place is None or (rest and name in COMMANDS):
+    if place is None or (rest and any(name in task for task in TASKS.values())):
         return [words]
     return [_filled(template.split(), rest) for template in place.plain.split(";")]
 
