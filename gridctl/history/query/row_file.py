@@ -29,7 +29,7 @@ def write_rows(out: Path, names: Sequence[str], rows: Iterable[Sequence[Any]]) -
             count += 1
             if chars > CHARS_MAX:
                 raise GridctlError(
-                    f"the file would exceed {CHARS_MAX >> 20} MiB: ask for less, or use `gridctl history export`"
+                    f"it would exceed {CHARS_MAX >> 20} MiB: ask for less, or use `gridctl history export`"
                 )
         file.write("\n]\n" if as_json else "")
     return count

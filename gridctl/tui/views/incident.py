@@ -1,10 +1,16 @@
 """The incident view: findings, recommendation, actions taken, and who handles it."""
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import Vertical
+from textual.content import Content
+from textual.widgets import Static
 
 from gridagent.plural import plural
 from gridctl.model.findings import SEVERITIES
@@ -13,23 +19,79 @@ from gridctl.model.live import IncidentRow, Picture
 from gridctl.model.runs import Incident, Run
 from gridctl.tui.data.times import clock, day, format_duration, moment
 from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.decision import SENTENCE, WORD, ReportedFinding, choice_lines, finding_lines
-from gridctl.tui.views.detail import Heading, PageView
+from gridctl.tui.views.detail import Heading, Page, PageView
 from gridctl.tui.views.query import Answer
-from gridctl.tui.widgets.text import short
+from gridctl.tui.widgets.panel import Panel
+from gridctl.tui.widgets.text import hanging, short
 
 #: How many of the newest timeline entries and notes are shown.
 TIMELINE_MAX, NOTES_MAX = 400, 100
+#: The facts and the sections of `incident_lines`.
+_PANELS, _LEFT_PANELS = 7, 3
+_WIDE_CELLS = 150
+#: What a line's text is wrapped behind: a fact's name, an event's time, or blanks.
+_HEAD = re.compile(r"[a-z ]{1,11}: +|\d\d:\d\d:\d\dZ +| +")
+_STYLES = {
+    r"\b(OPEN|FATAL|CRITICAL|FAILED)\b": "bold $bad",
+    r"\b(WARNING|HELD|REFUSED)\b": "$warn",
+    r"^COLLECTED\b": "$good",
+    r"^ *> .*|^decided: \w+|\bgridctl .*": "bold $accent",
+}
 
 
 class IncidentView(PageView):
     """One incident. It is queried again when its row or the journal changes."""
 
     name = "incident"
+    DEFAULT_CSS = """
+    IncidentView Page { padding: 0; }
+    IncidentView .columns, IncidentView .column { height: auto; }
+    IncidentView.wide .columns { layout: horizontal; }
+    IncidentView Panel { height: auto; padding: 0 1; }
+    IncidentView.old Panel Static { color: $dim; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("R", "replay", "Replay the incident", id="incident.replay"),
+        Binding("P", "report", "Open its postmortem report", id="incident.report"),
+    ]
+    hints = {
+        "console.acts": "act",
+        "incident.replay": "replay",
+        "incident.report": "report",
+        **PageView.hints,
+    }
 
     def __init__(self) -> None:
         super().__init__()
         self.answer: Answer[Incident] = Answer(self, self.show)
+        self._texts = [Static("", markup=False) for _ in range(_PANELS)]
+        self._panels = [Panel("", text) for text in self._texts]
+
+    def compose(self) -> ComposeResult:
+        with Page(), Vertical(classes="columns"):
+            yield Vertical(*self._panels[:_LEFT_PANELS], classes="column")
+            yield Vertical(*self._panels[_LEFT_PANELS:], classes="column")
+        yield Chooser()
+
+    def action_replay(self) -> None:
+        """Replay what is stored of the incident."""
+        self.console.replay(self.about)
+
+    def action_report(self) -> None:
+        """Open the incident's report."""
+        self.console.go("report", self.about)
+
+    def action_section(self, by: int) -> None:
+        page = self.query_one(Page)
+        tops = sorted(
+            panel.virtual_region.y + column.virtual_region.y
+            for column in self.query(".column")
+            for panel in column.children
+        )
+        if beyond := [top for top in tops[::by] if (top - page.scroll_y) * by > 0]:
+            page.scroll_to(y=beyond[0], animate=False, immediate=True)
 
     def cli_command(self) -> str:
         return f"gridctl incident show {quote(short(self.about, WORD))}"
@@ -54,7 +116,30 @@ class IncidentView(PageView):
             urgent_key=row,
             lazy_key=health.journal_seq if health else 0,
         )
-        super().show()
+        self.set_class(bool(self.stale_reason()), "old")
+        if (lines := self.lines()) != self._shown_lines:
+            self._shown_lines = [*lines]
+            self._paint(lines)
+
+    def _paint(self, lines: list[str]) -> None:
+        """Give each section a panel, in two columns if there is room."""
+        columns = 2 if self.app.size.width >= _WIDE_CELLS else 1
+        self.set_class(columns == 2, "wide")
+        width = max(8, (self.app.size.width - 1) // columns - 4)
+        sections: list[tuple[str, list[str]]] = [("Incident", [])]
+        for line in filter(None, lines):
+            if isinstance(line, Heading):
+                sections.append((line, []))
+            else:
+                sections[-1][1].append(line.removeprefix("  "))
+        for at, panel in enumerate(self._panels):
+            panel.display = at < len(sections)
+        for panel, text, (title, body) in zip(self._panels, self._texts, sections, strict=False):
+            panel.label(title)
+            painted = [_painted(line, width) for line in body]
+            content = Content("\n").join(_paired(painted, width) if title == "Incident" else painted)
+            text.update(content.plain if self.stale_reason() else content)
+        self._panels[0].tone("bad" if self.answer.value and self.answer.value.state == "open" else "")
 
     def lines(self) -> list[str]:
         why_old = self.answer.stale_reason
@@ -63,6 +148,26 @@ class IncidentView(PageView):
             return [*notice, *incident_lines(self.answer.value, self.picture)]
         row = _row(self.picture, self.about)
         return [*notice, *(_row_lines(row) if row else [f"incident: {short(self.about, WORD)}"])]
+
+
+def _painted(line: str, width: int) -> Content:
+    head = _HEAD.match(line)
+    indent = head.end() if head else 0
+    content = Content("\n".join(hanging(line[:indent], line[indent:], width))).stylize("$dim", 0, indent)
+    for pattern, style in _STYLES.items():
+        content = content.highlight_regex(pattern, style=style)
+    return content
+
+
+def _paired(facts: list[Content], width: int) -> list[Content]:
+    """Put short facts side by side, so that the recommendation is on the first screen."""
+    lines: list[Content] = []
+    for fact in facts:
+        if lines and max(lines[-1].cell_length, fact.cell_length) < width // 2:
+            lines[-1] = lines[-1].pad_right(width // 2 - lines[-1].cell_length) + fact
+        else:
+            lines.append(fact)
+    return lines
 
 
 def _row(picture: Picture, name: str) -> IncidentRow | None:

@@ -31,6 +31,12 @@ _PLACES = (
     Place("window", "maintenance.window:WindowView", "a maintenance's timeline", "maintain show", about=True),
     Place("quarantined", "maintenance.lists:QuarantineView", "nodes in quarantine", "quarantine list"),
     # History
+    Place("history", "history.questions:QuestionsView", "saved questions, with charts", "ask", key="H"),
+    Place("sql", "history.sql:SqlView", "a SQL editor for the history", "sql --schema"),
+    Place("closed", "history.closed:ClosedView", "closed incidents", "incidents --all"),
+    Place("report", "history.documents:ReportView", "a postmortem", "incident report", about=True),
+    Place("review", "history.documents:ReviewView", "the weekly review", "review"),
+    Place("audit", "history.audit:AuditView", "who did what, and the journal's integrity", "audit show"),
     # Hardware
     Place("node", "node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
     # Jobs and their protection
