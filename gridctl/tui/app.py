@@ -217,6 +217,8 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
             if self.lost:
                 view.lost()
             self.show_footer()
+            if view.name != HOME:
+                view.screen._refresh_layout()  # a key typed ahead, such as Page Down, needs the view's size
 
     def _show_current(self) -> None:
         self._stage.switch_to(self.current_view)

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from msgspec.structs import replace
+from textual.events import Key
 from textual.pilot import Pilot
 
 from gridctl.model.live import Live
@@ -110,5 +111,16 @@ def test_a_tab_can_be_clicked_and_a_list_opened_with_a_filter() -> None:
         await world.until(pilot, lambda: "gridctl jobs" in world.text("foot"))
         world.app.command("nodes risk>60")
         await world.until(pilot, lambda: "1 of 3" in world.text("foot"))
+
+    play(world, test)
+
+
+def test_a_key_typed_ahead_finds_a_new_view_at_its_size() -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        for key in ("2", "pagedown", "enter"):
+            world.app.post_message(Key(key, None))
+        await world.until(pilot, lambda: "gridctl nodes n3" in world.text("foot"))
 
     play(world, test)

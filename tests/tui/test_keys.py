@@ -9,6 +9,7 @@ from gridctl.errors import ConfigError
 from gridctl.tui.app import known_keys
 from gridctl.tui.settings.keys import RESERVED, keymap
 from gridctl.tui.views.base import View
+from gridctl.tui.views.registry import HOME
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 
@@ -22,7 +23,7 @@ def test_custom_keys_replace_the_defaults(tmp_path: Path) -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
-        assert world.app.current_view.name == "fleet", "the old key means nothing now"
+        assert world.app.current_view.name == HOME, "the old key means nothing now"
         await pilot.press("f2")
         assert world.app.current_view.name == "nodes"
         await pilot.press("1", "x")
@@ -70,6 +71,7 @@ def test_ascii_mode_paints_only_ascii() -> None:
             painted = "\n".join(strip.text for strip in world.app.screen._compositor.render_strips())
             assert painted.replace("°", "").isascii(), painted
         await pilot.press("escape", "colon", *"ascii", "enter", "1")
+        await pilot.press("1")
         assert not world.lines_of("fleet").isascii()
         assert not View.ascii
 

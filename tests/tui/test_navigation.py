@@ -13,6 +13,7 @@ from textual.widgets import Input
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.settings.preferences import ListLayout, SavedLayouts
 from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
+from gridctl.tui.views.registry import HOME
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 #: Used by tmux, screen and terminals: a default binding on these would never reach the console.
@@ -61,11 +62,11 @@ def test_keys_lead_back_and_forth() -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "enter")
-        assert world.text("foot").startswith(" fleet > nodes > n2")
+        assert world.text("foot").startswith(f" {HOME} > nodes > n2")
         await pilot.press("left_square_bracket")
-        assert world.text("foot").startswith(" fleet > nodes ")
+        assert world.text("foot").startswith(f" {HOME} > nodes ")
         await pilot.press("right_square_bracket")
-        assert world.text("foot").startswith(" fleet > nodes > n2")
+        assert world.text("foot").startswith(f" {HOME} > nodes > n2")
         await pilot.press("minus")
         assert world.text("foot").startswith(" nodes > n2 > nodes ")
         await pilot.press("minus")
@@ -78,9 +79,9 @@ def test_keys_lead_back_and_forth() -> None:
 @pytest.mark.parametrize(
     ("burst", "foot"),
     [
-        (": j o b s ENTER 2", " fleet > jobs > nodes "),
-        (": j o b x backspace s ENTER", " fleet > jobs "),
-        ("2 / n ENTER j ENTER", " fleet > nodes > n2"),
+        (": j o b s ENTER 2", f" {HOME} > jobs > nodes "),
+        (": j o b x backspace s ENTER", f" {HOME} > jobs "),
+        ("2 / n ENTER j ENTER", f" {HOME} > nodes > n2"),
         ("2 j 1 2 ENTER", "fleet > nodes > n2"),
     ],
 )
@@ -91,9 +92,7 @@ def test_the_keys_of_one_burst_keep_their_order(burst: str, foot: str, enter: st
         for key in burst.replace("ENTER", enter).split():
             name = {":": "colon", "/": "slash"}.get(key, key)
             world.app.post_message(events.Key(name, key if len(key) == 1 else None))
-        await pilot.pause()
-        await pilot.pause()
-        assert foot in world.text("foot")
+        await world.until(pilot, lambda: foot in world.text("foot"))
 
     play(world, test)
 
@@ -165,7 +164,7 @@ def test_help_describes_the_previous_view_and_why_keys_are_unavailable() -> None
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("question_mark")
         page = world.page("help")
-        assert "Keys in fleet" in page
+        assert f"Keys in {HOME}" in page
         assert "unavailable: only lists have columns" in " ".join(page.split())
         await pilot.press("question_mark", "escape", "4", "question_mark")
         page = " ".join(world.page("help").split())
