@@ -146,6 +146,7 @@ def test_commands_and_themes() -> None:
         for theme in ("light", "high-contrast", "colour-blind", "mono", "sixteen"):
             await types(f":theme {theme}")
             assert world.app.theme == theme
+        await pilot.press("1")
         await types(":mode temperature")
         assert "colours: temperature" in world.text("foot")
         assert "n2 17" in world.lines_of("fleet"), "50 and 90 °C"
