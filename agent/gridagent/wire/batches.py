@@ -139,6 +139,7 @@ class Unpacked(msgspec.Struct, gc=False):
     sent_s: float | None = None  #: None: from an older agent
     status: NodeStatus | None = None
     shed: int = 0  #: samples left out of `records`
+    routine: bool = False  #: nothing but beats, steps, and samples without news
 
 
 class Unpacker:
@@ -154,7 +155,10 @@ class Unpacker:
     def unpack(self, line: bytes, *, shed: bool = False) -> Unpacked:
         """Decode a line; with `shed`, leave out most samples without news. Raises `msgspec.DecodeError`."""
         batch, forms, records = _decode(line), self._forms, []
+        routine = True
         for row in batch.rows:
+            if row.news and row.kind != "progress":
+                routine = False
             if row.boot is not None:
                 self._boot = row.boot
             v, kind = row.v, row.kind
@@ -176,7 +180,7 @@ class Unpacker:
                 )
             )
         status = None if batch.status is None else self._changed_status(batch.status)
-        return Unpacked(records, batch.seq, batch.sent_s, status, len(batch.rows) - len(records))
+        return Unpacked(records, batch.seq, batch.sent_s, status, len(batch.rows) - len(records), routine)
 
     def _sheds(self, row: Row) -> bool:
         if not row.news and 0 <= row.t_unix_s - self._taken_unix_s.get(row.form, -math.inf) < SHED_S:

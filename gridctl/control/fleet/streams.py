@@ -6,9 +6,12 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Protocol
 
 from gridagent.wire import StreamRecord
+from gridagent.wire.batches import Unpacked
+from gridctl.control.fleet.backlog import Backlog
 from gridctl.control.fleet.cursors import Cursor, first_position
 from gridctl.control.fleet.pacing import Pacer
 from gridctl.control.fleet.poller import Poll
@@ -19,8 +22,11 @@ from gridctl.ports.agents import AgentError, Agents, Position
 
 #: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
 YIELD_S = 0.05
-#: From this fleet size on, an agent sends its routine samples once a second; below, sooner.
+#: From this fleet size on, agents send routine samples every `HOLD_MAX_S`, and they give way to events.
 HOLD_NODES = 100
+HOLD_MAX_S = 1.0
+#: A batch with more records catches up with the past, and is too long to process in one piece.
+_ROUTINE_MAX = 100
 #: The most by which the rates of two hosts' clocks are taken to differ.
 _DRIFT = 1e-3
 
@@ -54,7 +60,7 @@ class NodeStreams:
     ) -> None:
         self._agents, self._feed, self._poll, self._detection = agents, feed, poll, detection
         self._on_shed = on_shed
-        self._pacer = Pacer()
+        self._pacer, self._backlog = Pacer(), Backlog()
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
         self._cursors = dict(stored)
         self._ahead = dict(stored)  #: the stored cursors that the streams have not reached yet
@@ -68,6 +74,7 @@ class NodeStreams:
         wanted = {(node.name, node.url): node for node in nodes.values()}
         for key in self._tasks.keys() - wanted.keys():
             self._tasks.pop(key).cancel()
+            self._backlog.discard(key[0])
             self.seqs.pop(key[0], None)
         for name in self._cursors.keys() - nodes.keys():
             del self._cursors[name]
@@ -77,7 +84,8 @@ class NodeStreams:
             if node.reachable and node.status and (key not in self._tasks or self._tasks[key].done())
         ]
         for (name, url), newest in due:
-            position, hold_s = self._position(name, newest, len(nodes)), min(1.0, len(nodes) / HOLD_NODES)
+            position = self._position(name, newest, len(nodes))
+            hold_s = HOLD_MAX_S * min(1.0, len(nodes) / HOLD_NODES)
             following = self._follow(name, url, position, hold_s)
             self._tasks[name, url] = asyncio.create_task(following)
 
@@ -104,46 +112,65 @@ class NodeStreams:
         lag, offset_s, last_s = self._poll.lag, math.inf, time.monotonic()
         stream = self._agents.stream(url, name, position, hold_s, lambda: bool(lag.lag_s))
         try:
-            async with contextlib.aclosing(stream), self._pacer.slot() as free:
-                async for batch in stream:
-                    free()
-                    now_s = time.monotonic()
-                    if batch.sent_s is not None:
-                        # The quickest batch so far gives the offset between the two monotonic clocks.
-                        offset_s = min(offset_s + (now_s - last_s) * _DRIFT, now_s - batch.sent_s)
-                        lag.batch_ages_s[name] = age_s = now_s - batch.sent_s - offset_s
-                        if batch.status:
-                            self._poll.streamed(name, url, batch.status, age_s)
-                    last_s = now_s
-                    await self._feed_all(name, batch.records)
-                    if batch.seq:
-                        self.seqs[name] = batch.seq
-                    if batch.shed:
-                        lag.samples_shed += batch.shed
-                        self._on_shed(name, batch.seq, batch.shed)
-        except AgentError:
-            pass  # the poll finds out why
+            with contextlib.suppress(AgentError):  # the poll finds out why
+                async with contextlib.aclosing(stream), self._pacer.slot() as free:
+                    async for batch in stream:
+                        free()
+                        now_s, sent_s = time.monotonic(), None
+                        if batch.sent_s is not None:
+                            # The quickest batch so far gives the offset between the two monotonic clocks.
+                            offset_s = min(offset_s + (now_s - last_s) * _DRIFT, now_s - batch.sent_s)
+                            sent_s = batch.sent_s + offset_s
+                            if batch.status:
+                                self._poll.streamed(name, url, batch.status, now_s - sent_s)
+                        last_s = now_s
+                        if hold_s >= HOLD_MAX_S and batch.routine and len(batch.records) <= _ROUTINE_MAX:
+                            self._backlog.add(name, partial(self._feed_routine, name, batch, sent_s))
+                        else:
+                            self._backlog.flush(name)
+                            await self._feed_all(name, batch.records)
+                            self._finish(name, batch, sent_s)
+            self._backlog.flush(name)
         finally:
+            self._backlog.discard(name)  # the cursor is before it, so it will be read again
             self._poll.resume(name)
 
+    def _feed_routine(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
+        for record in batch.records:
+            self._feed_one(name, record)
+        self._finish(name, batch, sent_s)
+
     async def _feed_all(self, name: str, records: list[StreamRecord]) -> None:
-        until_s, latest_unix_s = time.monotonic() + YIELD_S, self._latest_unix_s.get(name, 0.0)
+        until_s = time.monotonic() + YIELD_S
         for record in records:
-            try:
-                if name in self._ahead:
-                    self._approach_cursor(record)
-                self._feed(record)
-            except Refused as error:
-                self._unjournaled.add(name)
-                log.warning("cannot journal a record from %s: %s", name, error)
-            except Exception:
-                log.exception("cannot process a record from %s", name)
-            if record.t_unix_s > latest_unix_s:
-                self._latest_unix_s[name] = latest_unix_s = record.t_unix_s
+            self._feed_one(name, record)
             if time.monotonic() > until_s:
                 self.seqs[name] = record.seq
                 await asyncio.sleep(0)
                 until_s = time.monotonic() + YIELD_S
+
+    def _feed_one(self, name: str, record: StreamRecord) -> None:
+        try:
+            if name in self._ahead:
+                self._approach_cursor(record)
+            self._feed(record)
+        except Refused as error:
+            self._unjournaled.add(name)
+            log.warning("cannot journal a record from %s: %s", name, error)
+        except Exception:
+            log.exception("cannot process a record from %s", name)
+        if record.t_unix_s > self._latest_unix_s.get(name, 0.0):
+            self._latest_unix_s[name] = record.t_unix_s
+
+    def _finish(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
+        lag = self._poll.lag
+        if sent_s is not None:
+            lag.batch_ages_s[name] = time.monotonic() - sent_s
+        if batch.seq:
+            self.seqs[name] = batch.seq
+        if batch.shed:
+            lag.samples_shed += batch.shed
+            self._on_shed(name, batch.seq, batch.shed)
 
     def _approach_cursor(self, record: StreamRecord) -> None:
         cursor = self._ahead[record.node]
