@@ -12,6 +12,7 @@ from typer.core import TyperGroup
 
 import gridctl
 from gridctl import contexts
+from gridctl.cli import pager
 from gridctl.cli.commands.registry import TASKS
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
@@ -22,7 +23,7 @@ from gridctl.home import Home
 
 _COMMANDS = {name: location for commands in TASKS.values() for name, (location, _) in commands.items()}
 #: These show the home's problems themselves, do not use the home, or must not be delayed.
-_WITHOUT_WARNINGS = ("doctor", "tui", "demo", "help", "version", "freeze")
+_WITHOUT_WARNINGS = ("doctor", "config", "tui", "demo", "help", "version", "freeze")
 #: These must work when the current context is broken.
 _WITHOUT_CONTEXT = ("context", "demo", "help", "version")
 
@@ -115,6 +116,8 @@ def _root(
         os.environ[contexts.VARIABLE] = home.context.name if home.context else contexts.LOCAL
     if context.invoked_subcommand == "demo":
         os.environ.pop(contexts.VARIABLE, None)  # its commands run in a home of their own
+    if context.invoked_subcommand in ("tui", "demo"):
+        os.environ[pager.VARIABLE] = ""  # they run commands, and keep the terminal
     context.obj = Console(home, read_only=read_only)
     context.meta["run"] = partial(run, shown=shown)  # for `tui --plain`
     context.call_on_close(context.obj.close)

@@ -45,6 +45,7 @@ def run_page(run: Run) -> Page:
         ("plan", run.plan),
         ("incident", run.incident),
         ("node", run.node),
+        ("to", ", ".join(run.targets)),
         ("job", run.job),
         ("who", run.who),
         ("started", local_time(run.started_unix_s)),
@@ -56,6 +57,12 @@ def run_page(run: Run) -> Page:
         *(("differs", text) for text in run.differs),
     ]
     return Page(data=to_full_builtins(run), columns=STEPS, items=run.steps, facts=facts)
+
+
+def _result(run: Run) -> str:
+    pause_s = run.transfer.measured.pause_s if run.transfer else None
+    pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
+    return f"{run.job}: moved from {run.node} to {', '.join(run.targets)}; the cutover's pause {pause}."
 
 
 def confirm_and_apply(
@@ -118,6 +125,8 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
         raise
     present(run_page(run), form)
     if run.state == "done":
+        if run.targets and run.identity:
+            print_notice(_result(run))
         return
     if run.state not in ENDS:
         print_notice(

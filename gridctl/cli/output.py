@@ -1,4 +1,4 @@
-"""Write data to stdout in four formats, and messages to stderr. Untrusted text is always escaped."""
+"""Write data to stdout in several formats, and messages to stderr. Untrusted text is always escaped."""
 
 import enum
 import os
@@ -61,6 +61,26 @@ class Format(enum.StrEnum):
     json = "json"
     yaml = "yaml"
     csv = "csv"
+    wide = "wide"
+
+    @classmethod
+    def _missing_(cls, value: object) -> "Format | None":
+        """Make a format of `jsonpath=TEMPLATE`."""
+        if not isinstance(value, str) or value.partition("=")[0] != "jsonpath":
+            return None
+        made = str.__new__(cls, value)
+        made._name_, made._value_ = "jsonpath", value
+        return made
+
+    @property
+    def template(self) -> str | None:
+        """The template of `jsonpath=`; None for the other formats."""
+        return self.value.partition("=")[2] if self.startswith("jsonpath") else None
+
+    @property
+    def is_table(self) -> bool:
+        """Whether it is for people to read."""
+        return self in (Format.table, Format.wide)
 
 
 @dataclass(frozen=True)

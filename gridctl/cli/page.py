@@ -3,13 +3,15 @@
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 import typer
+from typer._types import TyperChoice
 
 from gridagent.plural import plural
+from gridctl.cli import pager
 from gridctl.cli.output import (
     GAP,
     STATE,
@@ -31,7 +33,32 @@ T = TypeVar("T")
 
 WATCH_S = 1.0
 
-Output = Annotated[Format, typer.Option("-o", "--output", help="Set the output format.", show_default=True)]
+
+class _Formats(TyperChoice[str]):
+    def convert(self, value: Any, param: Any, ctx: Any) -> Format:
+        try:
+            form = Format(value)
+        except ValueError:
+            self.fail(self.get_invalid_choice_message(value, ctx), param, ctx)
+        if form.template is not None:
+            from gridctl.cli.jsonpath import Template
+
+            Template(form.template)  # a mistake must stop the command before it acts
+        return form
+
+
+#: A `Format`. Typer would drop the template of `jsonpath=` if it knew that.
+Output = Annotated[
+    Any,
+    typer.Option(
+        "-o",
+        "--output",
+        click_type=_Formats([*map(str, Format), "jsonpath="]),
+        metavar="FORMAT",
+        help="Print as table, wide, json, yaml, csv or jsonpath=TEMPLATE.",
+        show_default=True,
+    ),
+]
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print again on every change, until Ctrl-C.")]
 
 
@@ -62,7 +89,15 @@ class Page:
     title: str = ""  #: printed above the table
     vertical: bool = False  #: a single item, printed as one line per column
     shown: Sequence[Column] = ()  #: the table's columns, if they differ from the CSV's
+    extra: Sequence[Column] = ()  #: further columns of `-o wide`
     empty: str = ""  #: printed to stderr if the table has no rows
+
+    def widened(self) -> "Page":
+        """Return the page with all its columns. The last one, usually a long text, stays last."""
+        shown = list(self.shown or self.columns)
+        titles = {column.title for column in shown}
+        shown[-1:-1] = [column for column in (*self.columns, *self.extra) if column.title not in titles]
+        return replace(self, shown=shown, below=[page.widened() for page in self.below])
 
     def text(self, width: int | None, colour: bool) -> str:
         """Render the page as text."""
@@ -142,8 +177,14 @@ def present(page: Page, form: Format, *, streaming: bool = False) -> None:
         emit(("---\n" if streaming else "") + as_yaml(page.data))
     elif form is Format.csv:
         emit(as_csv(page.columns, page.items))
+    elif form.template is not None:
+        from gridctl.cli.jsonpath import Template
+
+        text = Template(form.template).render(page.data)
+        emit(text.removesuffix("\n") + "\n" if streaming or sys.stdout.isatty() else text)
     else:
-        emit(page.text(terminal_width(), use_colour()))
+        shown, width = (page.widened(), None) if form is Format.wide else (page, terminal_width())
+        (emit if streaming else pager.show)(shown.text(width, use_colour()))
         if not page.items and page.empty:
             print_notice(page.empty)
 
@@ -162,7 +203,7 @@ def fetch_and_present(
     if not watch:
         present(page(value), form)
         return value
-    redraw = form is Format.table and sys.stdout.isatty()
+    redraw = form.is_table and sys.stdout.isatty()
     last: Any = None
     while True:
         shown = page(value)

@@ -74,6 +74,7 @@ class JournalState:
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.job_ends = JobEnds()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
+        self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
         self.drains: dict[str, dict[str, Any]] = {}  #: node -> audit record of its cordon's Slurm drain
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
         self.marks = Marks()
@@ -225,6 +226,8 @@ class JournalState:
             await appended.wait()
 
     def _take(self, record: Record) -> None:
+        if record.kind == "gate" and record.data.keys() >= {"run", "reason", "who"}:
+            self.reasons.setdefault(record.data["run"], f"{record.data['reason']} ({record.data['who']})")
         data = record.data
         if record.kind == "plan":
             plan = msgspec.convert(data["plan"], Plan)

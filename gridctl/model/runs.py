@@ -75,6 +75,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     unverified: list[str] = []  #: could not be checked
     differs: list[str] = []  #: known to differ, and accepted with the plan
     transfer: Outcome | None = None  #: once ranks have moved, or a standby is hot
+    targets: list[str] = []  #: the nodes that its plan moves ranks to, or puts standbys on
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):

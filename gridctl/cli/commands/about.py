@@ -1,14 +1,19 @@
 """`gridctl version` and `gridctl help`."""
 
 import platform
+import shlex
 from operator import itemgetter
+from pathlib import Path
+from typing import Annotated
 
 import typer
 
 import gridctl
 from gridagent.wire import WIRE_VERSION
+from gridctl.cli import output_schema
 from gridctl.cli.exits import MEANINGS
-from gridctl.cli.output import Column, Format
+from gridctl.cli.man import pages
+from gridctl.cli.output import Column, Format, as_json, emit, print_notice
 from gridctl.cli.page import Output, Page, present
 
 app = typer.Typer(no_args_is_help=True, help="Show help on topics other than commands.")
@@ -28,3 +33,26 @@ def exit_codes(output: Output = Format.table) -> None:
     """List the exit codes; scripts may rely on them."""
     data = [{"code": int(code), "meaning": meaning} for code, meaning in MEANINGS.items()]
     present(Page(data=data, columns=EXITS, items=list(MEANINGS.items())), output)
+
+
+@app.command()
+def schema() -> None:
+    """Print the versioned JSON Schema of the main commands' `-o json`."""
+    emit(as_json(output_schema.schema()))
+
+
+@app.command()
+def man(
+    context: typer.Context,
+    folder: Annotated[
+        Path, typer.Argument(help="Write to man1/ in this directory, e.g. ~/.local/share/man.")
+    ],
+) -> None:
+    """Write a man page for each command."""
+    (folder / "man1").mkdir(parents=True, exist_ok=True)
+    found = dict(pages(context.find_root()))
+    for name, text in found.items():
+        (folder / "man1" / name).write_text(text, encoding="ascii")
+    print_notice(
+        f"{len(found)} pages written. To read them: man -M {shlex.quote(str(folder.absolute()))} gridctl"
+    )

@@ -149,7 +149,7 @@ def _show(name: str) -> Callable[[Any], str] | None:
 
 def _explain(question: "Question", sql: str, output: Format) -> None:
     data = {**to_full_builtins(question), "sql": sql}
-    if output is not Format.table:
+    if not output.is_table:
         present(Page(data=data, columns=[_column("sql")], items=[{"sql": sql}]), output)
         return
     texts = [question.title, *(f"{word}: {data[word]}" for word in ("meaning", "computed", "unknown"))]

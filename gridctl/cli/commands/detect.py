@@ -52,7 +52,7 @@ def score(
         shown.append(as_row(total(scores), skills(o for _, outcomes in results for o in outcomes)))
     page = Page(data=shown, columns=COLUMNS, items=shown, empty="No recordings.")
     present(page, output)
-    if output is Format.table:
+    if output.is_table:
         for scored in scores:
             for fault in scored.missed():
                 print_notice(

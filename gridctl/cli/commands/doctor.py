@@ -1,12 +1,17 @@
 """`gridctl doctor`: check the set-up before it is needed, and suggest fixes."""
 
+import time
+from pathlib import Path
+from typing import Annotated
+
 import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present
 from gridctl.control import doctor as set_up
+from gridctl.control.hosted.checks import Check
 
 CHECKS = (
     Column("state", lambda c: c.state),
@@ -15,14 +20,38 @@ CHECKS = (
 )
 
 
-def doctor(context: typer.Context, output: Output = Format.table) -> None:
+def doctor(
+    context: typer.Context,
+    bundle: Annotated[
+        bool, typer.Option("--bundle", help="Also write a support bundle, with secrets redacted.")
+    ] = False,
+    file: Annotated[
+        Path | None, typer.Argument(help="Name the bundle (default: gridctl-bundle-TIME.tar.gz).")
+    ] = None,
+    output: Output = Format.table,
+) -> None:
     """Check the set-up and suggest fixes.
 
     Checks the home, certificates, the journal and its signature, notification routes, the controller and
     the nodes. Exits with 7 if something must be fixed.
     """
+    if file and not bundle:
+        raise typer.BadParameter("a file name needs --bundle")
     console = Console.of(context)
     checks = set_up.checks(console.home)
+    if bundle:
+        from gridctl.control.bundle import write
+
+        file = file or Path(time.strftime("gridctl-bundle-%Y%m%d-%H%M%S.tar.gz"))
+        write(console.home, checks, file)
+        print_notice(
+            f"{file}: written. Secrets are redacted, but names and addresses are not: read it first."
+        )
+    present_checks(checks, output)
+
+
+def present_checks(checks: list[Check], output: Format, *, strict: bool = False) -> None:
+    """Print the checks, and exit with 7 if one failed or, with `strict`, warns."""
     present(listing(checks, CHECKS, ""), output)
-    if any(check.state == "fail" for check in checks):
+    if any(check.state == "fail" or (strict and check.state == "warn") for check in checks):
         raise typer.Exit(Exit.NOT_VERIFIED)

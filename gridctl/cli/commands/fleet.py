@@ -67,6 +67,13 @@ def with_ranks(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[NodeRanks]:
     return [NodeRanks(node, dead.get(node.name, []), superseded_ranks(node, jobs_on(node))) for node in nodes]
 
 
+_WIDE = (
+    Column("url", lambda entry: entry.node.url),
+    Column("version", lambda entry: entry.node.status and entry.node.status.version),
+    Column("attestation", lambda entry: entry.node.status and entry.node.status.attestation),
+)
+
+
 def nodes_page(found: Sequence[NodeRanks], where: str = "") -> Page:
     """Return a page of the nodes that match `where`. Raises `WhereError`."""
     empty = "no nodes: `gridctl enroll NODE` adds one"
@@ -76,7 +83,9 @@ def nodes_page(found: Sequence[NodeRanks], where: str = "") -> Page:
         "skew_s": any(abs(entry.node.skew_s) >= _SKEWED_S for entry in found),
     }
     shown = [column for column in NODES if relevant.get(column.title, True)]
-    return dataclasses.replace(listing(found, NODES, empty, where, lambda entry: entry.node), shown=shown)
+    return dataclasses.replace(
+        listing(found, NODES, empty, where, lambda entry: entry.node), shown=shown, extra=_WIDE
+    )
 
 
 def _why(entry: NodeRanks) -> str:

@@ -11,6 +11,7 @@ TASKS = {
         "ha": ("ha:app", "Run several controllers on PostgreSQL."),
         "controller": ("controller:app", "Show, start or stop the controller."),
         "doctor": ("doctor:doctor", "Check the set-up and suggest fixes."),
+        "config": ("config:app", "Show or validate the configuration."),
         "backup": ("backup:app", "Create, verify or restore an encrypted backup."),
         "rehearse": ("rehearse:rehearse", "Try a swap, a kill and a restore on idle hardware."),
         "rehearsals": ("rehearse:rehearsals", "List rehearsals, or show one's report."),
@@ -76,7 +77,7 @@ TASKS = {
     },
     "Learn": {
         "demo": ("demo:demo", "Fail a node of a real training job on this machine."),
-        "help": ("about:app", "Explain exit codes."),
+        "help": ("about:app", "Explain exit codes and JSON output; write man pages."),
         "version": ("about:version", "Print the version."),
     },
 }

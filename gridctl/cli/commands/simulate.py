@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from gridagent.plural import plural
-from gridctl.cli.output import print_notice
+from gridctl.cli.output import emit, print_notice
 from gridctl.errors import ConfigError, UsageError
 
 NODE_HOURS_MAX = 2_000_000  #: a recording of about a terabyte
@@ -42,6 +42,9 @@ def simulate(
     from gridctl.simulate.layout import fleet
     from gridctl.simulate.plan import life
 
+    if incident == "list":
+        emit("".join(f"{name}: {scenario.what}\n" for name, scenario in INCIDENTS.items()))
+        return
     if incident and incident not in INCIDENTS:
         unknown = ConfigError(f"unknown incident {incident!r}; available:")
         for name, scenario in INCIDENTS.items():

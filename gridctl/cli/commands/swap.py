@@ -2,22 +2,54 @@
 
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from msgspec.structs import replace
+from typer._click.shell_completion import CompletionItem
+from typer.core import TyperGroup
 
 from gridagent.plural import plural
 from gridctl.cli import complete
-from gridctl.cli.confirm import who
+from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, duration, local_time, present, size, to_full_builtins
+from gridctl.cli.page import (
+    Output,
+    Page,
+    duration,
+    local_time,
+    present,
+    print_preview,
+    size,
+    to_full_builtins,
+)
+from gridctl.errors import Refused
 from gridctl.model.plans import Cost, Plan, Request
 
+
+class _NodeFirst(TyperGroup):
+    """Reads `swap NODE` as `swap now NODE`."""
+
+    def parse_args(self, context: Any, args: list[str]) -> list[str]:
+        if args and args[0] not in (*self.commands, "-h", "--help"):
+            args = ["now", *args]
+        return super().parse_args(context, args)
+
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[CompletionItem]:
+        return [
+            *super().shell_complete(ctx, incomplete),
+            *map(CompletionItem, complete.nodes(incomplete, ctx)),
+        ]
+
+
 app = typer.Typer(
-    no_args_is_help=True, help="Move a node's ranks to warm spares.\n\nRun `plan`, then `apply`."
+    cls=_NodeFirst,
+    subcommand_metavar="NODE | COMMAND [ARGS]...",
+    no_args_is_help=True,
+    help="Move a node's ranks to warm spares.\n\n`gridctl swap NODE` plans, shows and asks in one go."
+    " To review the plan first, run `plan`, then `apply`.",
 )
 
 MOVES = (
@@ -77,6 +109,24 @@ TransportOption = Annotated[
     typer.Option(
         help="Send the state over encrypted TCP, or unencrypted through the job's backend (NCCL)."
         " Default: the faster one that the policy allows."
+    ),
+]
+Devices = Annotated[
+    list[str] | None,
+    typer.Option(help="Move only the ranks on this device, e.g. gpu:1; repeatable."),
+]
+IncidentOption = Annotated[
+    str,
+    typer.Option(
+        help="Attach the plan to this incident. Default: the node's open incident, or a new one.",
+        autocompletion=complete.incidents,
+    ),
+]
+Shadow = Annotated[
+    bool | None,
+    typer.Option(
+        help="Make the spare a hot standby first. No state then moves during the pause."
+        " Default: if the state is large."
     ),
 ]
 
@@ -155,31 +205,63 @@ def _deferral_facts(cost: Cost) -> list[tuple[str, str]]:
     ]
 
 
+def _request(given: dict[str, Any]) -> Request:
+    """Return the request for the options that `now` and `plan` share."""
+    same = {name: given[name] for name in ("node", "to", "job", "assume_dead", "incident", "shadow")}
+    return Request(
+        **same, devices=list(given["device"] or ()), transport=str(given["transport"] or ""), who=who()
+    )
+
+
+@app.command()
+def now(
+    context: typer.Context,
+    node: Annotated[str, typer.Argument(help="Move the ranks off this node.", autocompletion=complete.nodes)],
+    to: To = "",
+    job: JobOption = "",
+    device: Devices = None,
+    incident: IncidentOption = "",
+    assume_dead: AssumeDead = False,
+    shadow: Shadow = None,
+    transport: TransportOption = None,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    detach: Detach = False,
+    output: Output = Format.table,
+) -> None:
+    """Plan a swap, show it, ask, and follow it to the end.
+
+    `gridctl swap NODE` is short for this. With --yes, a plan that would not be bit-identical is refused.
+    """
+    console, request = Console.of(context), _request(context.params)
+    if dry_run:
+        propose(context, request, output, dry_run=True)
+        return
+    console.require_writable("swap a node")
+    check_can_confirm(yes=yes, reason=reason)
+    made = console.controller.plan(request)
+    if yes:
+        print_preview(plan_page(made))
+        if made.identity == "no":  # nobody has read this plan
+            raise Refused(
+                "not-confirmed", f"the swap would not be bit-identical; to accept that: {made.apply_command}"
+            )
+    confirm_and_apply(
+        console, made.id, "hot-swap", plan_page, reason, output, yes=yes, dry_run=False, detach=detach
+    )
+
+
 @app.command()
 def plan(
     context: typer.Context,
     node: Annotated[str, typer.Argument(help="Move the ranks off this node.", autocompletion=complete.nodes)],
     to: To = "",
     job: JobOption = "",
-    device: Annotated[
-        list[str] | None,
-        typer.Option(help="Move only the ranks on this device, e.g. gpu:1; repeatable."),
-    ] = None,
-    incident: Annotated[
-        str,
-        typer.Option(
-            help="Attach the plan to this incident. Default: the node's open incident, or a new one.",
-            autocompletion=complete.incidents,
-        ),
-    ] = "",
+    device: Devices = None,
+    incident: IncidentOption = "",
     assume_dead: AssumeDead = False,
-    shadow: Annotated[
-        bool | None,
-        typer.Option(
-            help="Make the spare a hot standby first. No state then moves during the pause."
-            " Default: if the state is large."
-        ),
-    ] = None,
+    shadow: Shadow = None,
     transport: TransportOption = None,
     output: Output = Format.table,
 ) -> None:
@@ -188,17 +270,7 @@ def plan(
     Shows which ranks move, what it costs and what may differ. Opens an incident if none is open. The plan
     expires after five minutes.
     """
-    request = Request(
-        node=node,
-        to=to,
-        job=job,
-        devices=device or [],
-        assume_dead=assume_dead,
-        incident=incident,
-        shadow=shadow,
-        transport=transport.value if transport else "",
-    )
-    propose(context, request, output)
+    propose(context, _request(context.params), output)
 
 
 @app.command()

@@ -110,7 +110,7 @@ def init(
         admissions.record(home, "init", made.fleet, who(), serials=made.serials())
     admissions.create_fleet_file(home, made.fleet)
     print_notice(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}")
-    print_notice("Next: `gridctl watch --listen HOST:PORT`, then `gridctl enroll NODE`")
+    print_notice("Next: `gridctl controller start --listen HOST:PORT`, then `gridctl enroll NODE`")
 
 
 def enroll(

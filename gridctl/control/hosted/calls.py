@@ -50,6 +50,8 @@ CALLS = {
     "reports.review": Terms(telemetry=True),
     "reports.skills": Terms(deadline_s=SCAN_S),
     "reports.write_recording": Terms(deadline_s=SCAN_S, telemetry=True),
+    "settings.settings": Terms(light=True),
+    "settings.validate": Terms(light=True),
     "signatures.public_key": Terms(light=True),
     "signatures.sign": Terms(OPERATOR, SCAN_S, changes=True),
     "signatures.verify": Terms(deadline_s=SCAN_S),

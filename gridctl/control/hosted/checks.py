@@ -108,14 +108,14 @@ def _journal(home: Home) -> Iterator[Check]:
 
 
 def _check_signature(found: "AuditResult") -> Check:
-    """Check the signature's age. Skips the keyring, which may prompt: a signature proves there was a key."""
+    """Check the signature's age. Reads no key, which may prompt: a signature proves there was a key."""
     from gridctl.control.archive.signer import EVERY_S
 
     if found.signed_unix_s is None:
         return Check(
             what="signed",
             state="warn",
-            text="the journal has never been signed: run `gridctl audit checkpoint`",
+            text=f"the journal has never been signed: {_how_to_sign()}",
         )
     age_s = time.time() - found.signed_unix_s
     # A signature made by the controller adds one journal record itself.
@@ -126,9 +126,19 @@ def _check_signature(found: "AuditResult") -> Check:
     return Check(
         what="signed",
         state="warn",
-        text=f"{text}; {plural(later, 'newer record')} unsigned: run `gridctl audit checkpoint`, and check"
+        text=f"{text}; {plural(later, 'newer record')} unsigned: {_how_to_sign()}, and check"
         " controller.log for why the controller is not signing",
     )
+
+
+def _how_to_sign() -> str:
+    from gridctl.trust import TrustError, keyrings
+
+    try:
+        keyrings.backend()
+    except TrustError as error:
+        return f"signing needs a keyring on the controller's machine ({error}); see docs/audit.md"
+    return "run `gridctl audit checkpoint`"
 
 
 def _ha(home: Home) -> Iterator[Check]:

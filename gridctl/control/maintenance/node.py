@@ -174,7 +174,7 @@ class NodeMaintenance:
             self._check_may_continue(scene, self._maintenance.terms.soak_s)
             if not self._jobs():
                 if not (await self._status()).cordoned:
-                    await self._operate("node.cordon", {"reason": f"maintenance {self._id}"})
+                    await self._operate("node.cordon", {"reason": f"{self._gate.reason} ({self._gate.who})"})
                 return "draining", "no ranks left on it"
             await self._run(Request(node=self._name, job=self._jobs()[0]))
         return "reopening", failure

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import OpRequest, OpStatus
+from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.errors import Refused
@@ -227,6 +228,10 @@ class Driver:
                 )
             launches[wanted["sha256"]] = msgspec.to_builtins(spec)
         args: dict[str, Any] = resolve(call.args, self.state.progress.done, launches, self._member_lists)
+        reason = self._fleet.state.reasons.get(self.state.run)
+        # A rehearsal's agents recognize its cordon by the plan's words.
+        if call.kind == "node.cordon" and reason and not is_rehearsal(self.state.plan.job):
+            return {**args, "reason": reason}
         return args
 
     # ----------------------------------------------------------------------------------------------

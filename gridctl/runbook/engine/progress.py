@@ -138,6 +138,7 @@ def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
         started_unix_s=progress.started_unix_s,
         ended_unix_s=progress.ended_unix_s,
         steps=steps,
+        targets=sorted({move.target.node for move in plan.moves}),
         transfer=outcome_of(plan, progress.done),
         **_identity(plan, progress),
     )

@@ -11,9 +11,10 @@ import pytest
 import typer
 import yaml
 
-from gridagent.ops.cordon import CordonState
 from gridctl.cli.app import root
 from gridctl.cli.output import Format
+from gridctl.cli.output_schema import kinds
+from gridctl.cli.page import to_full_builtins
 from gridctl.home import Home
 from support.fleets.command_line import data
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training
@@ -34,6 +35,8 @@ PLAIN = (
     ("policy show", "xid 48"),
     ("help exit-codes",),
     ("doctor",),
+    ("config show",),
+    ("config validate",),
     ("controller status",),
     ("context list",),
     ("team list",),
@@ -45,6 +48,7 @@ ELSEWHERE = {
     "run rollback",
     "run resume",
     "enroll",
+    "gpus",
     "diagnose",
     "replay",
     "demo",
@@ -86,7 +90,10 @@ def printed(fleet: SwapFleet, capsys: pytest.CaptureFixture[str], form: Format, 
     out = capsys.readouterr().out
     match form:
         case Format.json:
-            json.loads(out)
+            value = json.loads(out)
+            kind = kinds().get(" ".join(arguments[:2])) or (len(arguments) == 1 and kinds().get(arguments[0]))
+            if kind and "--dry-run" not in arguments:
+                assert to_full_builtins(msgspec.convert(value, kind)) == value, "`help schema` describes it"
         case Format.yaml:
             list(yaml.safe_load_all(out))
         case Format.csv:
@@ -96,19 +103,11 @@ def printed(fleet: SwapFleet, capsys: pytest.CaptureFixture[str], form: Format, 
     return out
 
 
-def cordon_again(fleet: SwapFleet, name: str) -> None:
-    """Cordon the node as another swap would."""
-    agent = fleet.agents[name]
-    agent.end()
-    (agent.home / "node.json").write_bytes(msgspec.json.encode(CordonState("gridctl", "after a swap")))
-    agent.start()
-
-
 def uncordons(fleet: SwapFleet, capsys: pytest.CaptureFixture[str]) -> None:
     for form in Format:
         assert "n2" in printed(fleet, capsys, form, "uncordon", "n2", *BECAUSE)
         assert not fleet.agents["n2"].client().status().cordoned
-        cordon_again(fleet, "n2")
+        assert "a test" in printed(fleet, capsys, form, "cordon", "n2", *BECAUSE)
 
 
 def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
@@ -140,6 +139,7 @@ def test_every_command_prints_real_values_in_every_format(
                 printed(fleet, capsys, form, *command.split(), *arguments)
             done.add(command)
 
+        all_forms("swap now", "n2", "--dry-run")
         all_forms("swap plan", "n2")
         plan = data(fleet.root, "swap", "plan", "n2")
         all_forms("swap apply", plan["id"], "--dry-run")
@@ -175,7 +175,7 @@ def test_every_command_prints_real_values_in_every_format(
         assert [r["rank"] for r in data(fleet.root, "jobs", job, "--where", "rank>=1")["ranks"]] == [1, 2]
         assert data(fleet.root, "run", "list", "--where", "state!=done") == []
         uncordons(fleet, capsys)
-        done.add("uncordon")
+        done.update(("cordon", "uncordon"))
         maintenance_commands(fleet, all_forms)
         client.stop()
     assert done | ELSEWHERE == set(commands(typer.main.get_command(root)))

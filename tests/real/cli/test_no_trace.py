@@ -59,6 +59,7 @@ VALUES = {
 #: Commands that need other words than those.
 WORDS = {
     "init": "other",
+    "help man": "{scratch}/man",
     "reset plan": "n4 --reboot",
     "degrade shares": f"{JOB} --rank 1",
     "degrade power": "n2 --restore",
@@ -70,7 +71,7 @@ WORDS = {
     "policy show": "79",
 }
 #: These must get as far as a plan, or the test would prove little.
-PLANS = {"swap plan", "reset plan", "maintain plan", "replicate", "checkpoint start"}
+PLANS = {"swap now", "swap plan", "reset plan", "maintain plan", "replicate", "checkpoint start"}
 #: Kinds of records that the controller writes by itself.
 OBSERVATIONS = ("facts", "finding", "decision", "note")
 

@@ -28,6 +28,17 @@ def left_to_do(home: Path, incident: str) -> list[str]:
     return [follow_up["what"] for follow_up in found["follow_ups"]]
 
 
+def check_cordon_and_lift_it(root: Path) -> None:
+    why = gridctl(root, "nodes", "n2", "-o", "jsonpath={.items[0].status.cordon_reason}").stdout
+    assert why.startswith("corrected errors climb (")
+    assert why in gridctl(root, "cordon", "n2", "-y", "-r", "another", expect=Exit.REFUSED).stderr
+    gridctl(root, "uncordon", "n2", expect=Exit.REFUSED)
+    assert data(root, "uncordon", "n2", "--dry-run")[-1]["kind"] == "node.uncordon"
+    lifted = data(root, "uncordon", "n2", "--yes", "--reason", "memory replaced")
+    assert (lifted[0]["name"], lifted[0]["status"]["cordoned"]) == ("n2", False)
+    gridctl(root, "uncordon", "n2", "--yes", "--reason", "once more", expect=Exit.REFUSED)
+
+
 @pytest.mark.quick
 def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
     with swap_fleet() as fleet:
@@ -59,6 +70,7 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
         person.sees("reason: ")
         person.types("corrected errors climb")
         person.sees("cut: done")
+        person.sees(r"moved from n2 to n4; the cutover's pause was [\d,]+ ms")
         assert person.ends() == Exit.OK, person.screen
 
         (run,) = data(root, "run", "list")
@@ -78,14 +90,12 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
             assert words in stderr
         assert data(root, "jobs")[0]["epoch"] == 1
 
-        gridctl(root, "uncordon", "n2", expect=Exit.REFUSED)
-        assert data(root, "uncordon", "n2", "--dry-run")[-1]["kind"] == "node.uncordon"
-        lifted = data(root, "uncordon", "n2", "--yes", "--reason", "memory replaced")
-        assert (lifted[0]["name"], lifted[0]["status"]["cordoned"]) == ("n2", False)
-        gridctl(root, "uncordon", "n2", "--yes", "--reason", "once more", expect=Exit.REFUSED)
+        check_cordon_and_lift_it(root)
         fleet.park("n2")
         parked(client)
-        assert data(root, "swap", "plan", "n3")["moves"][0]["target"]["node"] == "n2", "it is a spare again"
+        gridctl(root, "swap", "n3", expect=Exit.REFUSED)
+        gridctl(root, "swap", "n3", "-y", "-r", "fan", "-o", "jsonpath={.id", expect=Exit.USAGE)
+        assert data(root, "swap", "n3", "-y", "-r", "fan")["targets"] == ["n2"], "it is a spare again"
         client.stop()
         assert not any("cordoned" in what for what in left_to_do(root, incident["id"])), "its repair is known"
         assert data(root, "journal", "verify")["ok"] is True

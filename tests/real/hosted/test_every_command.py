@@ -50,6 +50,8 @@ SAME = {
     "replay incident.jsonl.gz": 0,
     "risk --skill -o json": 0,
     "doctor": 0,
+    "config show -o json": 0,
+    "config validate": 0,
 }
 #: More cases of the same commands, for `make matrix`.
 SAME_TOO = {
@@ -87,6 +89,7 @@ SUCCEED = """
     incident record {incident} --out incident.jsonl.gz
     simulate --nodes 2 --hours 0.5 --out made.jsonl; detect score made.jsonl; help exit-codes; version
     controller status; team list; context list; approvals
+    gpus; config schema; help schema; help man pages
 """
 #: These only call the API, and need what this fleet lacks. The controller refuses them in the same words.
 REFUSED = """
@@ -101,6 +104,7 @@ REFUSED = """
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
+    cordon none !; swap now none !
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status
 """
 #: These refuse under a context, for this reason.

@@ -21,12 +21,13 @@ def test_an_incident_is_written_and_scored(tmp_path: Path) -> None:
 
 def test_the_incidents_are_named_without_a_file() -> None:
     done = CliRunner().invoke(root, ["simulate", "--incident", "list"])
-    assert isinstance(done.exception, ConfigError)
+    assert done.exit_code == 0
+    assert "crash-churn: " in done.stdout
     assert isinstance(CliRunner().invoke(root, ["simulate"]).exception, UsageError)
 
 
 def test_an_unknown_incident_is_refused_with_the_valid_names(tmp_path: Path) -> None:
-    done = CliRunner().invoke(root, ["simulate", "--incident", "list", "--out", str(tmp_path / "x.jsonl")])
+    done = CliRunner().invoke(root, ["simulate", "--incident", "none", "--out", str(tmp_path / "x.jsonl")])
     assert isinstance(done.exception, ConfigError)
     assert any("crash-churn" in line for line in done.exception.__notes__)
     assert list(tmp_path.iterdir()) == []
