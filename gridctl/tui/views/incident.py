@@ -134,11 +134,16 @@ class IncidentView(PageView):
                 sections[-1][1].append(line.removeprefix("  "))
         for at, panel in enumerate(self._panels):
             panel.display = at < len(sections)
+        heights = []
         for panel, text, (title, body) in zip(self._panels, self._texts, sections, strict=False):
             panel.label(title)
             painted = [_painted(line, width) for line in body]
             content = Content("\n").join(_paired(painted, width) if title == "Incident" else painted)
             text.update(content.plain if self.stale_reason() else content)
+            heights.append(content.plain.count("\n") + 3)
+        for first, last in ((0, _LEFT_PANELS - 1), (_LEFT_PANELS, _PANELS - 1)):  # fill the screen
+            rest = max(0, self.size.height - sum(heights[first:last]))
+            self._panels[last].styles.min_height = rest if columns == 2 else 0
         self._panels[0].tone("bad" if self.answer.value and self.answer.value.state == "open" else "")
 
     def lines(self) -> list[str]:

@@ -53,7 +53,9 @@ class User(ConsoleHarness):
 
     async def sees(self, text: str, after: str = "") -> None:
         self.type(after)
-        await self.waits(lambda: text in painted(self))
+        handled = asyncio.Event()
+        self.app.call_later(self.app.call_after_refresh, handled.set)
+        await self.waits(lambda: handled.is_set() and text in painted(self))
 
 
 @pytest.fixture(autouse=True)
@@ -104,6 +106,7 @@ def test_what_did_last_weeks_incidents_cost(tmp_path: Path, monkeypatch: pytest.
         await user.sees("i-old", after="f60d\t\track\tnode=n1\n")
         await user.sees("exists: choose another name", after="xincident-cost.csv\n")
         await user.sees("exported", after="n1.json\n")
+        await user.waits(lambda: not user.view.exporting.running)
         assert {row["node"] for row in json.loads(Path("n1.json").read_text())} == {"n1"}
         assert read_csv("incident-cost.csv") == rows
 
@@ -156,14 +159,14 @@ def test_from_a_closed_incident_to_its_report_the_audit_and_its_replay(tmp_path:
     user = User(Home.at(tmp_path))
 
     async def test(_: Pilot[None]) -> None:
-        await user.sees("1 row", after=":closed\nf2001-01-01\t2200-01-01\n")
-        await user.sees("Summary ─", after="\n")
+        await user.sees("2 rows", after=":closed\nf2001-01-01\t2200-01-01\n")
+        await user.sees("Summary ─", after="j\n")
         await user.sees("Timeline ─", after="t")
         await user.sees("exported the report", after="xreport.html\n")
         assert incident_story.INCIDENT in Path("report.html").read_text()
         await user.sees("Service levels", after=")")
-        await user.sees("handover", after=")f2001-01-01\n")
-        assert "NOT VERIFIED" in painted(user)
+        await user.sees("NOT VERIFIED", after=")f2001-01-01\n")
+        await user.sees("handover")
         await user.sees("CHAIN INTACT, UNSIGNED", after="v")
         user.type(f":incident {incident_story.INCIDENT}\nR")
         await user.waits(lambda: user.app.replaying == incident_story.INCIDENT)

@@ -4,17 +4,18 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import ClassVar
 
-from pygments.lexers.sql import SqlLexer
-from pygments.token import Comment, Keyword, Literal
 from rich.text import Text
 from textual.actions import SkipAction
 from textual.binding import Binding, BindingType
 from textual.widgets import TextArea
 
-_TONES = {Keyword: "editor--keyword", Literal: "editor--literal", Comment: "editor--comment"}
 _KEYWORDS = "select from where group order having limit join using distinct count desc".split()
 _KEYWORDS += "and or not in is on as by all".split()
-_HIGHLIGHTED_CHARS = 2000
+_KEYWORDS += "with case when then else end null left union over like between filter asc".split()
+_TOKEN = re.compile(
+    rf"(?P<comment>--.*)|(?P<literal>'[^']*'?|\b\d[\d.]*)|(?P<keyword>\b(?:{'|'.join(_KEYWORDS)})\b)",
+    re.IGNORECASE,
+)
 
 
 def completion(before: str, sql: str, views: Mapping[str, Sequence[str]]) -> str:
@@ -40,7 +41,7 @@ class Editor(TextArea):
     Editor > .editor--comment { color: $dim; }
     Editor .text-area--suggestion { color: $dim; text-style: underline; }
     """
-    COMPONENT_CLASSES: ClassVar[set[str]] = set(_TONES.values())
+    COMPONENT_CLASSES: ClassVar[set[str]] = {f"editor--{kind}" for kind in _TOKEN.groupindex}
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab", "complete", "Complete the name"),
         Binding("enter", "submit", "After a semicolon, run the query"),
@@ -48,16 +49,15 @@ class Editor(TextArea):
 
     def __init__(self, text: str, run: Callable[[], None]) -> None:
         self.views: dict[str, list[str]] = {}  #: their columns
-        self._run_query, self._lexer = run, SqlLexer()
+        self._run_query = run
         super().__init__(text, show_line_numbers=True, compact=True, highlight_cursor_line=False)
         self.cursor_blink = False
 
     def get_line(self, line_index: int) -> Text:
         line = super().get_line(line_index)
         line.plain = "".join(c if c.isprintable() or c == "\t" else "?" for c in line.plain)
-        for at, token, word in self._lexer.get_tokens_unprocessed(line.plain[:_HIGHLIGHTED_CHARS]):
-            if tone := next((tone for kind, tone in _TONES.items() if token in kind), ""):
-                line.stylize(self.get_component_rich_style(tone, partial=True), at, at + len(word))
+        for token in _TOKEN.finditer(line.plain):
+            line.stylize(self.get_component_rich_style(f"editor--{token.lastgroup}"), *token.span())
         return line
 
     def update_suggestion(self) -> None:
