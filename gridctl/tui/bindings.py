@@ -6,7 +6,7 @@ from dataclasses import replace
 from textual.binding import Binding
 from textual.screen import Screen
 
-from gridctl.tui.settings.keys import YIELDING, key_word
+from gridctl.tui.settings.keys import UNBOUND, YIELDING, key_word
 from gridctl.tui.views.registry import PLACES
 
 _KEYS = (
@@ -61,7 +61,11 @@ def hints(keys: Mapping[str, str], *wanted: Mapping[str, str]) -> list[tuple[str
     for group in wanted:
         words |= {name: word for name, word in group.items() if name not in words}
     keys = {**_GLOBAL_KEYS, **keys}
-    return [(key_word(keys[name]), word) for name, word in words.items() if name in keys]
+    return [
+        (key_word(keys[name]), word)
+        for name, word in words.items()
+        if not keys.get(name, UNBOUND).startswith(UNBOUND)
+    ]
 
 
 def taken_by_view(

@@ -76,3 +76,17 @@ def test_ascii_mode_paints_only_ascii() -> None:
         assert not View.ascii
 
     play(world, test)
+
+
+def test_a_users_key_wins_over_a_default_and_the_help_says_so(tmp_path: Path) -> None:
+    file = tmp_path / "keys.toml"
+    file.write_text('"view.nodes" = "H,c,X"\n"table.open" = "M"\n')
+    world = ConsoleHarness(FULL_UPDATE, keys=keymap(file, known_keys()))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("H", "M")
+        await world.until(pilot, lambda: "gridctl nodes n1" in world.text("foot"))
+        await pilot.press("question_mark")
+        assert "keys.toml took the key of console.mouse" in world.page("help")
+
+    play(world, test)

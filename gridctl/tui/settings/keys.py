@@ -8,6 +8,7 @@ file, so that no key does something unexpected during an incident.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -27,11 +28,17 @@ YIELDING = frozenset(
     [f"console.{name}" for name in ("filter", "faults", "wide", "freeze", "mode", "sort", "sort_before")]
     + [f"replay.{name}" for name in ("pause", "faster", "slower", "next", "before")]
 )
+#: Their keys cannot be taken, unless the file gives them others.
+_ESSENTIAL = ("view.help", "console.quit", "console.back", "console.command", "console.acts", "console.arm")
+#: Followed by a binding's id, a key that no keyboard has. Textual cannot unbind.
+UNBOUND = "unbound:"
 
 
 def key_word(keys: str) -> str:
     """Return the display name of the first of a binding's keys, in ASCII."""
     key = keys.partition(",")[0]
+    if key.startswith(UNBOUND):
+        return "(none)"
     shown = format_key(key)
     return shown if shown.isascii() else key.capitalize()
 
@@ -69,8 +76,7 @@ def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
                     f'{where}: "{name}": {key} is reserved by terminals, tmux or screen: choose another'
                 )
         overrides[name] = keys
-    _refuse_clash(file, known, overrides)
-    return {name: ",".join(_split(keys)) for name, keys in overrides.items()}
+    return _resolved(file, known, {name: _split(keys) for name, keys in overrides.items()})
 
 
 def _flattened(table: dict[str, Any], path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -82,17 +88,29 @@ def _flattened(table: dict[str, Any], path: tuple[str, ...]) -> Iterator[tuple[t
             yield (*path, name), value
 
 
-def _refuse_clash(file: Path, known: Mapping[str, Binding], configured: Mapping[str, str]) -> None:
-    """Raise `ConfigError` if two bindings of one group, or a global one and any other, share a key."""
-    owners: dict[str, list[str]] = {}
-    for name, binding in known.items():
-        for key in _split(configured.get(name, binding.key)):
-            for owner in owners.setdefault(key, []):
-                groups = {_group(owner), _group(name)}
-                by_default = all(key in _split(known[one].key) for one in (owner, name))  # see `YIELDING`
-                if (len(groups) == 1 or "" in groups) and not by_default:
-                    raise ConfigError(f"{file}: {key} is bound to both {owner} and {name}")
-            owners[key].append(name)
+def _resolved(
+    file: Path, known: Mapping[str, Binding], configured: Mapping[str, list[str]]
+) -> dict[str, str]:
+    """Return the user's bindings, and what is left of the defaults whose keys they take.
+
+    Defaults give way, so that a new one never breaks a file. Raises `ConfigError` if the key's other owner is
+    the user's too, or essential.
+    """
+    defaults = {name: _split(binding.key) for name, binding in known.items()}
+    found = dict(configured)
+    for name, other in product(configured, known):
+        groups = {_group(name), _group(other)}
+        if name == other or (len(groups) > 1 and "" not in groups):
+            continue  # never active together
+        for key in configured[name]:
+            theirs = found.get(other, defaults[other])
+            if key not in theirs or (key in defaults[name] and key in defaults[other]):  # see `YIELDING`
+                continue
+            if other in configured or other in _ESSENTIAL:
+                first, second = sorted((name, other), key=list(known).index)
+                raise ConfigError(f"{file}: {key} is bound to both {first} and {second}")
+            found[other] = [one for one in theirs if one != key]
+    return {name: ",".join(keys) or f"{UNBOUND}{name}" for name, keys in found.items()}
 
 
 def _is_key(key: str) -> bool:

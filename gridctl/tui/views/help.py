@@ -6,7 +6,7 @@ from itertools import zip_longest
 from textual.binding import ActiveBinding
 from textual.content import Content
 
-from gridctl.tui.settings.keys import key_word
+from gridctl.tui.settings.keys import UNBOUND, key_word
 from gridctl.tui.views.base import View
 from gridctl.tui.views.detail import Heading, PageView
 from gridctl.tui.views.registry import PLACES
@@ -60,7 +60,9 @@ class HelpView(PageView):
         for active in found:
             action = active.binding.action.removeprefix("app.")
             why = self.console.why_not(action)
-            if action.startswith("view(") and action != "view('help')":
+            if active.binding.key.startswith(UNBOUND):
+                why = f"keys.toml took the key of {active.binding.id}"
+            elif action.startswith("view(") and action != "view('help')":
                 continue  # listed with the views
             if active.binding.id or action == "command_palette":  # the others are Textual's
                 key = key_word(active.binding.key)
