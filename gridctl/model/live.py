@@ -122,6 +122,7 @@ class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     plan: str = ""  #: the newest
     run: str = ""  #: the newest
     part_of: str = ""  #: the incident of the cause that it shares with others
+    nodes: str = ""  #: the hostlist of a shared cause
     choice: str = ""  #: the action chosen after weighing costs and spares, which may differ from `decision`
     remedy: str = ""  #: the strongest action that its findings call for
 

@@ -199,6 +199,7 @@ def incident_row(incident: Incident) -> IncidentRow:
         plan=incident.plans[-1] if incident.plans else "",
         run=incident.runs[-1] if incident.runs else "",
         part_of=incident.part_of,
+        nodes="" if incident.node else compress(incident.nodes),
         choice=str(incident.choice.get("action", "")),
         remedy=max((str(f["action"]) for f in incident.findings if "action" in f), key=strength, default=""),
     )

@@ -127,7 +127,7 @@ MODES: dict[str, Callable[[Picture], Cells]] = {
     "step time": _by_step,
 }
 _LEGENDS = {
-    "verdict": "i w c f: findings",
+    "verdict": "i info, w warning, c critical, f fatal",
     "risk": _span(_RISK, "of 100"),
     "temperature": _span(_TEMP_C, "°C"),
     "power": _span(_POWER_W, "W"),

@@ -19,6 +19,7 @@ from gridctl.tui.data.times import clock, format_duration, moment
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.decision import SENTENCE, WORD
 from gridctl.tui.views.detail import Heading, PageView, dimmed
+from gridctl.tui.views.overview.safety import judge, protection
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.plotting import plot
 from gridctl.tui.widgets.text import fitted, short
@@ -116,6 +117,9 @@ class JobView(PageView):
         lines: list[str | Content] = [
             *([self.stale_reason(), ""] if self.stale_reason() else []),
             *_head(row),
+            f"protection:  {short(protection(row, self.picture), SENTENCE)}",
+            "safety:      "
+            + ("UNKNOWN" if self.console.lost else short(": ".join(judge(row, self.picture)), SENTENCE)),
         ]
         for title, section in sections:
             lines += ["", Heading(title), *section]

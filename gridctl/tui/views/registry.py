@@ -17,6 +17,13 @@ class Place:
 
 _PLACES = (
     # The console opens on the first.
+    Place(
+        "overview",
+        "overview.view:OverviewView",
+        "is my training safe?",
+        "fleet; jobs; incidents; spares; maintain list",
+        key="0",
+    ),
     Place("fleet", "fleet:FleetView", "the map of racks, nodes and GPUs", "fleet", key="1"),
     Place("nodes", "lists:NodesView", "every node, with its verdict and risk", "nodes", key="2"),
     Place("jobs", "lists:JobsView", "training jobs and their progress", "jobs", key="3"),

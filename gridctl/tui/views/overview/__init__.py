@@ -1,0 +1,1 @@
+"""The first screen: is my training safe?"""

@@ -1,0 +1,119 @@
+"""Judge whether training is safe. What is unknown is never called safe. Pure."""
+
+from typing import NamedTuple
+
+from gridagent.plural import plural
+from gridctl.model.live import LETTERS, JobRow, Picture
+from gridctl.tui.data.times import format_duration
+
+#: Each verdict's colour, worst first.
+TONES = {
+    "STOPPED": "bad",
+    "AT RISK": "bad",
+    "UNKNOWN": "blind",
+    "EXPOSED": "warn",
+    "SAFE": "good",
+    "IDLE": "dim",
+}
+CHECKPOINT_AGE_S = 3600.0
+#: A job may hang if it has been quiet for longer than both of these.
+QUIET_S, QUIET_STEPS = 120.0, 10
+_USABLE = ("told", "written", "verified")
+
+
+class Safety(NamedTuple):
+    """One of `TONES`, and its reason."""
+
+    word: str
+    why: str
+
+
+def judge_jobs(picture: Picture) -> list[tuple[JobRow, Safety]]:
+    """Return the jobs with their verdicts, worst first."""
+    judged = [(job, judge(job, picture)) for job in picture.jobs]
+    return sorted(judged, key=lambda pair: list(TONES).index(pair[1].word))
+
+
+def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
+    """Return the fleet's verdict, which is that of its worst job."""
+    running = [pair for pair in judged if pair[1].word != "IDLE"]
+    if unsafe := [pair for pair in running if pair[1].word != "SAFE"]:
+        job, (word, why) = unsafe[0]
+        return Safety(word, f"{job.name}: {why}" + f" ({len(unsafe)} jobs not safe)" * (len(unsafe) > 1))
+    if silent := sum(row.state in ("unknown", "unreachable") for row in picture.nodes.values()):
+        return Safety("UNKNOWN", f"no answer from {plural(silent, 'node')}; no known job runs there")
+    if running:
+        return Safety("SAFE", f"{plural(len(running), 'job')} {running[0][1].why}")
+    return Safety("IDLE", "no job is training")
+
+
+def judge(job: JobRow, picture: Picture) -> Safety:
+    """Return a job's verdict, with the gravest reason."""
+    if job.state == "finished":
+        return Safety("IDLE", "finished")
+    if job.state != "training":
+        unheard = job.state == "incomplete" and all(rank.endswith(":unknown") for rank in job.missing)
+        why = f"{job.state.replace('standing', 'stalled')}, {job.ranks} of {job.world_size} ranks active"
+        return Safety("UNKNOWN" if unheard else "STOPPED", why)
+    if why := _threat(job, picture):
+        return Safety("AT RISK", why)
+    if why := _doubt(job, picture):
+        return Safety("UNKNOWN", why)
+    if why := _gaps(job, picture):
+        return Safety("EXPOSED", why)
+    return Safety("SAFE", "on healthy nodes, with a spare and a recent checkpoint")
+
+
+def _threat(job: JobRow, picture: Picture) -> str:
+    rows = filter(None, map(picture.nodes.get, job.nodes))
+    if sick := [row for row in rows if row.verdict in ("faulty", "suspect")]:
+        worst = min(sick, key=lambda row: row.verdict != "faulty")
+        return f"runs on {worst.name}, which is {worst.verdict}"
+    return next((i.title or i.id for i in picture.incidents if i.state == "open" and i.job == job.name), "")
+
+
+def _doubt(job: JobRow, picture: Picture) -> str:
+    for name in job.nodes:
+        row = picture.nodes.get(name)
+        if row is None or row.verdict != "healthy" or row.unmonitored or LETTERS["blind"] in row.devices:
+            return f"{name} is not fully monitored"
+    if picture.health and picture.health.lag_s:
+        return f"the controller is {picture.health.lag_s:.0f} s behind"
+    quiet_s = picture.t_unix_s - job.t_step_unix_s
+    if job.t_step_unix_s and quiet_s > max(QUIET_S, QUIET_STEPS * job.step_s):
+        return f"no step for {format_duration(quiet_s)}"
+    return "" if job.safeguards else "its protection is not reported"
+
+
+def _gaps(job: JobRow, picture: Picture) -> str:
+    guards, saved, followed = job.safeguards, job.saved, _standbys(job, picture) >= job.ranks
+    assert guards is not None
+    recent = saved and saved.state in _USABLE and picture.t_unix_s - saved.t_unix_s <= CHECKPOINT_AGE_S
+    covered = {
+        "a dead rank ends it": guards.waits
+        and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed),
+        "no spare": followed or any(spare.state == "parked" for spare in picture.spares),
+        _checkpoint(job, picture): recent,
+        guards.trouble: not guards.trouble,
+    }
+    return ", ".join(gap for gap, is_covered in covered.items() if not is_covered)
+
+
+def _standbys(job: JobRow, picture: Picture) -> int:
+    following = (spare.following for spare in picture.spares if spare.state == "standby")
+    return len({f.rank for f in following if f and f.job == job.name and f.state == "hot"})
+
+
+def _checkpoint(job: JobRow, picture: Picture) -> str:
+    if job.saved is None:
+        return "no known checkpoint"
+    age = f"{format_duration(picture.t_unix_s - job.saved.t_unix_s)} old"
+    return f"checkpoint {age if job.saved.state in _USABLE else job.saved.state.upper()}"
+
+
+def protection(job: JobRow, picture: Picture) -> str:
+    """Describe a job's standbys, snapshots and checkpoint."""
+    steps = job.safeguards.snapshot_steps if job.safeguards else None
+    snapshots = "unknown" if steps is None else f"every {steps}" if steps else "off"
+    standbys = f"{_standbys(job, picture)}/{job.world_size}"
+    return f"standby {standbys}, snapshots {snapshots}, {_checkpoint(job, picture)}"

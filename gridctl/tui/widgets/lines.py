@@ -1,0 +1,57 @@
+"""Coloured lines that are drawn to fit, and repainted only where they change."""
+
+from collections.abc import Callable
+from itertools import zip_longest
+
+from rich.cells import cell_len
+from rich.segment import Segment
+from rich.style import Style
+
+from gridctl.tui.widgets.scroll import Sheet
+from gridctl.tui.widgets.text import fitted
+
+#: Pieces of text, each with its styles: names of the theme's colours, "bold" or "reverse".
+Line = list[tuple[str, str]]
+_RULES = {name: f"color: ${name}" for name in ("good", "warn", "bad", "blind", "dim", "accent")} | {
+    name: f"text-style: {name}" for name in ("bold", "reverse")
+}
+
+
+class Lines(Sheet, can_focus=False):
+    """Shows what `draw` returns for a width and a height. The text is escaped and cropped here."""
+
+    DEFAULT_CSS = "".join(f"Lines > .lines--{name} {{ {rule}; }}" for name, rule in _RULES.items())
+    COMPONENT_CLASSES = {f"lines--{name}" for name in _RULES}
+
+    def __init__(self, draw: Callable[[int, int], list[Line]], classes: str | None = None) -> None:
+        super().__init__(classes=classes)
+        self._draw = draw
+        self._lines: list[Line] = []
+        self._styles: dict[str, Style] = {}
+
+    def redraw(self) -> None:
+        """Draw the lines again."""
+        if self.line_width and self.height:
+            before, self._lines = self._lines, self._draw(self.line_width, self.height)
+            self.repaint({y for y, (old, new) in enumerate(zip_longest(before, self._lines)) if old != new})
+
+    def resized(self) -> None:
+        self.redraw()
+
+    def notify_style_update(self) -> None:
+        super().notify_style_update()
+        self._styles.clear()
+
+    def segments(self, y: int) -> list[Segment]:
+        found, left = [], self.line_width
+        for text, names in self._lines[y] if y < len(self._lines) else ():
+            cells = min(left, cell_len(text))
+            found.append(Segment(fitted(text, cells), self._style(names)))
+            left -= cells
+        return [*found, Segment(" " * left, self._style(""))]
+
+    def _style(self, names: str) -> Style:
+        if names not in self._styles:
+            parts = (self.get_component_rich_style(f"lines--{name}", partial=True) for name in names.split())
+            self._styles[names] = self.final(sum(parts, self.rich_style))
+        return self._styles[names]
