@@ -174,6 +174,7 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
 
     preferences = Preferences(
         who=who(),
+        home=console.home,
         why_not=console.read_only_reason,
         context=console.home.context.name if console.home.context else "",
         theme=theme,
