@@ -107,7 +107,7 @@ def test_no_console_process_outlives_the_server(server: Server, number: int) -> 
                 pass
             async with somebody.ws_connect(server.base + "/ws?width=80&height=24") as stream:
                 seen = b""
-                while b"2 nodes" not in seen:
+                while b"2 nodes:" not in seen:
                     message = await stream.receive(timeout=PATIENCE_S)
                     assert message.type is aiohttp.WSMsgType.BINARY, message
                     seen += message.data

@@ -30,7 +30,7 @@ def console(fleet: SwapFleet, *arguments: str) -> OnTerminal:
 @pytest.mark.quick
 def test_gridctl_alone_on_a_terminal_is_the_console(fleet: SwapFleet) -> None:
     terminal = OnTerminal(fleet.root, TERM="xterm-256color", COLORTERM="")
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     terminal.presses("q")
     assert terminal.ends() == 0
     dumb = OnTerminal(fleet.root, TERM="dumb")
@@ -40,7 +40,7 @@ def test_gridctl_alone_on_a_terminal_is_the_console(fleet: SwapFleet) -> None:
 
 def test_it_shows_the_fleet_and_its_keys_lead_to_a_node(fleet: SwapFleet) -> None:
     terminal = console(fleet)
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     terminal.presses("2")
     terminal.sees(r"gridctl nodes")
     terminal.presses("\r")
@@ -53,7 +53,7 @@ def test_it_shows_the_fleet_and_its_keys_lead_to_a_node(fleet: SwapFleet) -> Non
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 129), (signal.SIGTERM, 143)])
 def test_a_signal_restores_the_terminal(fleet: SwapFleet, number: int, code: int) -> None:
     terminal = console(fleet, "--theme", "mono")
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     terminal.signals(number)
     assert terminal.ends() == code
     assert RESTORED in terminal.screen
@@ -61,7 +61,7 @@ def test_a_signal_restores_the_terminal(fleet: SwapFleet, number: int, code: int
 
 def test_a_lost_controller_is_shown_as_stale_and_replaced(fleet: SwapFleet) -> None:
     terminal = console(fleet)
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     with connect(Home.at(fleet.root)) as client:
         pid = client.health()["pid"]
     os.kill(pid, signal.SIGSTOP)
@@ -117,6 +117,6 @@ def test_a_recording_is_replayed_without_anything_else(fleet: SwapFleet) -> None
 
 def test_a_console_ends_with_its_terminal(fleet: SwapFleet) -> None:
     terminal = console(fleet)
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     terminal.presses("12" * 50)  # it has much to paint yet
     assert terminal.hangs_up() == 128 + signal.SIGHUP

@@ -66,7 +66,7 @@ class Tmux:
         words = " ".join([sys.executable, "-m", "gridctl", *arguments])
         self("send-keys", "-l", words)
         self.keys("Enter")
-        self.sees(r"2 nodes")
+        self.sees(r"2 nodes:")
         return until("its process", lambda: _below(int(self("display-message", "-p", "#{pane_pid}"))))
 
     def screen(self, *options: str) -> str:
@@ -149,7 +149,7 @@ def test_the_screen_is_intact_after_many_resizes(tmux: Tmux) -> None:
     for width, height in [(1, 1), (300, 100), (20, 3), (80, 24), (2, 50), (250, 2), (1, 1), (120, 36)] * 3:
         tmux("resize-window", "-x", str(width), "-y", str(height))
     tmux.keys("2")
-    whole = tmux.sees(r"\A.*2 nodes.*\n(.*\n){33}.*gridctl nodes.*\n.*\? help\n\Z")
+    whole = tmux.sees(r"\A.*2 nodes:.*\n(.*\n){33}.*gridctl nodes.*\n.*\? help\n\Z")
     assert "VERDICT" in whole
 
 
@@ -177,7 +177,7 @@ def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:
     try:
         made("send-keys", "-l", f"NO_COLOR=1 {sys.executable} -m gridctl tui")
         made.keys("Enter")
-        made.sees(r"2 nodes")
+        made.sees(r"2 nodes:")
         made.keys("2")
         made.sees(r"VERDICT")
         colours = re.findall(r"\x1b\[[0-9;]*[34][0-9](?:;[0-9;]*)?m", made.screen("-e"))
@@ -202,7 +202,7 @@ def test_a_terminal_without_a_size_gets_the_default_size(fleet: SwapFleet) -> No
         fcntl.ioctl(0, termios.TIOCSWINSZ, struct.pack("HHHH", 0, 0, 0, 0))
         os.execve(sys.executable, [*COMMAND, "tui"], environment(fleet.root, TERM="xterm-256color"))
     seen = b""
-    while b"2 nodes" not in seen:
+    while b"2 nodes:" not in seen:
         seen += os.read(master, 65536)
     os.write(master, b"q")
     try:
