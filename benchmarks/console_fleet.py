@@ -61,16 +61,29 @@ class Fleet:
         for at in range(nodes):
             self._report_samples(at)
         self._feed = feed
+        for step in range(500, 1000):
+            self._report_step(step)
         for at in range(0, nodes, FAULTY):
             self.controller.monitor.feed(self._record(at, "log", {"source": "kmsg", "line": BUS_ERROR}))
 
     def turn(self, part: int) -> None:
         """Feed one batch of a second's records."""
+        if part % (TURNS * STEP_S) == 0:
+            self._report_step(1000 + int(part / TURNS / STEP_S))
         parts = TURNS * -(-len(self.names) // ROWS_MAX)
         for at in range(part % parts, len(self.names), parts):
             self._report_samples(at)
             if at % 2 == part // parts % 2:
                 self._report_status(at)
+
+    def _report_step(self, step: int) -> None:
+        for at in range(0, len(self.names), JOB_NODES):
+            job, loss = f"pretrain-{at // JOB_NODES:02}", 2500 / step + self._chance.gauss(0, 0.05)
+            record = self._record(
+                at, "progress", {"job": job, "rank": 0, "step": step, "step_s": STEP_S, "loss": loss}
+            )
+            t_unix_s = self._begun_unix_s + (step - 1000) * STEP_S
+            self.controller.fleet.steps.feed(msgspec.structs.replace(record, t_unix_s=t_unix_s))
 
     def _record(self, at: int, kind: str, values: dict[str, object]) -> StreamRecord:
         self._seq += 1

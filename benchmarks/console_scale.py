@@ -23,6 +23,7 @@ import termios
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -43,6 +44,7 @@ DOWN, PAGE_DOWN, PAGE_UP = b"\x1b[B", b"\x1b[6~", b"\x1b[5~"
 FILTERS = ("r003", "", "risk>9", "")
 #: Patterns for the cursor's row and for the sort marks in the heading.
 CURSOR = re.compile(rb"(?:>\s?|\x1b\[7;[0-9;]*m\x1b\[[0-9;]*H)(r\d+-n\d+)")  # or its name alone, reversed
+OVERVIEW = re.compile(rb"pretrain-")
 SORTED = (re.compile("▼".encode()), re.compile("▲".encode()))
 SETTLE_S = 4.0
 ANSWER_S = 60.0
@@ -201,9 +203,26 @@ def walk(screen: Terminal, count: int) -> Figures:
     return found
 
 
+def overview(home: Path, seconds: float) -> Figures:
+    """Compare the CPU of two consoles that run side by side: on the overview, and on the fleet view."""
+    with terminal(home, CONSOLE) as first, terminal(home, CONSOLE) as second, ThreadPoolExecutor() as pool:
+        first.sees(OVERVIEW)
+        second.sees(OVERVIEW)
+        second.press(b"1", CURSOR)
+        list(pool.map(lambda screen: screen.drain(2 * SETTLE_S), (first, second)))
+        (ours, kilobytes), (theirs, _) = pool.map(lambda screen: screen.second(seconds), (first, second))
+    return {
+        "overview, CPU % of a core": ours,
+        "overview, kB/s": kilobytes,
+        "overview / fleet view": ours / theirs,
+    }
+
+
 def console(home: Path, nodes: int, seconds: float) -> Figures:
-    found = first_paint(home, CONSOLE)
+    found = first_paint(home, CONSOLE, OVERVIEW) | overview(home, seconds)
     with terminal(home, CONSOLE) as screen:
+        screen.sees(OVERVIEW)
+        os.write(screen.fd, b"1")
         screen.sees(CURSOR)
         screen.drain(SETTLE_S)
         found |= keys("fleet, cursor down", [screen.press(DOWN) for _ in range(KEYS)])
@@ -238,7 +257,7 @@ def _filter(screen: Terminal, text: str) -> float:
     return screen.press(b"\r", re.compile(re.escape(f"| /{text}" if text else "desc | gridctl").encode()))
 
 
-def first_paint(home: Path, command: list[str]) -> Figures:
+def first_paint(home: Path, command: list[str], shown: re.Pattern[bytes] = CURSOR) -> Figures:
     """Time from process start to the first paint, and to the response to a key pressed at that moment.
 
     The floor is the first paint of a one-line Textual app. Figures are medians of nine runs.
@@ -246,9 +265,11 @@ def first_paint(home: Path, command: list[str]) -> Figures:
     painted_ms, answered_ms, floor_ms = [], [], []
     for _ in range(9):
         with terminal(home, command) as screen:
-            screen.sees(CURSOR)
+            screen.sees(shown)
             painted_ms.append((time.perf_counter() - screen.begun_s) * 1000)
-            answered_ms.append(painted_ms[-1] + screen.press(DOWN, after_s=0.0))
+            answered_ms.append(
+                painted_ms[-1] + screen.press(DOWN, None if shown is CURSOR else re.compile(rb">"), 0.0)
+            )
         with terminal(home, ONE_LINE) as screen:
             screen.sees(CURSOR)
             floor_ms.append((time.perf_counter() - screen.begun_s) * 1000)

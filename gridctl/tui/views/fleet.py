@@ -1,11 +1,18 @@
 """The fleet view: a heat map of racks, nodes and GPUs."""
 
+from typing import ClassVar
+
 from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
 
 from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
 from gridctl.tui.views.lists import NodesView
 from gridctl.tui.widgets.heatmap import Heat
+from gridctl.tui.widgets.lines import Lines
+
+_MARKS = {"cordoned": "C", "quarantined": "Q"}
+_MARKS_LEGEND = " node: C cordoned, Q quarantined, S spare; then a cell for each GPU"
 
 
 class FleetView(View):
@@ -13,6 +20,8 @@ class FleetView(View):
 
     BLANK = True  # the heat map covers it
     name = "fleet"
+    DEFAULT_CSS = "FleetView > Lines { height: 2; }"
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("r", "rack", "open the node's rack", id="heat.rack")]
     hints = {**View.hints, "console.acts": "act", "heat.open": "open", "console.mode": "colours"}
 
     def __init__(self) -> None:
@@ -20,10 +29,13 @@ class FleetView(View):
         self.mode = "verdict"
         self.heat = Heat()
         self._legend = ""
+        self._key = Lines(lambda *_: [[(_MARKS_LEGEND, "dim")], [(f" GPU:  {self._legend}", "dim")]])
+        self._marked = False
         self._placed = False  # the heat map's layout is up to date
 
     def compose(self) -> ComposeResult:
         yield self.heat
+        yield self._key
 
     def cli_command(self) -> str:
         return "gridctl fleet"
@@ -34,6 +46,8 @@ class FleetView(View):
     def apply_change(self, change: Change) -> None:
         if change.touches("rack", "gpus"):
             self._placed = False
+        if change.touches("state", "spare"):
+            self._marked = False
         if self.is_current and (change.nodes != set() or change.now.jobs is not change.before.jobs):
             self._show()
 
@@ -47,13 +61,18 @@ class FleetView(View):
         return "" if self.picture.nodes else NodesView.none
 
     def notes(self) -> list[str]:
-        return [f"colours: {self.mode}, {self._legend}"]
+        return [f"colours: {self.mode}"]
 
     def take_focus(self) -> None:
         self.screen.set_focus(self.heat)
 
     def on_heat_opened(self, opened: Heat.Opened) -> None:
         self.console.go("node", opened.node)
+
+    def action_rack(self) -> None:
+        """Open the rack of the selected node."""
+        if row := self.picture.nodes.get(self.heat.cursor):
+            self.console.command(f"rack {row.rack or 'no rack'}")
 
     def colour_by(self, mode: str = "") -> None:
         """Switch to a colour mode; "" selects the next one."""
@@ -64,6 +83,10 @@ class FleetView(View):
     def _show(self) -> None:
         rows, cells = self.picture.nodes.values(), colours(self.picture, self.mode)
         self._legend = legend(self.picture, self.mode)
+        self._key.redraw()
+        if not self._marked:
+            self._marked = True
+            self.heat.mark({r.name: _MARKS.get(r.state, "S") for r in rows if r.spare or r.state in _MARKS})
         if self._placed and rows:
             self.heat.colour(cells)
         else:

@@ -114,6 +114,7 @@ class Heat(Sheet, inherit_bindings=False):
         self.cursor = ""  #: the selected node
         self._groups: Sequence[Group] = ()
         self._in_order: list[str] = []
+        self._marks: dict[str, str] = {}
         self._cells: Callable[[str], Sequence[Cell]] = lambda _: ()
         self._name_width = self._cells_width = 0
         self._lines: list[list[Spot]] = []
@@ -144,6 +145,13 @@ class Heat(Sheet, inherit_bindings=False):
             if line in shown and painted[0] == self._cells_in(line)
         }
         self._repaint(set(shown) - self._painted.keys())
+
+    def mark(self, marks: dict[str, str]) -> None:
+        """Show one letter between these nodes' names and their cells."""
+        if marks != self._marks:
+            self._marks = marks
+            self._forget()
+            self.refresh()
 
     def _cells_in(self, line: int) -> list[Sequence[Cell]]:
         return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
@@ -297,9 +305,10 @@ class Heat(Sheet, inherit_bindings=False):
         if not spot.node:
             return [(gap + fitted(f" {spot.title}", self._piece_width), ("title",))]
         name = fitted(spot.node, self._name_width, ellipsis=">" if self.ascii else "…")
+        mark: Part = (self._marks[spot.node], ("cursor",)) if spot.node in self._marks else (" ", ())
         if spot.node == self.cursor:
-            return [(gap, ()), (f">{name}", ("cursor",)), (" ", ())]
-        return [(f"{gap} {name} ", ())]
+            return [(gap, ()), (f">{name}", ("cursor",)), mark]
+        return [(f"{gap} {name}", ()), mark] if spot.node in self._marks else [(f"{gap} {name} ", ())]
 
     def _styled(self, parts: Sequence[Part]) -> list[Segment]:
         return [Segment(text, self._style(names)) for text, names in parts if text]

@@ -17,13 +17,13 @@ MARKS = {
     "quarantined": ("Q", "bad"),
     "cordoned": ("C", "warn"),
     "unmonitored": ("?", "blind"),
+    "training": ("■", "good"),
     "spare": ("S", "accent"),
-    "training": ("#", "good"),
     "idle": (".", "dim"),
 }
 #: The fields that `node_state` reads.
 FIELDS = ("verdict", "state", "devices", "unmonitored", "spare", "ranks")
-_TITLE_CELLS = 10
+_TITLE_CELLS, _TILE_CELLS = 10, 6
 
 
 def node_state(row: NodeRow) -> str:
@@ -58,6 +58,13 @@ def node_line(row: NodeRow) -> Line:
     return [MARKS[state], (text, ""), (row.why or " ".join(row.ranks), "dim")]
 
 
+def _tile(state: str, cells: int) -> str:
+    mark = MARKS[state][0]
+    if cells < 3:
+        return mark.ljust(cells)
+    return ("▆" * (cells - 1) if state == "training" else mark.center(cells - 1)) + " "
+
+
 def rack_lines(
     racks: Sequence[Group], states: Mapping[str, str], width: int, height: int, cursor: int
 ) -> tuple[list[Line], int]:
@@ -65,7 +72,7 @@ def rack_lines(
     title = min(_TITLE_CELLS, max(len(rack.title) for rack in racks))
     columns = max(1, min(-(-len(racks) // height), width // (title + 3)))
     room, most = max(1, width // columns - title - 2), max(len(rack.nodes) for rack in racks)
-    share, gap = -(-most // room), " " * (room >= 2 * most)
+    share, gap = -(-most // room), " " * (min(_TILE_CELLS, room // most) - 1)
     page, order = columns * height, list(MARKS)
     first = max(0, cursor) // page * page
     lines: list[Line] = [[] for _ in racks[:height]]
@@ -75,7 +82,10 @@ def rack_lines(
         lines[at % height] += [
             (fitted(rack.title, title), "reverse" if at == cursor else "dim"),
             (" ", ""),
-            *(((MARKS[state][0] + gap) * len(list(run)), MARKS[state][1]) for state, run in groupby(worst)),
+            *(
+                (_tile(state, 1 + len(gap)) * len(list(run)), MARKS[state][1])
+                for state, run in groupby(worst)
+            ),
             (" " * (room + 1 - len(worst) * (1 + len(gap))), ""),
         ]
     return lines, share

@@ -19,7 +19,6 @@ from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.heatmap import Group
 from gridctl.tui.widgets.lines import Line, Lines
 from gridctl.tui.widgets.panel import Panel
-from gridctl.tui.widgets.plotting import plot
 
 #: The panels, named after the view that each sums up, and what they say when empty.
 _EMPTY = {
@@ -27,8 +26,9 @@ _EMPTY = {
     "fleet": "No nodes yet: `gridctl enroll NAME` prints what a node needs to join.",
     "incidents": "No open incident.",
     "spares": "None: run `gridagent park`.",
-    "maintenance": "None known. Enter, to plan one.",
+    "maintenance": "None known. Plan one with :planner",
 }
+_ASCII = str.maketrans("■▁▂▃▄▅▆▇█", "#____####")
 _CHARTS_LINES = 34  #: a lower view has no room for charts
 
 
@@ -40,7 +40,7 @@ class OverviewView(View, can_focus=True):
     DEFAULT_CSS = """
     OverviewView Lines.verdict { height: 1; }
     OverviewView .fleet, OverviewView .charts { height: 3fr; }
-    OverviewView .bottom { height: 2fr; min-height: 4; }
+    OverviewView .bottom { height: 30%; min-height: 4; max-height: 12; }
     OverviewView .incidents { width: 2fr; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -67,7 +67,7 @@ class OverviewView(View, can_focus=True):
             "jobs": Lines(self._draw_jobs),
             "loss": Lines(partial(self._draw_chart, "loss", "Loss")),
             "step_s": Lines(partial(self._draw_chart, "step_s", "Step time (s)")),
-            "fleet": Lines(self._draw_fleet),
+            "fleet": Lines(lambda *size: self._drawable(self._draw_fleet(*size))),
             "incidents": Lines(lambda *size: self._draw("incidents", items.incidents(self.picture), *size)),
             "spares": Lines(lambda *size: self._draw("spares", items.spares(self.picture), *size)),
             "maintenance": Lines(
@@ -93,6 +93,10 @@ class OverviewView(View, can_focus=True):
 
     def subject(self) -> Subject | None:
         return self._cursors.get(self._active)
+
+    def subjects(self) -> list[Subject]:
+        racks = (rack for rack in self._racks if Subject("rack", rack.title) == self.subject())
+        return [Subject("node", name) for rack in racks for name in rack.nodes] or super().subjects()
 
     def open(self, about: str) -> None:
         self._show()
@@ -171,6 +175,13 @@ class OverviewView(View, can_focus=True):
         for name in ("jobs", "loss", "step_s"):
             self._sheets[name].redraw()
 
+    def _drawable(self, lines: list[Line]) -> list[Line]:
+        return (
+            [[(text.translate(_ASCII), style) for text, style in line] for line in lines]
+            if self.ascii
+            else lines
+        )
+
     def _select(self, panel: str, listed: list[Subject]) -> int:
         """Keep the cursor on its item while the list changes, and return its position."""
         cursor = self._cursors.get(panel)
@@ -218,8 +229,8 @@ class OverviewView(View, can_focus=True):
         )
         key = (points, width, height, self.ascii)
         if figure not in self._plotted or self._plotted[figure][0] != key:
-            lines = plot([(p.t_unix_s, getattr(p, figure)) for p in points], width, height, ascii=self.ascii)
-            self._plotted[figure] = (key, [[(line, "accent")] for line in lines])
+            lines = items.area_chart([getattr(p, figure) for p in points], width, height, figure == "step_s")
+            self._plotted[figure] = (key, self._drawable(lines))
         return self._plotted[figure][1] if points else [[("No steps from the controller.", "dim")]]
 
     def _draw_fleet(self, width: int, height: int) -> list[Line]:
