@@ -66,6 +66,7 @@ class IncidentView(PageView):
     def __init__(self) -> None:
         super().__init__()
         self.answer: Answer[Incident] = Answer(self, self.show)
+        self._opened_on: Picture | None = None  #: a newly mounted view gets it again, as a whole update
         self._texts = [Static("", markup=False) for _ in range(_PANELS)]
         self._panels = [Panel("", text) for text in self._texts]
 
@@ -99,8 +100,12 @@ class IncidentView(PageView):
     def subject(self) -> Subject | None:
         return Subject("incident", self.about) if self.about else None
 
+    def open(self, about: str) -> None:
+        self._opened_on = self.picture
+        super().open(about)
+
     def apply_change(self, change: Change) -> None:
-        if change.whole:
+        if change.whole and change.now is not self._opened_on:
             self.answer.invalidate()
         super().apply_change(change)
 
