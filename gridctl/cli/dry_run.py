@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from gridctl.cli.output import Column, flatten
+from gridctl.cells import flatten
+from gridctl.cli.output import Column
 from gridctl.cli.page import Page, to_full_builtins
 from gridctl.model.plans import DryCall
 

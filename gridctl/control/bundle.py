@@ -24,7 +24,7 @@ from gridctl.home import Home
 
 LOG_BYTES_MAX = 1 << 20
 #: An error about this file may quote a mistyped secret.
-_NOTIFY_ERROR = re.compile(r"(notify\.toml(?:, line \d+)?:).*")
+_NOTIFY_ERROR = re.compile(r"(notify\.toml(?:, line [0-9]+)?:).*")
 
 
 def write(home: Home, checks: list[Check], path: Path) -> None:

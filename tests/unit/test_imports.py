@@ -89,6 +89,7 @@ def test_a_command_imports_no_other_command() -> None:
         "numbers",
         "output",
         "page",
+        "pager",
         "registry",
     }
 

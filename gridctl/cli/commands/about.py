@@ -10,9 +10,7 @@ import typer
 
 import gridctl
 from gridagent.wire import WIRE_VERSION
-from gridctl.cli import output_schema
 from gridctl.cli.exits import MEANINGS
-from gridctl.cli.man import pages
 from gridctl.cli.output import Column, Format, as_json, emit, print_notice
 from gridctl.cli.page import Output, Page, present
 
@@ -38,6 +36,8 @@ def exit_codes(output: Output = Format.table) -> None:
 @app.command()
 def schema() -> None:
     """Print the versioned JSON Schema of the main commands' `-o json`."""
+    from gridctl.cli import output_schema
+
     emit(as_json(output_schema.schema()))
 
 
@@ -49,6 +49,8 @@ def man(
     ],
 ) -> None:
     """Write a man page for each command."""
+    from gridctl.cli.man import pages
+
     (folder / "man1").mkdir(parents=True, exist_ok=True)
     found = dict(pages(context.find_root()))
     for name, text in found.items():

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gridagent.plural import plural
+from gridctl.cells import flatten
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, emit, escape, flatten, print_notice
+from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, Page, duration, listing, local_time, present, to_full_builtins
 from gridctl.errors import UsageError
 

@@ -209,7 +209,10 @@ def _request(given: dict[str, Any]) -> Request:
     """Return the request for the options that `now` and `plan` share."""
     same = {name: given[name] for name in ("node", "to", "job", "assume_dead", "incident", "shadow")}
     return Request(
-        **same, devices=list(given["device"] or ()), transport=str(given["transport"] or ""), who=who()
+        **same,
+        devices=list(given["device"] or ()),
+        transport=Transport(given["transport"]).value if given["transport"] else "",
+        who=who(),
     )
 
 

@@ -139,7 +139,7 @@ def test_every_command_prints_real_values_in_every_format(
                 printed(fleet, capsys, form, *command.split(), *arguments)
             done.add(command)
 
-        all_forms("swap now", "n2", "--dry-run")
+        all_forms("swap now", "n2", "--transport", "tcp", "--dry-run")
         all_forms("swap plan", "n2")
         plan = data(fleet.root, "swap", "plan", "n2")
         all_forms("swap apply", plan["id"], "--dry-run")

@@ -29,6 +29,16 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def test_doctor_does_not_recommend_signing_without_a_keyring(home: Path) -> None:
+    (home / "journal").mkdir()
+    no_keyring = {"PYTHON_KEYRING_BACKEND": "keyring.backends.fail.Keyring"}
+    text = subprocess.run(
+        [*COMMAND, "doctor"], env=environment(home) | no_keyring, capture_output=True, text=True, check=False
+    ).stdout
+    assert "signing needs a keyring" in text
+    assert "audit checkpoint" not in text
+
+
 def test_config_shows_origins_and_validates(home: Path) -> None:
     shown = {setting["key"]: setting for setting in data(home, "config", "show")}
     assert shown["slo.pause_ms"]["origin"] == f"{home}/policy.toml, line 3"

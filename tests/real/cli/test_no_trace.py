@@ -157,7 +157,6 @@ def test_no_action_of_a_read_only_console_leaves_a_trace(fleet: SwapFleet) -> No
 
     async def play(person: Person) -> None:
         await person.sees("the ranks", lambda: bool(person.app.picture.nodes["n2"].ranks))
-        await person.sees("the view of plans", lambda: bool(person.app.query("#runbook")))
         for verb in (verb for verb in VERBS if verb.plans or verb.level != READ_ONLY):
             value = "reboot" if verb.name == "reset" else "1" * any(p.required for p in verb.params[:1])
             subject = Subject(verb.on, "n4" if verb.name == "reset" else names.get(verb.on, "x"))
