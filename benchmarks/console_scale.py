@@ -262,14 +262,13 @@ def first_paint(home: Path, command: list[str], shown: re.Pattern[bytes] = CURSO
 
     The floor is the first paint of a one-line Textual app. Figures are medians of nine runs.
     """
+    first_key = (DOWN, None) if shown is CURSOR else (b"1", CURSOR)
     painted_ms, answered_ms, floor_ms = [], [], []
     for _ in range(9):
         with terminal(home, command) as screen:
             screen.sees(shown)
             painted_ms.append((time.perf_counter() - screen.begun_s) * 1000)
-            answered_ms.append(
-                painted_ms[-1] + screen.press(DOWN, None if shown is CURSOR else re.compile(rb">"), 0.0)
-            )
+            answered_ms.append(painted_ms[-1] + screen.press(*first_key, after_s=0.0))
         with terminal(home, ONE_LINE) as screen:
             screen.sees(CURSOR)
             floor_ms.append((time.perf_counter() - screen.begun_s) * 1000)

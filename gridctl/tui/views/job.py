@@ -65,7 +65,7 @@ class JobView(PageView):
 
     def apply_change(self, change: Change) -> None:
         self._record_points(change)
-        if change.whole:
+        if change.whole and change.before.t_unix_s:  # a reconnect, not the first opening
             self.answer.invalidate()
         super().apply_change(change)
 

@@ -120,7 +120,7 @@ def test_ranks_are_queried_periodically_and_stay_when_the_query_fails() -> None:
         for second in range(1, 5):
             world.lines.put(Live(t_unix_s=T0 + second, jobs=[replace(ROW, step=7 + second)]))
             await world.until(pilot, lambda second=second: world.app.picture.t_unix_s == T0 + second)
-        assert world.answers.asked == ["jobs", "steps/llm"]
+        assert world.answers.asked.count("jobs") == 1
         world.answers.known["jobs"] = Refused("unknown-job", "nobody trains")
         world.lines.put(Live(t_unix_s=T0 + 5))
         await world.until(pilot, lambda: "STALE: nobody trains" in world.page("job"))

@@ -1,5 +1,7 @@
 """The overview: its verdict, its panels and its keys."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 from textual.pilot import Pilot
@@ -7,7 +9,9 @@ from textual.pilot import Pilot
 from gridagent.wire import StepEntry
 from gridctl.model.fleet import Spare
 from gridctl.model.live import JobRow, Picture, Safeguards, Saved
+from gridctl.tui.views.overview.fleet_map import rack_lines
 from gridctl.tui.views.overview.safety import judge
+from gridctl.tui.widgets.heatmap import Group
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, NODES, T0, play
 
@@ -58,3 +62,21 @@ def test_panels_keys_and_a_lost_controller(count: int, size: tuple[int, int]) ->
         await world.until(pilot, lambda: world.app.current_view.name == "incident")
 
     play(world, test, size)
+
+
+def test_the_map_fits_and_never_hides_a_fault_in_the_selected_rack() -> None:
+    chance = random.Random(1)
+    for _ in range(100):
+        racks = [
+            Group(f"r{r}", [f"{r}-{n}" for n in range(chance.randint(1, 70))])
+            for r in range(chance.randint(1, 50))
+        ]
+        width, height, at = chance.randint(20, 200), chance.randint(1, 30), chance.randrange(len(racks))
+        states = {name: "training" for rack in racks for name in rack.nodes}
+        states[chance.choice(racks[at].nodes)] = "faulty"
+        lines = [
+            "".join(text for text, _ in line) for line in rack_lines(racks, states, width, height, at)[0]
+        ]
+        assert len(lines) <= height
+        assert max(map(len, lines)) <= width
+        assert "".join(lines).count("X") == 1
