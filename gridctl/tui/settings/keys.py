@@ -29,7 +29,16 @@ YIELDING = frozenset(
     + [f"replay.{name}" for name in ("pause", "faster", "slower", "next", "before")]
 )
 #: Their keys cannot be taken, unless the file gives them others.
-_ESSENTIAL = ("view.help", "console.quit", "console.back", "console.command", "console.acts", "console.arm")
+_ESSENTIAL = (
+    "view.help",
+    "console.quit",
+    "console.back",
+    "console.command",
+    "console.acts",
+    "console.arm",
+    "table.down",
+    "table.up",
+)
 #: Followed by a binding's id, a key that no keyboard has. Textual cannot unbind.
 UNBOUND = "unbound:"
 

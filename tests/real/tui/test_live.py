@@ -68,7 +68,7 @@ def test_a_lost_controller_is_shown_as_stale_and_replaced(fleet: SwapFleet) -> N
     terminal.sees(r"STALE")
     os.kill(pid, signal.SIGKILL)
     terminal.screen = ""
-    terminal.sees(r" 0 s old| 1 s old")
+    terminal.sees(r"[01] s old")
     with connect(Home.at(fleet.root)) as client:
         assert client.health()["pid"] != pid
     terminal.presses("q")

@@ -48,7 +48,7 @@ def fails(fleet: SwapFleet, gpu: int) -> Incident:
 
 def console(fleet: SwapFleet) -> OnTerminal:
     terminal = OnTerminal(fleet.root, "tui", "--theme", "mono", TERM="xterm-256color", COLORTERM="")
-    terminal.sees(r"2 nodes")
+    terminal.sees(r"2 nodes:")
     return terminal
 
 
