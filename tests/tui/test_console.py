@@ -41,7 +41,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
         await pilot.press("question_mark")
         assert "Keys in incident" in world.page("help")
 
-    play(world, test)
+    play(world, test, (120, 30))
 
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
@@ -111,7 +111,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
         world.now_s += 5
         await world.until(pilot, lambda: "STALE 5 s: no updates from the controller" in world.text("top"))
 
-    play(world, test)
+    play(world, test, (120, 30))
 
 
 @pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10), (1, 1)])

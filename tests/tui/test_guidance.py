@@ -137,7 +137,9 @@ def test_the_action_menu_accepts_arrows_and_shows_how_to_leave() -> None:
         assert "Esc: back" in painted(world)
         await pilot.press("down", "down", "up", "enter")
         assert asked(world).question.title == "reset n2"
-        await pilot.press("escape", "a", "down", "down", "down", "down", "enter")
+        await pilot.press("escape")
+        offered = [verb.name for verb, _ in world.app.action_flow.offers(world.app.current_view)]
+        await pilot.press("a", *["down"] * offered.index("uncordon"), "enter")
         assert isinstance(world.app.screen, Menu), "an unavailable action cannot be chosen"
         assert "uncordon: n2 is ready" in painted(world)
 
