@@ -32,7 +32,7 @@ TIMELINE_MAX, NOTES_MAX = 400, 100
 _PANELS, _LEFT_PANELS = 7, 3
 _WIDE_CELLS = 150
 #: What a line's text is wrapped behind: a fact's name, an event's time, or blanks.
-_HEAD = re.compile(r"[a-z ]{1,11}: +|\d\d:\d\d:\d\dZ +| +")
+_HEAD = re.compile(r"[a-z ]{1,11}: +|[0-9:]{8}Z +| +")
 _STYLES = {
     r"\b(OPEN|FATAL|CRITICAL|FAILED)\b": "bold $bad",
     r"\b(WARNING|HELD|REFUSED)\b": "$warn",

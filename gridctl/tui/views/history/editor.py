@@ -13,7 +13,7 @@ _KEYWORDS = "select from where group order having limit join using distinct coun
 _KEYWORDS += "and or not in is on as by all".split()
 _KEYWORDS += "with case when then else end null left union over like between filter asc".split()
 _TOKEN = re.compile(
-    rf"(?P<comment>--.*)|(?P<literal>'[^']*'?|\b\d[\d.]*)|(?P<keyword>\b(?:{'|'.join(_KEYWORDS)})\b)",
+    rf"(?P<comment>--.*)|(?P<literal>'[^']*'?|\b[0-9][0-9.]*)|(?P<keyword>\b(?:{'|'.join(_KEYWORDS)})\b)",
     re.IGNORECASE,
 )
 
