@@ -1,6 +1,5 @@
 """The base class of views that show a page of text, about one subject or none."""
 
-import re
 from collections.abc import Iterable, Sequence
 from textwrap import wrap
 from typing import ClassVar
@@ -16,8 +15,6 @@ from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.related import related
 
 _HANGING_INDENT = 4
-#: The name of a fact, as `widgets.text.table` writes it.
-_LABEL = re.compile(r"[a-z][a-z ]{0,11}: ")
 
 
 class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
@@ -166,5 +163,4 @@ def _content(line: str | Content) -> Content:
         return line
     if isinstance(line, Heading):
         return Content.styled(line, "bold $accent")
-    label = _LABEL.match(line)
-    return Content(line).stylize("$dim", 0, label.end()) if label else Content(line)
+    return Content(line)
