@@ -5,6 +5,7 @@ GRIDCTL_SNAPSHOTS=write python -m pytest tests/tui/test_snapshots.py
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,16 @@ def drawn(world: ConsoleHarness) -> str:
     return _DIGEST.sub("terminal", _FONT.sub("", world.app.export_screenshot(title="gridctl", simplify=True)))
 
 
+async def compare(world: ConsoleHarness, pilot: Pilot[None], name: str) -> None:
+    file = FOLDER / f"{name}.svg"
+    if os.environ.get("GRIDCTL_SNAPSHOTS") == "write":
+        await pilot.pause(1.5)  # past the header's tick: the screen is at rest
+        file.write_text(drawn(world))
+    with suppress(AssertionError):  # the comparison below says more
+        await world.until(pilot, lambda: drawn(world) == file.read_text())
+    assert drawn(world) == file.read_text(), f"{file} differs; if intended, set GRIDCTL_SNAPSHOTS=write"
+
+
 @pytest.mark.parametrize("theme", ["dark", "light", "mono"])
 @pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
 def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> None:
@@ -30,11 +41,16 @@ def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> N
     async def test(pilot: Pilot[None]) -> None:
         world.app.theme = theme
         await pilot.press("2", "j", "a")
-        await pilot.pause()
-        file = FOLDER / f"acts-{theme}-{size[0]}x{size[1]}.svg"
-        now = drawn(world)
-        if os.environ.get("GRIDCTL_SNAPSHOTS") == "write":
-            file.write_text(now)
-        assert now == file.read_text(), f"{file} differs; if intended, rerun with GRIDCTL_SNAPSHOTS=write"
+        await compare(world, pilot, f"acts-{theme}-{size[0]}x{size[1]}")
+
+    play(world, test, size)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
+def test_the_first_screen(size: tuple[int, int]) -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await compare(world, pilot, f"overview-dark-{size[0]}x{size[1]}")
 
     play(world, test, size)

@@ -70,14 +70,16 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
     terminal.presses("4")
     terminal.sees(r"gridctl incidents")
     terminal.presses("\r")
-    terminal.sees(r"acked by: +nobody")
+    terminal.sees(r"nobody")
     terminal.presses("}}")
     terminal.sees(r"Xid 63")
     terminal.presses("}}}")
     terminal.sees(r"loud fan")
     gridctl(fleet.root, "incident", "ack", name, *YES)
+    terminal.screen = ""
     terminal.presses("g")
-    terminal.sees(r"acked by: +\S+@")
+    terminal.sees(r"acked by:")  # its value has another colour, and is sent apart
+    terminal.sees(r"\w@")
     terminal.presses("o")
     terminal.sees(r"1  node +n1")
     terminal.screen = ""
