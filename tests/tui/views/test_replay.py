@@ -171,7 +171,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         await pilot.press("enter")
 
     async def test(pilot: Pilot[None]) -> None:
-        await pilot.press("p")
+        await pilot.press("n")
         assert "no replay is open" in world.text("foot")
         await types(pilot, ":seek +1m")
         assert "no replay is open" in world.text("foot")
