@@ -4,24 +4,31 @@ Playback only runs forwards; seeking back rereads the recording from its start. 
 read that far, and memory holds only the watchdog's state, not the recording.
 """
 
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gridagent.signals.recent import RecentDevices
 from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, RankStatus, SpareStatus, StreamRecord
 from gridctl import __version__
+from gridctl.assess.forecast import Forecast, forecast
+from gridctl.assess.rates import FleetHistory, base_of, tables
+from gridctl.assess.risk import Index, Known, indices, weights
 from gridctl.errors import ConfigError
+from gridctl.model.actions import RECOVER
 from gridctl.model.device_cache import DeviceLog
-from gridctl.model.findings import SEVERITIES, WatchedNode
+from gridctl.model.devices import NodeDevices
+from gridctl.model.findings import SEVERITIES, Finding, WatchedNode
 from gridctl.model.fleet import Node, jobs, spares
 from gridctl.model.live import Health, IncidentRow, Picture
 from gridctl.model.rows import incident_row, job_row, node_row
 from gridctl.ports.recording.reader import Header, Recording, job_members
-from gridctl.replay.playback import Playback
+from gridctl.replay.playback import JUMP_S, Playback
 from gridctl.rules.tables import DetectPolicy
 
 #: A node that is silent for longer than this is shown as unreachable.
@@ -44,6 +51,8 @@ class SeekableReplay:
         self._path, self._policy = path, policy
         self.ended = False  #: all records have been read
         self._refusal: ConfigError | None = None
+        self._base, self._weights = base_of(tables(), FleetHistory()), weights()
+        self._quiet_risks: dict[tuple[str, int], tuple[list[Index], Forecast]] = {}
         self._begin()
 
     def close(self) -> None:
@@ -57,6 +66,7 @@ class SeekableReplay:
         self._records = self._recording.records()
         self._playback = Playback(self._policy, self.header.nodes, job_members(self.header.jobs))
         self._devices = DeviceLog()
+        self._recent: dict[str, RecentDevices] = defaultdict(RecentDevices)
         self._known = {node.name: node for node in self.header.nodes}
         self._last_seen_s: dict[str, float] = {}
         self._boots: dict[str, str] = {}
@@ -69,22 +79,33 @@ class SeekableReplay:
 
     def seek(self, t_s: float) -> None:
         """Seek forwards or backwards to `t_s`, stopping at the end of the recording."""
+        deque(self.seeking(t_s), maxlen=0)
+
+    def seeking(self, t_s: float) -> Iterator[None]:
+        """Like `seek`, but yield after each record. The caller may stop there."""
         if t_s < self.t_s:
             self.close()
             self._begin()
         while self._playback.now_s < t_s and self._read_next():
-            pass
+            self.t_s = min(t_s, self._playback.now_s)
+            yield
         self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
 
     def seek_next_event(self) -> None:
         """Advance to the next event, or to the end."""
-        count, last = len(self.events), self.events[-1] if self.events else None
-        while (len(self.events), self.events[-1] if self.events else None) == (
-            count,
-            last,
-        ) and self._read_next():
-            pass
-        self.t_s = max(self.t_s, self._playback.now_s)
+        deque(self.seeking_next_event(), maxlen=0)
+
+    def seeking_next_event(self) -> Iterator[None]:
+        """Like `seek_next_event`, but yield after each record."""
+        last = self.events[-1] if self.events else None
+        while (self.events[-1] if self.events else None) is last and self._read_next():
+            self.t_s = max(self.t_s, self._playback.now_s)
+            yield
+
+    @property
+    def read_share(self) -> float:
+        """Return how much of the recording was read, from 0 to 1."""
+        return self._recording.read_share
 
     def previous_event_s(self) -> float:
         """Return the time of the previous event, or 0 if there is none."""
@@ -102,6 +123,9 @@ class SeekableReplay:
         for line in self._playback.feed(record):
             self._apply_line(line)
         self._devices.feed(record)
+        now_s = self._playback.now_s  # lags a little, so a log line keeps its own time if that is plausible
+        t_s = record.t_unix_s if record.kind == "log" and abs(record.t_unix_s - now_s) < JUMP_S else now_s
+        self._recent[record.node].take(record.kind, record.v, self.start_unix_s + t_s)
         self._take(record)
         return True
 
@@ -162,6 +186,31 @@ class SeekableReplay:
 
     # Building the view
 
+    def findings(self, name: str) -> list[Finding]:
+        """Return a node's findings at the current position."""
+        found = self._playback.watch.findings(name) if name in self._known else []
+        return [msgspec.structs.replace(f, t_unix_s=self.start_unix_s + f.t_unix_s) for f in found]
+
+    def devices(self, name: str, gpus: int) -> NodeDevices:
+        """Return what the node's agent would have reported. A recording lists no processes."""
+        report = self._recent[name].report(self.start_unix_s + self._playback.now_s)
+        return NodeDevices(node=name, gpus=gpus, report=report)
+
+    def risk(self, name: str, gpus: int) -> tuple[list[Index], Forecast]:
+        """Return a node's risk by the built-in rates, since a recording lacks the fleet's earlier faults."""
+        verdict = self._playback.watch.verdict(name) if name in self._known else "blind"
+        found = self.findings(name)
+        if not found and (verdict, gpus) in self._quiet_risks:
+            return self._quiet_risks[verdict, gpus]
+        own = [finding for finding in found if finding.action != RECOVER]
+        risk = (
+            indices(found, Known(verdict=verdict), self._weights),
+            forecast(self._base, own, gpus=gpus, faulty=verdict == "faulty"),
+        )
+        if not found:
+            self._quiet_risks[verdict, gpus] = risk
+        return risk
+
     def picture(self) -> Picture:
         """Return the fleet's state at the current position. Raises `ConfigError` once a limit was met."""
         if self._refusal:
@@ -172,6 +221,7 @@ class SeekableReplay:
         waiting = {node.name for node in self.header.nodes if node.spare}
         rows = {}
         for node in nodes:
+            scores, ahead = self.risk(node.name, node.status.gpus if node.status else 0)
             row = node_row(
                 node,
                 verdict=self._playback.watch.verdict(node.name),
@@ -179,7 +229,7 @@ class SeekableReplay:
                 samples=self._devices.samples_for(node.name),
                 incident=unclosed.get(node.name, ""),
                 spare="parked" if node.name in waiting else "",
-                risk=None,
+                risk=(scores[0].index, ahead.p_24h, ahead.basis),
                 now_unix_s=self._playback.now_s,
             )
             since = {

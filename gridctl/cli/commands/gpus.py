@@ -10,6 +10,7 @@ from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, escape, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.errors import UsageError
 from gridctl.model import hostlist
 from gridctl.model.devices import NodeDevices, recent_errors, throttled_by
 from gridctl.model.fleet import Node
@@ -40,7 +41,8 @@ PROCESSES = (
 def gpus(
     context: typer.Context,
     nodes: Annotated[
-        str, typer.Argument(help="A node or a hostlist. Default: all nodes.", autocompletion=complete.nodes)
+        str,
+        typer.Argument(help="A node, a hostlist or NODE/GPU. Default: all.", autocompletion=complete.nodes),
     ] = "",
     where: Annotated[str, where_option(GPUS)] = "",
     output: Output = Format.table,
@@ -50,13 +52,17 @@ def gpus(
     ERRORS counts memory, PCIe and NVLink errors of the last 10 minutes; `?` is unknown. JSON and YAML also
     have every other reading, and those 10 minutes as series.
     """
-    names = hostlist.expand(nodes) if nodes else []
+    nodes, only, *_ = (*nodes.split("/"), "")  # as the console names a GPU or its Xid
+    try:
+        names = hostlist.expand(nodes) if nodes else []
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     controller, rows = Console.of(context).controller, []
     for name in dict.fromkeys(names or [node.name for node in controller.view("nodes", Node)]):
         found = controller.get("devices", name, NodeDevices)
         if found.problem:
             print_notice(escape(f"{name}: {found.problem}"))
-        rows += [_row(found, number) for number in found.gpu_numbers()]
+        rows += [_row(found, number) for number in found.gpu_numbers() if only in ("", str(number))]
     page = listing(rows, GPUS, "no GPUs were found; `gridctl doctor` shows what each node reads", where)
     processes = [gpu | process for gpu in page.items for process in gpu["processes"] or ()]
     below = [replace(listing(processes, PROCESSES, ""), title="Processes")] if processes else []

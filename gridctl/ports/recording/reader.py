@@ -6,6 +6,7 @@ any other unreadable line is counted and skipped. docs/limits.md lists the limit
 
 import gzip
 import json
+import os
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -83,6 +84,12 @@ class Recording:
     def close(self) -> None:
         """Close the file."""
         self._raw.close()
+
+    @property
+    def read_share(self) -> float:
+        """Return how much of the file was read, from 0 to 1; 0 for a pipe."""
+        size_bytes = os.fstat(self._raw.fileno()).st_size
+        return min(1.0, self._raw.tell() / size_bytes) if size_bytes else 0.0
 
     @property
     def warnings(self) -> list[str]:

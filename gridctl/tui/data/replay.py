@@ -2,9 +2,11 @@
 
 import queue
 import re
+import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from itertools import islice
+from typing import TYPE_CHECKING, TypeVar
 
 from gridagent import duration
 from gridctl.errors import UsageError
@@ -14,6 +16,11 @@ from gridctl.tui.data.times import utc
 if TYPE_CHECKING:  # imports all of detection, which only a replay needs
     from gridctl.replay.player import SeekableReplay
 
+T = TypeVar("T")
+
+#: Records that a seek reads before it lets keys and queries run: a few milliseconds.
+SLICE_RECORDS = 100
+_YIELD_S = 0.0005
 SPEEDS = (1, 10, 60, 600)
 #: Interval between updates; a seek is sent immediately.
 TICK_S = 0.5
@@ -53,11 +60,22 @@ class Player:
         self._done = done
         self.speed, self.paused = SPEEDS[0], False
         self._timeline, self._clock = timeline, clock
-        self._commands: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self._commands: queue.Queue[Callable[[], Iterator[None]] | None] = queue.Queue()
+        self._moving = threading.Lock()
+        self._wanted = object()  # replaced to abandon the seeks that were asked for so far
+        self._target_s: float | None = None  # of the unfinished `seek`
+        self._progress = ""
+
+    def read(self, query: "Callable[[SeekableReplay], T]") -> T:
+        """Query the recording between two records. This waits, so it is for a thread."""
+        with self._moving:
+            return query(self._timeline)
 
     def pause(self) -> None:
-        """Pause or resume."""
-        self.paused = not self.paused
+        """Pause or resume. A seek that shows its progress stops where it is."""
+        self.paused = bool(self._progress) or not self.paused
+        if self._progress:
+            self._wanted, self._target_s = object(), None
 
     def faster(self, by: int) -> None:
         """Switch to the next speed (1) or the previous one (-1)."""
@@ -65,47 +83,86 @@ class Player:
 
     def seek(self, text: str) -> None:
         """Jump to a time. Raises `UsageError` if `text` is not one."""
-        to_s = parse_offset(text, self._timeline.t_s)
-        self._commands.put(lambda: self._timeline.seek(to_s))
+        from_s = self._target_s
+        to_s = parse_offset(text, self._timeline.t_s if from_s is None or from_s == END_S else from_s)
+        wanted = self._wanted = object()
+        self._target_s = to_s
+        self._commands.put(lambda: self._seek(to_s, wanted))
 
     def event(self, by: int) -> None:
         """Jump to the next finding or decision, or (-1) the previous one."""
-        self._commands.put(
-            self._timeline.seek_next_event
-            if by > 0
-            else lambda: self._timeline.seek(self._timeline.previous_event_s())
-        )
+        wanted = self._wanted
+        self._commands.put(lambda: self._seek(None if by > 0 else self._timeline.previous_event_s(), wanted))
 
     def end(self) -> None:
         """Stop the replay."""
+        self._wanted = object()
         self._commands.put(None)
 
     def listen(self) -> Iterator[Live]:
         """Yield updates until `end`. A slow machine falls behind the set speed rather than skip any."""
         before: Picture | None = None
-        at_s = self._clock()
         try:
-            while True:
-                now = self._timeline.picture()
+            for _ in self._moments():
+                now = self.read(lambda timeline: timeline.picture())
                 yield update_between(before, now)
                 before = now
-                try:
-                    command = self._commands.get(timeout=TICK_S)
-                except queue.Empty:
-                    command = self._advance
-                if command is None:
-                    return
-                self._passed_s, at_s = self._clock() - at_s, self._clock()
-                command()
         finally:
             self._timeline.close()
             self._done()
 
+    def _moments(self) -> Iterator[None]:
+        """Carry out the commands, and yield whenever an update is due."""
+        at_s = self._clock()
+        while True:
+            yield
+            try:
+                command = self._commands.get(timeout=TICK_S)
+            except queue.Empty:
+                command = self._advance
+            if command is None:
+                return
+            self._passed_s, at_s = min(self._clock() - at_s, 4 * TICK_S), self._clock()
+            yield from command()
+            if command != self._advance:
+                at_s = self._clock()  # the time spent seeking was not spent playing
+
     _passed_s = 0.0
 
-    def _advance(self) -> None:
-        if not self.paused and not self._timeline.ended:
-            self._timeline.seek(self._timeline.t_s + self._passed_s * self.speed)
+    def _advance(self) -> Iterator[None]:
+        if not self._timeline.ended:
+            wanted, to_s = self._wanted, self._timeline.t_s + self._passed_s * self.speed
+            yield from self._sliced(
+                self._timeline.seeking(to_s), lambda: wanted is self._wanted and not self.paused
+            )
+
+    def _seek(self, to_s: float | None, wanted: object) -> Iterator[None]:
+        """Seek to a time, or (None) the next event."""
+        timeline = self._timeline
+        steps = timeline.seeking_next_event() if to_s is None else timeline.seeking(to_s)
+        from_s = timeline.t_s if to_s is None or to_s > timeline.t_s else 0.0
+        try:
+            for _ in self._sliced(steps, lambda: wanted is self._wanted):
+                timed = to_s and to_s != END_S
+                share = (timeline.t_s - from_s) / (to_s - from_s) if to_s and timed else timeline.read_share
+                self._progress = f"SEEKING {min(share, 0.99):.0%}"
+                yield
+        finally:
+            self._progress = ""
+            if wanted is self._wanted:
+                self._target_s = None
+
+    def _sliced(self, steps: Iterator[None], is_wanted: Callable[[], bool]) -> Iterator[None]:
+        """Take the steps while they are wanted, and yield every `TICK_S`."""
+        due_s = self._clock() + TICK_S
+        while is_wanted():
+            with self._moving:
+                if len(list(islice(steps, SLICE_RECORDS))) < SLICE_RECORDS:
+                    return
+            time.sleep(_YIELD_S)
+            if self._clock() >= due_s:
+                yield
+                due_s = self._clock() + TICK_S
 
     @property
     def status_text(self) -> str:
@@ -114,4 +171,4 @@ class Player:
         how = "ENDED" if timeline.ended else "PAUSED" if self.paused else f"x{self.speed}"
         clock = utc(timeline.start_unix_s + timeline.t_s)
         minutes, seconds = divmod(int(timeline.t_s), 60)
-        return f"REPLAY {clock}  +{minutes}:{seconds:02}  {how}"
+        return f"REPLAY {clock}  +{minutes}:{seconds:02}  {self._progress or how}"

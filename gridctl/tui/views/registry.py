@@ -45,7 +45,10 @@ _PLACES = (
     Place("review", "history.documents:ReviewView", "the weekly review", "review"),
     Place("audit", "history.audit:AuditView", "who did what, and the journal's integrity", "audit show"),
     # Hardware
-    Place("node", "node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
+    Place("rack", "hardware.rack:RackView", "a rack's nodes", "topology --where rack={}", about=True),
+    Place("node", "hardware.node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
+    Place("gpu", "hardware.gpu:GpuView", "NODE/GPU: its charts, Xids and processes", "gpus", about=True),
+    Place("xid", "hardware.gpu:XidView", "NODE/GPU/XID: its meaning and log lines", "gpus", about=True),
     # Jobs and their protection
     Place("job", "job:JobView", "a job's ranks, loss and step time", "jobs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),

@@ -54,6 +54,19 @@ def _share(value: float, low: float, high: float) -> float | None:
     return min(1.0, max(0.0, (value / 2 - low / 2) / extent)) if extent > 0 else None
 
 
+def stretched(values: Sequence[float | None], width: int) -> list[float | None]:
+    """Resample to exactly `width` values. Each is the highest that it covers, so no spike is lost."""
+    edges = [(len(values) * at // width, len(values) * (at + 1) // width) for at in range(width)]
+    return [max((v for v in values[a : max(b, a + 1)] if v is not None), default=None) for a, b in edges]
+
+
+def area(values: Sequence[float | None], height: int, top: float, *, ascii: bool = False) -> list[str]:  # noqa: A002
+    """Return a filled chart from 0 to `top`, a column for each value. Zero is a thin line, None a blank."""
+    glyphs = " __..--##" if ascii else f" {BLOCKS}"
+    eighths = [0 if v is None else 1 + math.ceil((_share(v, 0, top) or 0) * (height * 8 - 1)) for v in values]
+    return ["".join(glyphs[min(8, max(0, n - 8 * row))] for n in eighths) for row in reversed(range(height))]
+
+
 def plot(points: Sequence[Point], width: int, height: int, *, ascii: bool = False) -> list[str]:  # noqa: A002
     """Plot (x, value) points in `height` lines of at most `width` cells, with an axis below.
 

@@ -62,7 +62,9 @@ def test_all_metrics_are_read_under_the_nvml_names(stub: AmdStub) -> None:
 
     listening(stub, test)
     assert set(EXPECTED) == FAST_NAMES | SLOW_NAMES
-    assert (FAST_NAMES | SLOW_NAMES).issubset({name for group in (*NVML_FAST, *NVML_SLOW) for name in group})
+    assert (FAST_NAMES | SLOW_NAMES).issubset(
+        {name for group in (*NVML_FAST, *NVML_SLOW, ("processes",)) for name in group}
+    )
 
 
 def test_firmware_counters_keep_their_slow_interval_across_a_child_restart(stub: AmdStub) -> None:

@@ -4,6 +4,7 @@ import gzip
 import json
 import queue
 from collections.abc import Iterator
+from itertools import count, islice
 from pathlib import Path
 
 import pytest
@@ -209,3 +210,40 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
 
     play(world, test)
     assert isinstance(world.app.picture, Picture)
+
+
+def test_a_long_seek_shows_progress_and_can_be_stopped_or_replaced() -> None:
+    replay = open_replay()
+    player = Player(replay, "x", clock=count().__next__)  # every slice seems to take a second
+    lines = player.listen()
+    next(lines)
+    player.seek("30s")
+    shares = [int(player.status_text.partition("SEEKING ")[2][:-1]) for _ in islice(lines, 4)]
+    assert shares[0] < shares[-1] < 100
+    reached_s = player.read(lambda timeline: timeline.t_s)
+    player.pause()
+    next(lines)
+    assert (replay.t_s, player.status_text.split()[-1]) == (reached_s, "PAUSED")
+    player.seek("end")
+    next(lines)
+    player.seek("1s")
+    player.seek("+1s")
+    assert any(replay.t_s == 2 for _ in islice(lines, 8))
+
+
+def test_a_replayed_node_has_findings_risk_and_xids_of_that_moment() -> None:
+    world, player = ConsoleHarness(FULL_UPDATE), Player(open_replay(), "ecc-storm")
+    object.__setattr__(world.app.seat, "play", lambda what: player)
+    words = ("ecc_uncorrectable_dram: CRITICAL", "node: 100 of 100", "Xid 48  x1")
+
+    async def test(pilot: Pilot[None]) -> None:
+        player.pause()
+        player.seek("end")
+        world.app.command("replay ecc-storm")
+        await world.until(pilot, lambda: "n4" in world.app.picture.nodes)
+        world.app.command("node n2")
+        await world.until(pilot, lambda: all(word in world.page("node") for word in words))
+        player.seek("1s")
+        await world.until(pilot, lambda: not any(word in world.page("node") for word in words))
+
+    play(world, test)
