@@ -75,6 +75,12 @@ def test_a_node_is_unmonitored_until_its_driver_loads_and_nobody_is_paged(
         print("3,1,99999999999999,-;NVRM: Xid (PCI:0000:2a:00): 79, GPU has fallen off the bus.", file=log)
     node("faulty")
 
+    gpus = data(fleet.root, "gpus")
+    assert [seen["xid"] for gpu in gpus for seen in gpu["xids"]] == [79]
+    assert gpus[0]["past"]["mem_used_mib"][-1] == gpus[0]["mem_used_mib"] > 0
+    assert [(p["pid"], p["mem_used_mib"]) for p in gpus[0]["processes"]] == [(4000, 3072), (4001, None)]
+    assert gridctl(fleet.root, "gpus", "n1/1").stdout.count(" 4001 ") == 1
+
 
 def verdicts(fleet: SwapFleet) -> list[str]:
     return [

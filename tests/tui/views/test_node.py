@@ -82,7 +82,7 @@ def test_the_page_explains_the_verdict(size: tuple[int, int]) -> None:
         assert text.index("NVRM") < text.index("Ports, and") < text.index("link_flap")
         assert size[0] < 300 or "30 to 90 °C" in text, "the past is there at once"
         top, foot = (world.app.query_one(f"#{name}").region for name in ("top", "foot"))
-        assert (top.height, foot.height) == (1, 1)
+        assert (top.height, foot.height) == (1, 1 + (size[1] >= 30))
 
     play(world, test, size)
 

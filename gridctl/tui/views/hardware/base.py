@@ -10,7 +10,7 @@ import msgspec
 from gridagent.wire import XidCount
 from gridctl.errors import GridctlError
 from gridctl.model.devices import NodeDevices
-from gridctl.model.live import NodeRow
+from gridctl.model.live import NodeRow, Picture
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import XidRow, builtin, xid_row
 from gridctl.tui.data.feed import in_thread
@@ -59,6 +59,7 @@ class NodePartView(BoxView):
         self.readings: Answer[NodeDevices] = Answer(self, self._answered)
         self.found = NodeDevices(node="")
         self._source = ""
+        self._queried: Picture | None = None
 
     def boxes_of(self, row: NodeRow) -> Iterator[list[Box]]:
         """Yield the rows of boxes."""
@@ -81,7 +82,7 @@ class NodePartView(BoxView):
         return Subject("node", self.row.name) if self.row else None
 
     def apply_change(self, change: Change) -> None:
-        if change.whole:
+        if change.whole and change.now is not self._queried:
             self.answer.invalidate()
             self.readings.invalidate()
         super().apply_change(change)
@@ -108,6 +109,7 @@ class NodePartView(BoxView):
         super().show()
 
     def _query(self, row: NodeRow) -> None:
+        self._queried = self.picture
         now_s, replay = self.picture.t_unix_s, self.console.replaying
         source, news = f"{row.name}\n{replay}", (row.verdict, row.why, row.devices, row.incident, row.risk)
         if source != self._source:
