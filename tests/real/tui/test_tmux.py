@@ -112,7 +112,7 @@ def test_keys_navigate_the_console_and_the_shell_works_afterwards(tmux: Tmux) ->
     tmux.keys("2")
     tmux.sees(r"VERDICT")
     tmux.keys("j", "Enter")
-    tmux.sees(r"node: +n2")
+    tmux.sees(r"Node n2")
     tmux.keys("Escape")
     tmux.sees(r"2 of 2")
     tmux.keys("/")

@@ -84,8 +84,8 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
     terminal.sees(r"1  node +n1")
     terminal.screen = ""
     terminal.presses("1")
-    terminal.sees(r"Why this verdict")
-    terminal.sees(r"Xid 63: a bad memory row")
+    terminal.sees(r"Node n1")
+    terminal.sees(r"a bad memory row")
     terminal.presses("q")
     assert terminal.ends() == 0
 

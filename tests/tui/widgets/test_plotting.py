@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from gridctl.tui.widgets.plotting import plot, sparkline
+from gridctl.tui.widgets.plotting import area, plot, sparkline, stretched
 
 FIGURES = st.lists(st.one_of(st.none(), st.floats()), max_size=60)
 SPANS = st.one_of(st.none(), st.tuples(st.floats(allow_nan=False), st.floats(allow_nan=False)))
@@ -75,3 +75,12 @@ def test_a_gap_is_not_drawn_over() -> None:
 
 def test_dots_of_a_cell() -> None:
     assert plot([(0.0, 0.0), (1.0, 3.0)], 1, 2) == ["\u285c", "─"]
+
+
+@given(st.lists(st.none() | st.floats(0, 100), max_size=130), st.integers(1, 70), st.integers(1, 9))
+def test_an_area_keeps_the_peak_and_tells_zero_from_unknown(values: list, width: int, height: int) -> None:
+    columns = stretched(values, width)
+    assert max(filter(None, columns), default=0) == max(filter(None, values), default=0)
+    lines = area(columns, height, 100)
+    assert list(map(cell_len, lines)) == [width] * height
+    assert [cell == " " for cell in lines[-1]] == [value is None for value in columns]
