@@ -19,7 +19,7 @@ from support.services.nvml_stub import Stub, compiled, library, stub
 
 __all__ = ["library", "stub"]  # fixtures
 
-FAST_NAMES = {name for group in FAST for name in group}
+FAST_NAMES = {name for group in FAST for name in group} | {"processes"}
 #: The stub's defaults, unless a file overrides them (nvlink_crc: fields 38 and 45).
 STUB_VALUES = """
     temp_c=41 temp_margin_c=33 mem_temp_c=82 power_w=123.456 power_limit_w=700 sm_clock_mhz=1980

@@ -79,7 +79,7 @@ class BoxView(PageView):
         """Return the view and subject one level up."""
         raise NotImplementedError
 
-    def siblings(self) -> list[str]:
+    def neighbours(self) -> list[str]:
         """Return the subjects on this level, in order."""
         raise NotImplementedError
 
@@ -163,7 +163,7 @@ class BoxView(PageView):
 
     def action_sibling(self, by: int) -> None:
         """Open the next or the previous subject on this level."""
-        if self.about in (names := self.siblings()):
+        if self.about in (names := self.neighbours()):
             self.console.go(self.name, names[(names.index(self.about) + by) % len(names)])
 
 

@@ -46,11 +46,11 @@ class GpuView(NodePartView):
     def above(self) -> tuple[str, str]:
         return "node", self.path[0]
 
-    def siblings(self) -> list[str]:
+    def neighbours(self) -> list[str]:
         return [f"{self.row.name}/{number}" for number in range(len(self.row.devices))] if self.row else []
 
     def boxes_of(self, row: NodeRow) -> Iterator[list[Box]]:
-        if self.about not in self.siblings():
+        if self.about not in self.neighbours():
             usage = (
                 f"{row.name} has {plural(len(row.devices), 'GPU')}. Use :gpu NODE/NUMBER, counting from 0."
             )
@@ -103,7 +103,7 @@ class XidView(NodePartView):
     def above(self) -> tuple[str, str]:
         return ("gpu", "/".join(self.path[:2])) if self.path[1].isdecimal() else ("node", self.path[0])
 
-    def siblings(self) -> list[str]:
+    def neighbours(self) -> list[str]:
         return [f"{self.path[0]}/{self.path[1]}/{seen.xid}" for seen in self.found.xids(self._device)]
 
     def boxes_of(self, row: NodeRow) -> Iterator[list[Box]]:

@@ -31,7 +31,7 @@ class NodeView(NodePartView):
     def above(self) -> tuple[str, str]:
         return ("rack", rack_of(self.row)) if self.row else ("fleet", "")
 
-    def siblings(self) -> list[str]:
+    def neighbours(self) -> list[str]:
         return sorted(self.picture.nodes, key=lambda name: (self.picture.nodes[name].rack, name))
 
     def boxes_of(self, row: NodeRow) -> Iterator[list[Box]]:

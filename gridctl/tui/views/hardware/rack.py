@@ -48,7 +48,7 @@ class RackView(BoxView):
     def above(self) -> tuple[str, str]:
         return "fleet", ""
 
-    def siblings(self) -> list[str]:
+    def neighbours(self) -> list[str]:
         return sorted(set(map(rack_of, self.picture.nodes.values())))
 
     def stale_reason(self) -> str:
@@ -57,7 +57,7 @@ class RackView(BoxView):
     def boxes(self) -> Iterator[list[Box]]:
         rows = [row for row in self.picture.nodes.values() if rack_of(row) == self.about]
         if not rows:
-            text = f"No node is in rack {self.about}. The racks: {', '.join(self.siblings()) or 'none'}"
+            text = f"No node is in rack {self.about}. The racks: {', '.join(self.neighbours()) or 'none'}"
             yield [Box("Not found", [short(text, SENTENCE)])]
             return
         rows.sort(key=lambda row: (row.verdict != "faulty", row.verdict == "healthy", row.name))
