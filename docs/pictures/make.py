@@ -1,14 +1,12 @@
-"""Generate the screenshots for the docs: the console on the demo fleet, while a failing node is swapped out.
+"""Picture each screen of the console: on the simulated fleet, then while `gridctl demo` really swaps a node.
 
-`gridctl demo` really runs, and the console runs in this process.
-
-    python docs/pictures/make.py [FOLDER]
+python docs/pictures/make.py [FOLDER] [--size 80x24 --size 200x60] [--only simulation|swap]
 """
 
+import argparse
 import asyncio
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,7 +15,9 @@ from textual.widgets import Static
 
 from gridctl.client.api import Client
 from gridctl.control import ensure
+from gridctl.control.hosted import config
 from gridctl.demo import Options, run
+from gridctl.demo.simulation import Simulation, world
 from gridctl.home import Home
 from gridctl.model.live import Live
 from gridctl.model.plans import Plan
@@ -27,8 +27,12 @@ from gridctl.tui.app import ConsoleApp
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
+from gridctl.tui.views.registry import PLACES
 
-SIZE = (100, 30)
+Size = tuple[int, int]
+SIZE = (120, 34)
+#: A screen is ready when it has not changed for this long, apart from its numbers and charts.
+SETTLED_S = 0.8
 #: Pictures must not fetch fonts: any local monospace font will do.
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
 DEADLINE_S = 120.0
@@ -37,8 +41,8 @@ DEADLINE_S = 120.0
 class Photographer:
     """Drives the console and takes screenshots."""
 
-    def __init__(self, pilot: Pilot[None], app: ConsoleApp, folder: Path) -> None:
-        self._pilot, self._app, self._folder = pilot, app, folder
+    def __init__(self, pilot: Pilot[None], app: ConsoleApp, folders: dict[Size, Path], title: str) -> None:
+        self._pilot, self._app, self._folders, self._title = pilot, app, folders, title
 
     async def presses(self, *keys: str) -> None:
         await self._pilot.press(*keys)
@@ -60,22 +64,70 @@ class Photographer:
         return str(self._app.query_one("#foot", Static).render())
 
     def page(self, name: str) -> str:
-        view = self._app.views[name]
-        assert isinstance(view, PageView)
-        return view.text
+        view = self._app.views.get(name)
+        return view.text if isinstance(view, PageView) else ""
+
+    async def settles(self) -> None:
+        before = None
+        for _ in range(10):
+            text = re.sub(r"(?s)<style>.*?</style>|<[^>]*>", "", self._app.export_screenshot(simplify=True))
+            if (words := re.findall("[A-Za-z]{3,}", text)) == before:
+                return
+            before = words
+            await asyncio.sleep(SETTLED_S)
 
     async def takes(self, name: str) -> None:
-        await self._pilot.pause()
-        drawn = self._app.export_screenshot(title="gridctl: a fleet of four nodes", simplify=True)
-        (self._folder / f"{name}.svg").write_text(_FONT.sub("", drawn))
+        for size, folder in self._folders.items():
+            await self._pilot.resize_terminal(*size)
+            await self._pilot.pause()
+            drawn = self._app.export_screenshot(title=self._title, simplify=True)
+            (folder / f"{name}.svg").write_text(_FONT.sub("", drawn))
+
+
+def console(home: Home, connect: Callable[[], Client], *, simulated: bool = False) -> ConsoleApp:
+    def listen() -> Iterator[Live]:
+        with connect() as controller:
+            yield from controller.live()
+
+    preferences = Preferences("ann@ops", home=home, simulated=simulated, policy=lambda: config.policy(home))
+    return ConsoleApp(listen, connect, themes(home.config / "themes"), preferences)
+
+
+async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
+    """Open every view of the simulation."""
+    simulation.connect().close()
+    app = console(simulation.home, simulation.connect, simulated=True)
+    async with app.run_test(size=SIZE) as pilot:
+        camera = Photographer(pilot, app, folders, "gridctl tui --demo")
+        await camera.until(lambda: any(i.node == world.FAULTY and i.choice for i in app.picture.incidents))
+        await camera.until(lambda: bool(app.picture.maintenances))
+        incident = app.picture.nodes[world.FAULTY].incident
+        subjects = {
+            "rack": "r1",
+            "gpu": f"{world.FAULTY}/3",
+            "xid": f"{world.FAULTY}/3/64",
+            "job": world.JOBS[0].name,
+            "incident": incident,
+            "report": incident,
+            "planner": "r3n[1-4]",
+            "window": app.picture.maintenances[0].id,
+            "history": "incident-cost",
+        }
+        for name, place in PLACES.items():
+            if name not in ("nodes", "node", "runbook"):  # the swap shows these
+                app.command(f"{name} {subjects[name] if place.about else subjects.get(name, '')}".strip())
+                await camera.settles()
+                await camera.takes(name)
 
 
 async def story(camera: Photographer) -> None:
     """Go from the fleet view to the verified end of the swap."""
-    await camera.presses("2", "j")
+    await camera.presses("2")
+    await camera.settles()
+    await camera.presses("j")
     await camera.takes("nodes")
     await camera.presses("enter")
-    await camera.until(lambda: "memory" in camera.page("node") or "ecc" in camera.page("node"))
+    await camera.settles()
     await camera.takes("node")
     await camera.presses("a")
     await camera.takes("acts")
@@ -94,18 +146,14 @@ async def story(camera: Photographer) -> None:
     await camera.takes("run")
 
 
-def at_the_console(client: Client, _: Plan, folder: Path) -> str:
+def at_the_console(client: Client, _: Plan, folders: dict[Size, Path]) -> str:
     """Perform the operator's part of the demo and return the run's id."""
     home = Home.at(Path(os.environ["GRIDCTL_HOME"]))
 
-    def listen() -> Iterator[Live]:
-        with ensure(home) as controller:
-            yield from controller.live()
-
     async def play() -> None:
-        app = ConsoleApp(listen, lambda: ensure(home), themes(home.config / "themes"), Preferences("ann@ops"))
+        app = console(home, lambda: ensure(home))
         async with app.run_test(size=SIZE) as pilot:
-            camera = Photographer(pilot, app, folder)
+            camera = Photographer(pilot, app, folders, "gridctl: a fleet of four nodes")
             await camera.until(
                 lambda: "n2" in app.picture.nodes and app.picture.nodes["n2"].verdict == "faulty"
             )
@@ -115,10 +163,26 @@ def at_the_console(client: Client, _: Plan, folder: Path) -> str:
     return client.view("runs", Run)[-1].id
 
 
-def main(folder: Path) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
-    run(Options(), lambda client, plan: at_the_console(client, plan, folder))
+def terminal_size(text: str) -> Size:
+    columns, lines = text.split("x")
+    return int(columns), int(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", nargs="?", type=Path, default=Path(__file__).parent)
+    parser.add_argument("--size", action="append", type=terminal_size, help="each gets a subfolder")
+    parser.add_argument("--only", choices=("simulation", "swap"))
+    args = parser.parse_args()
+    folders = {(w, h): args.folder / f"{w}x{h}" for w, h in args.size} if args.size else {SIZE: args.folder}
+    for folder in folders.values():
+        folder.mkdir(parents=True, exist_ok=True)
+    if args.only != "swap":
+        with Simulation() as simulation:
+            asyncio.run(tour(simulation, folders))
+    if args.only != "simulation":
+        run(Options(), lambda client, plan: at_the_console(client, plan, folders))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parent)
+    main()

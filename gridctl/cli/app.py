@@ -60,6 +60,7 @@ class _Root(TyperGroup):
 
     def parse_args(self, context: Any, args: list[str]) -> list[str]:
         context.meta["help"] = "--help" in args or "-h" in args
+        context.meta["simulated"] = "--demo" in args
         return super().parse_args(context, args)
 
     def format_commands(self, _context: Any, formatter: Any) -> None:
@@ -109,7 +110,8 @@ def _root(
 ) -> None:
     shown: set[str] = set() if context.obj is None else context.obj
     home = Home.find()
-    if context.invoked_subcommand not in _WITHOUT_CONTEXT and not context.meta.get("help"):
+    simulated = context.invoked_subcommand == "tui" and context.meta.get("simulated")
+    if context.invoked_subcommand not in _WITHOUT_CONTEXT and not (context.meta.get("help") or simulated):
         home = home.in_context(context_name)
     if context.invoked_subcommand == "tui" and (context_name or home.context):
         # For the commands of --plain and the consoles of --serve.

@@ -6,7 +6,7 @@ import select
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Annotated
@@ -21,6 +21,8 @@ from gridctl.client.spawn import Connector
 from gridctl.errors import UsageError
 
 if TYPE_CHECKING:
+    from gridctl.client.api import Client
+    from gridctl.demo.simulation import Simulation
     from gridctl.model.live import Live
     from gridctl.model.policy import Policy
 
@@ -32,15 +34,16 @@ _GC_OBJECTS = 10_000
 _SWITCH_S = 0.0005
 
 
-def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii: bool) -> None:  # noqa: A002
+def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii: bool, demo: bool) -> None:  # noqa: A002
     try:
         from gridctl.tui.serve import serve
     except ImportError:
         raise UsageError("--serve needs an extra: run `pip install '.[serve]'` in a gridctl clone") from None
 
     arguments = [*(["--theme", theme] if theme else []), *(["--replay", replay] if replay else [])]
-    arguments += ["--ascii"] * ascii
-    if Console.of(context).read_only:
+    arguments += ["--ascii"] * ascii + ["--demo"] * demo
+    console = Console.of(context)
+    if console.read_only_flag if demo else console.read_only:
         os.environ[READ_ONLY] = "1"
     serve(port, arguments, lambda url: print_notice(f"anyone with this address can use the console: {url}"))
 
@@ -92,6 +95,10 @@ def tui(
     ascii: Annotated[  # noqa: A002 (matches the option's name)
         bool, typer.Option("--ascii", help="Draw with ASCII only; automatic without UTF-8.")
     ] = False,
+    demo: Annotated[
+        bool,
+        typer.Option("--demo", help="Open a simulated fleet; needs no set-up and leaves nothing behind."),
+    ] = False,
 ) -> None:
     """Open the console.
 
@@ -101,12 +108,14 @@ def tui(
     """
     if serve and plain:
         raise UsageError("--serve and --plain cannot be used together")
+    if demo and (plain or replay):
+        raise UsageError("--demo cannot be used with --plain or --replay; `gridctl demo` prints plain lines")
     if plain:
         from gridctl.cli.plain import plain as line_by_line
 
         raise typer.Exit(line_by_line(context.meta["run"]))
     if serve:
-        _serve(context, port, theme, replay, ascii=ascii)
+        _serve(context, port, theme, replay, ascii=ascii, demo=demo)
         return
     if os.environ.get("TEXTUAL_DRIVER", "").endswith(":WebDriver"):
         _die_with_parent()
@@ -115,13 +124,19 @@ def tui(
         threading.Thread(target=_die_with_terminal, name="hang-up", daemon=True).start()
         for name in ("COLUMNS", "LINES"):  # if a shell exports them, Textual would never see a resize
             os.environ.pop(name, None)
+    if demo:
+        from gridctl.demo.simulation import Simulation
+
+        with Simulation() as simulation:
+            console = Console(simulation.home, read_only=Console.of(context).read_only_flag)
+            raise typer.Exit(_show(console, theme, "", simulation, mouse=mouse, ascii=ascii))
     raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))
 
 
 class _Listener:
     """The controller's live feed. With `prefetch`, the first update is fetched while Textual is imported."""
 
-    def __init__(self, connect: Connector, *, prefetch: bool) -> None:
+    def __init__(self, connect: "Callable[[], Client]", *, prefetch: bool) -> None:
         self._connect = connect
         self._first: Future[Iterator[Live]] | None = Future() if prefetch else None
         if self._first:
@@ -143,12 +158,20 @@ class _Listener:
             future.set_exception(error)
 
 
-def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
+def _show(
+    console: Console,
+    theme: str,
+    replay: str,
+    simulation: "Simulation | None" = None,
+    *,
+    mouse: bool,
+    ascii: bool,  # noqa: A002
+) -> int:
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
     os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; idle frames are not drawn
     gc.disable()  # imports create no garbage
     sys.setswitchinterval(_SWITCH_S)
-    connect = Connector(console.home)
+    connect: Callable[[], Client] = simulation.connect if simulation else Connector(console.home)
     listen = _Listener(connect, prefetch=not replay)
     from gridctl.tui.app import ConsoleApp, known_keys
     from gridctl.tui.settings.keys import keymap
@@ -172,14 +195,18 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
 
         return config.problems(console.home)
 
+    if simulation:
+        simulation.connect().close()  # its configuration is written by now
+    keys_file = console.home.personal / "keys.toml"  # checking it imports every view
     preferences = Preferences(
         who=who(),
+        simulated=simulation is not None,
         home=console.home,
         why_not=console.read_only_reason,
         context=console.home.context.name if console.home.context else "",
         theme=theme,
         saved_layouts=SavedLayouts(console.home.state / "console.json"),
-        keys=keymap(console.home.personal / "keys.toml", known_keys()),
+        keys=keymap(keys_file, known_keys()) if os.path.lexists(keys_file) else {},
         policy=policy,
         problems=problems,
         play=lambda what: open_player(console.home, what),
