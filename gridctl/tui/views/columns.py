@@ -113,7 +113,7 @@ INCIDENTS: tuple[Column[IncidentRow], ...] = (
     Column("state", "STATE", lambda i: i.state, column_width=6, tone=lambda i: tone(i.state)),
     Column("severity", "SEVERITY", lambda i: i.severity, lambda text: text or "-", column_width=8),
     Column("kind", "KIND", lambda i: i.kind, column_width=16, share=1),
-    Column("node", "NODE", lambda i: i.node, column_width=12, share=2),
+    Column("node", "NODE", lambda i: i.node or i.nodes or "-", column_width=12, share=2),
     Column("job", "JOB", lambda i: i.job, lambda text: text or "-", column_width=10, share=1),
     Column("decision", "DECISION", lambda i: i.decision, lambda text: text or "-", column_width=10),
     Column("run", "RUN", lambda i: i.run, lambda text: text or "-", column_width=10),

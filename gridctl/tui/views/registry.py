@@ -52,6 +52,20 @@ _PLACES = (
     # Jobs and their protection
     Place("job", "job:JobView", "a job's ranks, loss and step time", "jobs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
+    Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
+    Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),
+    Place("standbys", "operations.protection:StandbysView", "hot standbys", "standby list"),
+    # Slurm and the site
+    Place("slurm", "operations.slurm:SlurmView", "Slurm's nodes and drains", "slurm nodes"),
+    Place("queue", "operations.slurm:QueueView", "Slurm's jobs", "slurm jobs"),
+    Place("reservations", "operations.slurm:ReservationsView", "in Slurm", "slurm reservations"),
+    Place("pool", "operations.slurm:PoolView", "the spares that Slurm holds", "slurm jobs"),
+    Place("silences", "operations.site:SilencesView", "muted notifications", "notify status"),
+    Place("receivers", "operations.site:ReceiversView", "who is notified", "notify status"),
+    Place("approvals", "operations.site:ApprovalsView", "what waits for a second person", "approvals"),
+    Place("topology", "operations.site:TopologyView", "racks, switches and power", "topology"),
+    Place("latency", "operations.site:LatencyView", "round trips between nodes", "latency"),
+    Place("doctor", "operations.site:DoctorView", "checks of the set-up", "doctor"),
     # Others
     Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),
     Place("runbook", "runbook:RunbookView", "the steps of a plan or a run", "run show", about=True),

@@ -1,0 +1,1 @@
+"""Lists of what protects jobs, of Slurm, and of the site."""
