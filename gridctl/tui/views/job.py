@@ -3,11 +3,14 @@
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from re import escape
 from shlex import quote
 from typing import TYPE_CHECKING, ClassVar
 
+from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
+from textual.containers import Horizontal
 from textual.content import Content
 
 from gridagent.wire import StepEntry
@@ -17,11 +20,14 @@ from gridctl.model.runs import Run
 from gridctl.tui.data.series import JobPoint, JobPoints
 from gridctl.tui.data.times import clock, format_duration, moment
 from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.decision import SENTENCE, WORD
-from gridctl.tui.views.detail import Heading, PageView, dimmed
-from gridctl.tui.views.overview.safety import judge, protection
+from gridctl.tui.views.detail import Heading, Page, PageView, dimmed
+from gridctl.tui.views.overview.items import line_chart, verdict_line
+from gridctl.tui.views.overview.safety import Safety, judge, protection
 from gridctl.tui.views.query import Answer
-from gridctl.tui.widgets.plotting import plot
+from gridctl.tui.widgets.lines import Line, Lines
+from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.text import fitted, short
 
 if TYPE_CHECKING:
@@ -32,7 +38,8 @@ RANKS_S = 5.0
 RANKS_MAX = 256
 #: Plots draw no line across a gap in the updates longer than this.
 GAP_S = 5.0
-_PLOT_LINES = (4, 12)  #: at least, at most
+_CHARTS = {"loss": "Loss", "step_s": "Step time (s)"}
+_CHARTS_LINES = 20  #: a lower terminal has no room for charts
 _NODE_CELLS = 16
 
 
@@ -48,6 +55,11 @@ class JobView(PageView):
     """One job. Plot points are collected for every job for as long as it exists."""
 
     name = "job"
+    framed = False
+    DEFAULT_CSS = """
+    JobView Lines.verdict { height: 1; }
+    JobView .charts { height: 40%; min-height: 7; }
+    """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("enter", "nodes", "list the job's nodes", show=False, id="job.nodes")
     ]
@@ -56,6 +68,25 @@ class JobView(PageView):
         super().__init__()
         self.answer: Answer[JobDetails] = Answer(self, self.show)
         self._points: dict[str, JobPoints] = {}
+        self._sheets = {figure: Lines(partial(self._draw_chart, figure)) for figure in _CHARTS}
+        self._verdict = Lines(self._draw_verdict, "verdict")
+        self._charts = Horizontal(
+            *(Panel(title, self._sheets[figure]) for figure, title in _CHARTS.items()), classes="charts"
+        )
+
+    def compose(self) -> ComposeResult:
+        yield from (self._verdict, self._charts, Panel("Job", Page(self._lines)), Chooser())
+
+    def _history(self) -> list[JobPoint]:
+        details = self.answer.value if self.answer.about == self.about else None
+        return merged_points(self._points.get(self.about) or JobPoints(0.0), details.steps if details else ())
+
+    def _draw_chart(self, figure: str, width: int, height: int) -> list[Line]:
+        return line_chart(self._history(), figure, width, height, self.ascii)
+
+    def _draw_verdict(self, width: int, height: int) -> list[Line]:
+        row = None if self.console.lost else self._row()
+        return [verdict_line(judge(row, self.picture) if row else Safety("UNKNOWN", "no current data"))]
 
     def cli_command(self) -> str:
         return f"gridctl jobs {quote(short(self.about, WORD))}"
@@ -90,6 +121,9 @@ class JobView(PageView):
             now = self.picture.t_unix_s // RANKS_S if row.state != "finished" else 0
             self.answer.refresh(self.about, _call(row.name), (row.state, row.epoch, row.missing, now))
         super().show()
+        self._charts.display = row is not None and self.app.size.height >= _CHARTS_LINES
+        for sheet in (self._verdict, *self._sheets.values()):
+            sheet.redraw()
 
     def lines(self) -> list[str | Content]:
         row = self._row()
@@ -97,19 +131,13 @@ class JobView(PageView):
             return [f"Job {short(self.about, WORD)} does not exist, or no longer does."]
         details = self.answer.value if self.answer.about == row.name else None
         points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
-        plots = _plots(
-            merged_points(points, details.steps if details else ()),
-            self.line_width,
-            self.size.height,
-            self.ascii,
-        )
         ranks = _ranks(details.job if details else None, self.picture.t_unix_s)
         why_old = self.answer.stale_reason
         rank_lines = (
             [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if details else [])] if why_old else list(ranks)
         )
         sections: tuple[tuple[str, Sequence[str | Content]], ...] = (
-            ("Loss and step time", [_since(points, details), *plots]),
+            ("Loss and step time", [_since(points, details), *_ranges(self._history())]),
             ("Ranks", rank_lines),
             ("Generations and state changes", list(_events(row, points))),
             ("Handovers and other runs", list(_runs(row, self.picture.runs))),
@@ -118,8 +146,6 @@ class JobView(PageView):
             *([self.stale_reason(), ""] if self.stale_reason() else []),
             *_head(row),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
-            "safety:      "
-            + ("UNKNOWN" if self.console.lost else short(": ".join(judge(row, self.picture)), SENTENCE)),
         ]
         for title, section in sections:
             lines += ["", Heading(title), *section]
@@ -184,8 +210,7 @@ def _since(points: JobPoints, details: JobDetails | None) -> str:
     return f"  {since}; for earlier data, use gridctl ask or gridctl sql"
 
 
-def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> Iterator[str]:  # noqa: A002
-    lines = min(_PLOT_LINES[1], max(_PLOT_LINES[0], height // 3))
+def _ranges(points: Sequence[JobPoint]) -> Iterator[str]:
     series = (
         ("loss", "", [(point.t_unix_s, point.loss) for point in points]),
         ("step time", " s", [(point.t_unix_s, point.step_s) for point in points]),
@@ -193,21 +218,11 @@ def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> 
     for title, unit, figures in series:
         known = [value for _, value in figures if value is not None and math.isfinite(value)]
         lacking = len(figures) - len(known)
-        yield ""
         if not known:
             yield f"  {title}: no values reported yet"
             continue
         without = f"; {lacking} of {len(figures)} points missing or not finite" if lacking else ""
         yield f"  {title}: lowest {min(known):.6g}{unit}, highest {max(known):.6g}{unit}{without}"
-        yield from plot(figures, width, lines, ascii=ascii)
-        yield _ends(points, width)
-
-
-def _ends(points: Sequence[JobPoint], width: int) -> str:
-    """Return a plot's axis label: the time and step at its start and end."""
-    first, last = (f"{clock(point.t_unix_s)}, step {point.step}" for point in (points[0], points[-1]))
-    between = width - len(first) - len(last)
-    return first + " " * between + last if between > 0 else fitted(f"{first} to {last}", width)
 
 
 def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:

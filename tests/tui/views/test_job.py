@@ -15,7 +15,7 @@ from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.job import merged_points
 from gridctl.tui.views.lists import ListView
-from support.console.asked_world import FakeClientHarness
+from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, play
 
 ROW = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, loss=2.5, step_s=0.25,
@@ -59,9 +59,8 @@ def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) 
         ):
             assert words in text, (words, text)
         assert text.index("LOST") < text.index("training     "), "ranks that are not training come first"
-        plot = [line for line in text.splitlines() if "─" in line or any("⠀" < c <= "⣿" for c in line)]
-        assert len(plot) >= 8
-        assert max(map(len, plot)) <= size[0]
+        await world.until(pilot, lambda: any("⠀" < c <= "⣿" for c in painted(world)))
+        assert "Step time (s)" in painted(world)
         await pilot.press("enter")
         nodes = world.app.views["nodes"]
         assert isinstance(nodes, ListView)

@@ -8,9 +8,11 @@ from textual.pilot import Pilot
 
 from gridagent.wire import StepEntry
 from gridctl.model.fleet import Spare
-from gridctl.model.live import JobRow, Picture, Safeguards, Saved
+from gridctl.model.live import JobRow, Live, MaintenanceRow, Picture, Safeguards, Saved
+from gridctl.tui.views.base import Subject
+from gridctl.tui.views.overview import gpus
 from gridctl.tui.views.overview.fleet_map import rack_lines
-from gridctl.tui.views.overview.safety import judge
+from gridctl.tui.views.overview.safety import headline, judge, judge_jobs
 from gridctl.tui.widgets.heatmap import Group
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, NODES, T0, play
@@ -23,11 +25,17 @@ JOB = JobRow(
     ranks=2,
     epoch=1,
     step=99,
+    loss=2.0,
     nodes=["n1"],
     saved=SAVED,
-    safeguards=Safeguards(waits=True, replicas=True),
+    safeguards=Safeguards(waits=True, replicas=True, node_ranks=1),
 )
-SAFE = replace(FULL_UPDATE, jobs=[JOB], spares=[Spare(node="m0", session="s", state="parked")])
+SAFE = replace(
+    FULL_UPDATE,
+    nodes=[*NODES, replace(NODES[0], name="m0")],
+    jobs=[JOB],
+    spares=[Spare(node="m0", session="s", state="parked")],
+)
 
 
 def test_any_gap_or_doubt_is_not_safe() -> None:
@@ -38,12 +46,66 @@ def test_any_gap_or_doubt_is_not_safe() -> None:
         (replace(JOB, state="standing"), "STOPPED"),
         (replace(JOB, nodes=["n2"]), "AT RISK"),
         (replace(JOB, nodes=["n3"]), "UNKNOWN"),
+        (replace(JOB, loss=float("nan")), "AT RISK"),
+        (replace(JOB, loss=None), "UNKNOWN"),
+        (replace(JOB, nodes=["m0"]), "EXPOSED"),  # its spare would fail with it
+        (replace(JOB, safeguards=replace(JOB.safeguards, node_ranks=2)), "EXPOSED"),
         (replace(JOB, safeguards=None), "UNKNOWN"),
         (replace(JOB, t_step_unix_s=T0 - 600), "UNKNOWN"),
         (replace(JOB, safeguards=Safeguards(waits=True)), "EXPOSED"),
         (replace(JOB, saved=replace(SAVED, state="damaged")), "EXPOSED"),
     ):
         assert judge(job, picture).word == word
+    for name, change in (
+        ("n1", {"frozen": ["fleet"]}),
+        ("m0", {"state": "cordoned"}),
+        ("m0", {"verdict": "faulty"}),
+    ):
+        changed = picture.updated(Live(t_unix_s=T0, nodes=[replace(picture.nodes[name], **change)]))
+        assert judge(JOB, changed).word == "EXPOSED"
+
+
+def test_a_silent_idle_node_is_only_mentioned() -> None:
+    picture = Picture().updated(SAFE)
+    assert headline(judge_jobs(picture), picture) == ("SAFE", "1 job protected; no answer from 1 other node")
+    assert headline([], picture).word == "UNKNOWN"
+
+
+def test_histograms_count_each_current_reading_once_and_cards_fit() -> None:
+    chance = random.Random(2)
+    for _ in range(100):
+        values = [chance.randint(-5, 2000) for _ in range(chance.randint(1, 16))]
+        row = replace(NODES[0], power_w=[*values, None])
+        lines = gpus.histogram([row, replace(row, stale_since_unix_s=T0)], "power_w", 40)
+        assert sum(int(line[-1][0]) for line in lines) == len(values)
+        count, width, height = chance.randint(1, 64), chance.randint(1, 200), chance.randint(1, 60)
+        if grid := gpus.card_grid(count, len(values), width, height):
+            assert grid[0] * (height // len(gpus.card(row, width // grid[0], grid[1]))) >= count
+
+
+def test_clicks_the_maintenance_panel_and_the_fleet_views_marks() -> None:
+    changes = ({"spare": "parked"}, {"state": "cordoned"}, {"state": "quarantined"})
+    nodes = [replace(NODES[0], name=f"m{at}", **change) for at, change in enumerate(changes)]
+    due = MaintenanceRow(
+        id="w", state="scheduled", nodes="m[1-2]", work="bios", start_unix_s=T0 + 30, end_unix_s=T0 + 99
+    )
+    world = FakeClientHarness(replace(SAFE, nodes=nodes, maintenances=[due]))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("0")
+        for text, subject in (("in 30 s", Subject("maintenance", "w")), ("C m1", Subject("node", "m1"))):
+            await world.until(pilot, lambda text=text: text in painted(world))
+            lines = enumerate(painted(world).splitlines())
+            await pilot.click(offset=next((line.index(text), y) for y, line in lines if text in line))
+            await world.until(pilot, lambda subject=subject: world.app.current_view.subject() == subject)
+        running = replace(due, state="running", phases={"renewed": 1, "waiting": 1})
+        world.lines.put(Live(t_unix_s=T0 + 31, maintenances=[running]))
+        await world.until(pilot, lambda: "running 1/2" in painted(world) and "m[1-2] bios" in painted(world))
+        await pilot.press("1")
+        await world.until(pilot, lambda: "then a cell for each GPU" in painted(world))
+        print(painted(world))
+
+    play(world, test, (80, 24))
 
 
 @pytest.mark.parametrize(("count", "size"), [(2, (80, 24)), (1248, (80, 24)), (254, (200, 60))])

@@ -1,4 +1,4 @@
-"""Draw the fleet in as much detail as fits: a line or a mark for each node, or one for several. Pure."""
+"""Draw the fleet in as much detail as fits: a mark for each node, or one for several. Pure."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,7 @@ MARKS = {
 }
 #: The fields that `node_state` reads.
 FIELDS = ("verdict", "state", "devices", "unmonitored", "spare", "ranks")
-_TITLE_CELLS, _TILE_CELLS = 10, 6
+_TITLE_CELLS, _TILE_CELLS = 10, 12
 
 
 def node_state(row: NodeRow) -> str:
@@ -50,14 +50,6 @@ def legend(states: Mapping[str, str], width: int) -> list[Line]:
     return lines
 
 
-def node_line(row: NodeRow) -> Line:
-    """Return a node's state, hottest GPU, and trouble or ranks."""
-    state = node_state(row)
-    temp_c = max((value for value in row.temp_c if value is not None), default="-")
-    text = f" {fitted(row.name, 14)} {fitted(row.rack, 8)} {state:<12}{row.gpus:>2} GPU {temp_c:>3} °C  "
-    return [MARKS[state], (text, ""), (row.why or " ".join(row.ranks), "dim")]
-
-
 def _tile(state: str, cells: int) -> str:
     mark = MARKS[state][0]
     if cells < 3:
@@ -65,13 +57,24 @@ def _tile(state: str, cells: int) -> str:
     return ("▆" * (cells - 1) if state == "training" else mark.center(cells - 1)) + " "
 
 
+def rack_columns(racks: Sequence[Group], width: int, height: int) -> tuple[int, int]:
+    """Return the width of the racks' titles, and the number of columns."""
+    title = min(_TITLE_CELLS, max(len(rack.title) for rack in racks))
+    return title, max(1, min(-(-len(racks) // height), width // (title + 3)))
+
+
 def rack_lines(
-    racks: Sequence[Group], states: Mapping[str, str], width: int, height: int, cursor: int
+    racks: Sequence[Group],
+    states: Mapping[str, str],
+    width: int,
+    height: int,
+    cursor: int,
+    notes: Sequence[str] = (),
 ) -> tuple[list[Line], int]:
     """Return the page of racks with the cursor, and the number of nodes whose worst a mark shows."""
-    title = min(_TITLE_CELLS, max(len(rack.title) for rack in racks))
-    columns = max(1, min(-(-len(racks) // height), width // (title + 3)))
-    room, most = max(1, width // columns - title - 2), max(len(rack.nodes) for rack in racks)
+    title, columns = rack_columns(racks, width, height)
+    noted = max(map(len, notes), default=0)
+    room, most = max(1, width // columns - title - 2 - noted), max(len(rack.nodes) for rack in racks)
     share, gap = -(-most // room), " " * (min(_TILE_CELLS, room // most) - 1)
     page, order = columns * height, list(MARKS)
     first = max(0, cursor) // page * page
@@ -87,5 +90,6 @@ def rack_lines(
                 for state, run in groupby(worst)
             ),
             (" " * (room + 1 - len(worst) * (1 + len(gap))), ""),
+            (notes[at].ljust(noted) if notes else "", ""),
         ]
     return lines, share

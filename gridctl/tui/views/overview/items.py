@@ -1,29 +1,36 @@
 """The items of the overview's panels. Pure."""
 
-import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
+
+from rich.cells import cell_len
 
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.live import JobRow, Picture, without_members
 from gridctl.tui.data.series import JobPoint
 from gridctl.tui.data.times import format_duration
 from gridctl.tui.views.base import Subject
+from gridctl.tui.views.overview.fleet_map import MARKS
 from gridctl.tui.views.overview.safety import TONES, Safety, protection
 from gridctl.tui.widgets.lines import Line
-from gridctl.tui.widgets.plotting import BLOCKS, sparkline
+from gridctl.tui.widgets.plotting import plot, sparkline
 from gridctl.tui.widgets.text import fitted
 
 Items = dict[Subject, list[Line]]
+_NO_DOTS = "\u2800"  #: as wide as other braille, also where that comes from a fallback font
 _sparkline = lru_cache(maxsize=64)(sparkline)
-_AXIS_CELLS = 9
+
+
+def verdict_line(safety: Safety) -> Line:
+    """Return a verdict as a badge, with its reason."""
+    return [(f" {safety.word} ", f"{TONES[safety.word]} bold reverse"), (f" {safety.why}", "bold")]
 
 
 def job_lines(
     job: JobRow, safety: Safety, picture: Picture, points: Sequence[JobPoint], width: int, letters: bool
 ) -> list[Line]:
     """Return a job's progress, and below it its verdict and protection."""
-    cells = max(0, min(40, (width - 52) // 2))
+    cells = max(0, min(60, (width - 62) // 2))
     times_s = tuple(point.step_s for point in points)
     span_s = (0.0, 1.5 * max(filter(None, times_s), default=1.0))  # from zero, or jitter looks like trouble
     loss, step = "-" if job.loss is None else f"{job.loss:.4g}", f"{job.step_s:.3f} s" if job.step_s else "-"
@@ -32,39 +39,56 @@ def job_lines(
             (fitted(job.name, 13), "bold"),
             (f" step {job.step:>7,}  loss {loss:>6} ", ""),
             (_sparkline(tuple(point.loss for point in points), cells, ascii=letters), "accent"),
-            (f" {step:>8} ", ""),
+            (f"  step time {step:>7} ", ""),
             (_sparkline(times_s, cells, span_s, ascii=letters), "dim"),
         ],
         [
             (f"{safety.word:<8}", TONES[safety.word]),
             (protection(job, picture), "dim"),
-            (f"  {safety.why}" * (width > 120), TONES[safety.word]),
+            (f"  {safety.why}" * (width > 110), TONES[safety.word]),
         ],
     ]
 
 
-def area_chart(values: Sequence[float | None], width: int, height: int, from_zero: bool) -> list[Line]:
-    """Return a filled chart. A column shows its highest value, so that no spike is lost."""
-    columns, count = max(1, width - _AXIS_CELLS - 1), len(values)
-    parts = (values[count * x // columns : -(-count * (x + 1) // columns)] for x in range(columns))
-    peaks = [max((v for v in part if v is not None and abs(v) < 1e300), default=None) for part in parts]
-    if not (known := [peak for peak in peaks if peak is not None]):
-        return [[("No values reported.", "dim")]]
-    low, high = (0.0, 1.5 * max(known)) if from_zero else (min(known), max(known))
-    eighths = [
-        0 if v is None else max(1, math.ceil((v - low) / (high - low or 1) * 8 * height)) for v in peaks
-    ]
-    labels, glyphs = {0: f"{low:.4g}", height - 1: f"{high:.4g}"}, " " + BLOCKS
+def line_chart(points: Sequence[JobPoint], figure: str, width: int, height: int, letters: bool) -> list[Line]:
+    """Return a figure over time, with values on the left axis and steps on the lower one."""
+    values = [(point.t_unix_s, getattr(point, figure)) for point in points]
+    if height < 3 or all(value is None for _, value in values):
+        return [[(" No values reported yet.", "dim")]]
+    *body, axis = plot(values, max(1, width - 2), height - 1, ascii=letters)
+    gutter, tone = len(axis) - len(axis.lstrip()), "accent" if figure == "loss" else "good"
+    first, last = (f"step {point.step:,}" for point in (points[0], points[-1]))
     return [
-        [
-            (fitted(labels.get(y, ""), _AXIS_CELLS, right=True) + "│", "dim"),
-            (
-                "".join(glyphs[max(0, min(8, level - 8 * y))] for level in eighths),
-                "dim" if from_zero else "accent",
-            ),
-        ]
-        for y in reversed(range(height))
+        *(
+            [
+                (line[:gutter] + "│", "dim"),
+                (line[gutter:] if letters else line[gutter:].replace(" ", _NO_DOTS), tone),
+            ]
+            for line in body
+        ),
+        [(axis[:gutter] + "└" + axis[gutter:], "dim")],
+        [((" " * gutter + first).ljust(width - len(last) - 2) + " " + last, "dim")],
     ]
+
+
+def padded(line: Line, width: int) -> Line:
+    """Return a line cropped or padded to a width."""
+    found = []
+    for text, style in line:
+        cells = min(width, cell_len(text))
+        found.append((fitted(text, cells), style))
+        width -= cells
+    return [*found, (" " * width, "")]
+
+
+def attention(picture: Picture, states: Mapping[str, str]) -> Items:
+    """Return the nodes that are not in order, worst first."""
+    order = list(MARKS)
+    found = [pair for pair in states.items() if pair[1] not in ("training", "spare", "idle")]
+    return {
+        Subject("node", name): [[MARKS[state], (f" {name} {state} ", ""), (picture.nodes[name].why, "dim")]]
+        for name, state in sorted(found, key=lambda pair: order.index(pair[1]))
+    }
 
 
 def incidents(picture: Picture) -> Items:

@@ -1,5 +1,7 @@
 """Judge whether training is safe. What is unknown is never called safe. Pure."""
 
+import math
+from collections import Counter
 from typing import NamedTuple
 
 from gridagent.plural import plural
@@ -40,10 +42,12 @@ def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
     if unsafe := [pair for pair in running if pair[1].word != "SAFE"]:
         job, (word, why) = unsafe[0]
         return Safety(word, f"{job.name}: {why}" + f" ({len(unsafe)} jobs not safe)" * (len(unsafe) > 1))
-    if silent := sum(row.state in ("unknown", "unreachable") for row in picture.nodes.values()):
-        return Safety("UNKNOWN", f"no answer from {plural(silent, 'node')}; no known job runs there")
+    silent = sum(row.state in ("unknown", "unreachable") for row in picture.nodes.values())
     if running:
-        return Safety("SAFE", f"{plural(len(running), 'job')} {running[0][1].why}")
+        why = f"protected; no answer from {plural(silent, 'other node')}" if silent else running[0][1].why
+        return Safety("SAFE", f"{plural(len(running), 'job')} {why}")
+    if silent:
+        return Safety("UNKNOWN", f"no answer from {plural(silent, 'node')}; no known job runs there")
     return Safety("IDLE", "no job is training")
 
 
@@ -61,10 +65,12 @@ def judge(job: JobRow, picture: Picture) -> Safety:
         return Safety("UNKNOWN", why)
     if why := _gaps(job, picture):
         return Safety("EXPOSED", why)
-    return Safety("SAFE", "on healthy nodes, with a spare and a recent checkpoint")
+    return Safety("SAFE", "on healthy nodes, with spares and a recent checkpoint")
 
 
 def _threat(job: JobRow, picture: Picture) -> str:
+    if job.loss is not None and not math.isfinite(job.loss):
+        return f"its loss is {job.loss}"
     rows = filter(None, map(picture.nodes.get, job.nodes))
     if sick := [row for row in rows if row.verdict in ("faulty", "suspect")]:
         worst = min(sick, key=lambda row: row.verdict != "faulty")
@@ -82,6 +88,8 @@ def _doubt(job: JobRow, picture: Picture) -> str:
     quiet_s = picture.t_unix_s - job.t_step_unix_s
     if job.t_step_unix_s and quiet_s > max(QUIET_S, QUIET_STEPS * job.step_s):
         return f"no step for {format_duration(quiet_s)}"
+    if job.loss is None:  # JSON has no NaN, so the two look alike
+        return "its loss is not a number, or not reported"
     return "" if job.safeguards else "its protection is not reported"
 
 
@@ -89,19 +97,44 @@ def _gaps(job: JobRow, picture: Picture) -> str:
     guards, saved, followed = job.safeguards, job.saved, _standbys(job, picture) >= job.ranks
     assert guards is not None
     recent = saved and saved.state in _USABLE and picture.t_unix_s - saved.t_unix_s <= CHECKPOINT_AGE_S
+    needed, parked = guards.node_ranks or -(-job.ranks // max(1, len(job.nodes))), _parked(job, picture)
     covered = {
+        "a freeze blocks actions": not any(picture.nodes[name].frozen for name in job.nodes),
         "a dead rank ends it": guards.waits
         and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed),
-        "no spare": followed or any(spare.state == "parked" for spare in picture.spares),
+        f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
+        or parked >= needed,
         _checkpoint(job, picture): recent,
         guards.trouble: not guards.trouble,
     }
     return ", ".join(gap for gap, is_covered in covered.items() if not is_covered)
 
 
+def _is_usable(node: str, picture: Picture) -> bool:
+    row = picture.nodes.get(node)
+    return row is not None and (row.state, row.verdict) == ("ready", "healthy") and not row.frozen
+
+
+def _parked(job: JobRow, picture: Picture) -> int:
+    """Count the usable spares that are left whichever of the job's nodes fails."""
+    counts = Counter(spare.node for spare in picture.spares if spare.state == "parked")
+    usable = {node: count for node, count in counts.items() if _is_usable(node, picture)}
+    return sum(usable.values()) - max((usable[node] for node in usable.keys() & job.nodes), default=0)
+
+
 def _standbys(job: JobRow, picture: Picture) -> int:
-    following = (spare.following for spare in picture.spares if spare.state == "standby")
-    return len({f.rank for f in following if f and f.job == job.name and f.state == "hot"})
+    """Count the ranks with a hot standby on another, usable node."""
+    return len(
+        {
+            f.rank
+            for spare in picture.spares
+            if spare.state == "standby"
+            and (f := spare.following)
+            and (f.job, f.state) == (job.name, "hot")
+            and _is_usable(spare.node, picture)
+            and f"{job.name}/{f.rank}" not in picture.nodes[spare.node].ranks
+        }
+    )
 
 
 def _checkpoint(job: JobRow, picture: Picture) -> str:
