@@ -58,7 +58,7 @@ class JobView(PageView):
     framed = False
     DEFAULT_CSS = """
     JobView Lines.verdict { height: 1; }
-    JobView .charts { height: 40%; min-height: 7; }
+    JobView .charts { height: 35%; min-height: 7; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("enter", "nodes", "list the job's nodes", show=False, id="job.nodes")
@@ -137,13 +137,14 @@ class JobView(PageView):
             [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if details else [])] if why_old else list(ranks)
         )
         sections: tuple[tuple[str, Sequence[str | Content]], ...] = (
-            ("Loss and step time", [_since(points, details), *_ranges(self._history())]),
+            ("Loss and step time", list(_ranges(self._history()))),
             ("Ranks", rank_lines),
             ("Generations and state changes", list(_events(row, points))),
             ("Handovers and other runs", list(_runs(row, self.picture.runs))),
         )
         lines: list[str | Content] = [
             *([self.stale_reason(), ""] if self.stale_reason() else []),
+            _since(points, details),
             *_head(row),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
         ]
@@ -206,8 +207,8 @@ def _head(row: JobRow) -> Iterator[str]:
 def _since(points: JobPoints, details: JobDetails | None) -> str:
     since = f"live data since {moment(points.since_unix_s)}"
     if details is not None and details.steps:
-        return f"  {since}; earlier data from the controller, from step {details.steps[0].step}"
-    return f"  {since}; for earlier data, use gridctl ask or gridctl sql"
+        return f"charts:      from the controller, from step {details.steps[0].step}; {since}"
+    return f"charts:      {since}; for earlier data, use gridctl ask or gridctl sql"
 
 
 def _ranges(points: Sequence[JobPoint]) -> Iterator[str]:

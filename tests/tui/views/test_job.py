@@ -59,8 +59,9 @@ def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) 
         ):
             assert words in text, (words, text)
         assert text.index("LOST") < text.index("training     "), "ranks that are not training come first"
-        await world.until(pilot, lambda: any("⠀" < c <= "⣿" for c in painted(world)))
-        assert "Step time (s)" in painted(world)
+        if size[1] >= 20:
+            await world.until(pilot, lambda: any("⠀" < c <= "⣿" for c in painted(world)))
+            assert "Step time (s)" in painted(world)
         await pilot.press("enter")
         nodes = world.app.views["nodes"]
         assert isinstance(nodes, ListView)

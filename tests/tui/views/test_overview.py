@@ -103,7 +103,7 @@ def test_clicks_the_maintenance_panel_and_the_fleet_views_marks() -> None:
         await world.until(pilot, lambda: "running 1/2" in painted(world) and "m[1-2] bios" in painted(world))
         await pilot.press("1")
         await world.until(pilot, lambda: "then a cell for each GPU" in painted(world))
-        print(painted(world))
+        await world.until(pilot, lambda: all(mark in painted(world) for mark in ("m0S", "m1C", "m2Q")))
 
     play(world, test, (80, 24))
 
@@ -124,6 +124,23 @@ def test_panels_keys_and_a_lost_controller(count: int, size: tuple[int, int]) ->
         await world.until(pilot, lambda: world.app.current_view.name == "incident")
 
     play(world, test, size)
+
+
+def test_a_replay_charts_the_steps_played_and_forgets_them_on_a_rewind(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = FakeClientHarness(SAFE)
+    monkeypatch.setattr(type(world.app), "replaying", "a recording")
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("0")
+        for step in (101, 102):
+            world.lines.put(Live(t_unix_s=T0 + step, jobs=[replace(JOB, step=step)]))
+            await world.until(pilot, lambda step=step: f"step {step}" in painted(world))
+        world.lines.put(Live(t_unix_s=T0, jobs=[replace(JOB, step=50)]))
+        await world.until(pilot, lambda: painted(world).count("step 50") == 2)  # both ends of the axis
+
+    play(world, test, (120, 36))
 
 
 def test_the_map_fits_and_never_hides_a_fault_in_the_selected_rack() -> None:

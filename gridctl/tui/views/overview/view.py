@@ -41,7 +41,7 @@ class OverviewView(Dashboard, can_focus=True):
     def on_click(self, click: Click) -> None:
         """Select what is under the pointer; a double click opens it."""
         for name in PANELS:
-            if click.widget in (self._sheets[name], self._panels[name]):
+            if click.screen_offset in self._panels[name].region:
                 x, y = click.screen_offset - self._sheets[name].region.offset
                 for region, subject in self._places.get(name, ()):
                     if region.contains(x, y):
@@ -49,6 +49,7 @@ class OverviewView(Dashboard, can_focus=True):
                 self._activate(name)
                 if click.chain > 1:
                     self.action_open()
+                return
 
     def _activate(self, name: str) -> None:
         self._active = name
