@@ -69,9 +69,11 @@ class Photographer:
 
     async def settles(self) -> None:
         before = None
-        for _ in range(10):
+        for _ in range(30):
             text = re.sub(r"(?s)<style>.*?</style>|<[^>]*>", "", self._app.export_screenshot(simplify=True))
-            if (words := re.findall("[A-Za-z]{3,}", text)) == before:
+            if (words := re.findall("[A-Za-z]{3,}", text)) == before and not {"Running", "Reading"} & {
+                *words
+            }:
                 return
             before = words
             await asyncio.sleep(SETTLED_S)
@@ -115,7 +117,7 @@ async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
         }
         for name, place in PLACES.items():
             if name not in ("nodes", "node", "runbook"):  # the swap shows these
-                app.command(f"{name} {subjects[name] if place.about else subjects.get(name, '')}".strip())
+                app.command(f"{name} {subjects.get(name, world.JOBS[0].name * place.about)}".strip())
                 await camera.settles()
                 await camera.takes(name)
 

@@ -127,6 +127,7 @@ def tui(
     if demo:
         from gridctl.demo.simulation import Simulation
 
+        os.environ["PYTHON_KEYRING_BACKEND"] = "keyring.backends.fail.Keyring"  # or the audit asks the user's
         with Simulation() as simulation:
             console = Console(simulation.home, read_only=Console.of(context).read_only_flag)
             raise typer.Exit(_show(console, theme, "", simulation, mouse=mouse, ascii=ascii))

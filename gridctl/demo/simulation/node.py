@@ -65,6 +65,13 @@ class SimulatedNode:
                 answer = self._status()
             case ["devices"]:
                 answer = self._devices()
+            case ["launch"] if job := self._job:
+                answer = wire.LaunchSpec(
+                    **self._place(job),
+                    argv=["python", "train.py"],
+                    cwd="/simulated",
+                    gpus=[*range(world.GPUS)],
+                )
             case ["lease"]:
                 answer = self._lease.acquire(msgspec.json.decode(body, type=wire.LeaseRequest))
             case ["freeze"]:
@@ -81,11 +88,13 @@ class SimulatedNode:
         return answer
 
     async def _operate(self, op: wire.OpRequest) -> wire.OpStatus:
-        value = None
+        value: Any = None
         if op.kind in ("node.cordon", "node.uncordon"):
             work = Cordon(self._cordons) if op.kind == "node.cordon" else Uncordon(self._cordons)
             work.check(op)
             value = await work.run(op)
+        elif op.kind == "job.describe" and self._job:
+            value = self._describe(self._job)
         elif op.kind != "run.end":
             raise Refused("unknown-op", CANNOT)
         self._ops[op.id] = wire.OpStatus(
@@ -132,12 +141,26 @@ class SimulatedNode:
         }
         return replace(report, devices=report.devices | gpus)
 
+    def _place(self, job: world.Job) -> dict[str, Any]:
+        return {"job": job.name, "rank": job.nodes.index(self.name), "world_size": len(job.nodes)}
+
+    def _describe(self, job: world.Job) -> wire.SessionReport:
+        return wire.SessionReport(
+            **self._place(job),
+            role="rank",
+            environment={},
+            epoch=0,
+            step=job.step(self._t_s),
+            pid=_PID,
+            state_bytes={"parameters": 2 * 10**9, "optimizer": 4 * 10**9},
+            step_s_median=job.step_s,
+            unverified=["everything: this job is simulated; `gridctl demo` swaps a node of a real one"],
+        )
+
     def _rank(self, job: world.Job, process: dict[str, Any]) -> wire.RankStatus:
         rank, step, size = job.nodes.index(self.name), job.step(self._t_s), len(job.nodes)
         return wire.RankStatus(
-            job=job.name,
-            rank=rank,
-            world_size=size,
+            **self._place(job),
             epoch=0,
             step=step,
             t_step_unix_s=self._start_unix_s + (step - job.first_step) * job.step_s,
@@ -176,7 +199,8 @@ class SimulatedNode:
             lease_left_s=self._lease.left_s,
             cert_not_after_unix_s=time.time() + 30 * 86_400,
             ranks=[self._rank(self._job, process)] if self._job else [],
-            spares=[wire.SpareStatus(state="parked", **process)] * (self.name in world.SPARES),
+            spares=[wire.SpareStatus(state="parked", environment={}, **process)]
+            * (self.name in world.SPARES),
             resets=["gpu", "reboot", "renew"],
             stream_seq=self._seq,
             sources=[wire.SourceStatus(name=name, state=state) for name in ("nvml", "kmsg", "host")],

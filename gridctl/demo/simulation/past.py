@@ -1,4 +1,4 @@
-"""Two made-up weeks of journal for the history to show. Their swaps have no digests, so they prove nothing."""
+"""Two made-up weeks of journal for the history. Their swaps have no digests, so they prove nothing."""
 
 import random
 from collections.abc import Iterator

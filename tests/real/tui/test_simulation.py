@@ -1,0 +1,54 @@
+"""`gridctl tui --demo`."""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from gridctl.demo.simulation import Simulation, world
+from gridctl.errors import Refused
+from gridctl.model.plans import Gate, Request
+from gridctl.model.runs import Incident, Run
+from support.fleets.agents import wait_for
+from support.fleets.command_line import OnTerminal, gridctl
+
+
+def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical() -> None:
+    with Simulation() as simulation, simulation.connect() as client:
+        wait_for(
+            "the fault is found",
+            lambda: any(
+                i.node == world.FAULTY and i.state == "open" for i in client.view("incidents", Incident)
+            ),
+        )
+        plan = client.plan(Request(node=world.FAULTY, who="ann"))
+        assert plan.moves[0].target.node in world.SPARES
+        assert plan.identity == "unverified"
+        with pytest.raises(Refused, match="gridctl demo"):
+            client.apply(plan.id, Gate(who="ann", digest=plan.digest, reason="try", yes=True))
+        runs = client.view("runs", Run)
+        assert runs
+        assert all(run.identity != "yes" for run in runs)
+        assert "Traceback" not in simulation.home.log.read_text()
+    assert not simulation.home.state.exists()
+
+
+@pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.matrix), True])
+def test_it_ignores_the_home_and_the_context_and_leaves_nothing(tmp_path: Path, killed: bool) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as scratch:
+        more = {"TERM": "xterm-256color", "TMPDIR": scratch, "HOME": str(tmp_path), "GRIDCTL_CONTEXT": "gone"}
+        console = OnTerminal(tmp_path / "home", "tui", "--demo", **more)
+        console.sees("SIMULATION")
+        console.sees(world.JOBS[0].name)
+        assert list(Path(scratch).iterdir())
+        if killed:
+            console.kill()
+        else:
+            console.presses("q")
+        assert (console.ends() != 0) == killed
+        wait_for("its home is removed", lambda: not list(Path(scratch).iterdir()))
+    assert not list(tmp_path.iterdir())
+
+
+def test_plain_lines_are_refused_because_they_would_reach_the_real_fleet(tmp_path: Path) -> None:
+    assert "--demo cannot" in gridctl(tmp_path, "tui", "--demo", "--plain", expect=2).stderr
