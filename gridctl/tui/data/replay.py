@@ -20,7 +20,8 @@ T = TypeVar("T")
 
 #: Records that a seek reads before it lets keys and queries run: a few milliseconds.
 SLICE_RECORDS = 100
-_YIELD_S = 0.0005
+#: Threads take turns, so a seek would halve the speed of a busy console. It steps aside for this long.
+_ASIDE_S, _BUSY_S = 0.03, 0.0005
 SPEEDS = (1, 10, 60, 600)
 #: Interval between updates; a seek is sent immediately.
 TICK_S = 0.5
@@ -43,6 +44,10 @@ def parse_offset(text: str, now_s: float) -> float:
             f"seek {text[:40]!a}: use start, end, +10m, -30s, or an offset: 1h30m, 2:14, 1:02:14"
         ) from None
     return max(0.0, now_s + (-span_s if sign == "-" else span_s)) if sign else span_s
+
+
+def _others_cpu_s() -> float:
+    return time.process_time() - time.thread_time()
 
 
 class Player:
@@ -155,11 +160,13 @@ class Player:
     def _sliced(self, steps: Iterator[None], is_wanted: Callable[[], bool]) -> Iterator[None]:
         """Take the steps while they are wanted, and yield every `TICK_S`."""
         due_s = self._clock() + TICK_S
+        others_s = _others_cpu_s()
         while is_wanted():
             with self._moving:
                 if len(list(islice(steps, SLICE_RECORDS))) < SLICE_RECORDS:
                     return
-            time.sleep(_YIELD_S)
+            before_s, others_s = others_s, _others_cpu_s()
+            time.sleep(_ASIDE_S if others_s - before_s > 2 * _BUSY_S else _BUSY_S)
             if self._clock() >= due_s:
                 yield
                 due_s = self._clock() + TICK_S

@@ -45,7 +45,7 @@ def toned(text: str, tone: str) -> Content:
 class BoxView(PageView):
     """Subclasses implement `boxes`."""
 
-    DEFAULT_CSS = "BoxView Page { padding-left: 0; }"
+    DEFAULT_CSS = "BoxView Page { padding-left: 0; } BoxView Page > Static { text-wrap: nowrap; }"
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("j,down", "move(1)", "Down", show=False, id="page.down", priority=True),
         Binding("k,up", "move(-1)", "Up", show=False, id="page.up", priority=True),
@@ -98,6 +98,8 @@ class BoxView(PageView):
 
     def lines(self) -> list[Content]:
         rows = list(self.boxes())
+        if self.stale_reason():  # an old verdict must not look safe
+            rows = [[box._replace(tone=box.tone and "blind") for box in row] for row in rows]
         self._boxes, self._links, self._tops = [box for row in rows for box in row], {}, []
         links = [line.to for box in self._boxes for line in box.lines if isinstance(line, Link)]
         self.selected = self.chosen if self.chosen in links else next(iter(links), None)

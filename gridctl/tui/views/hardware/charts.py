@@ -53,7 +53,8 @@ class Figure(NamedTuple):
         """Return a top that suits all these devices, so that they can be compared."""
         seen = (v for one in devices for v in (*one.past.get(self.name, ()), one.values.get(self.limit)))
         unbounded = self.per_unit > 1 and not any(self.limit in one.values for one in devices)
-        return max([self.top, *(v for v in seen if v)]) * (1.25 if unbounded else 1)  # or it would look full
+        highest: float = max([self.top, *(v for v in seen if v)])
+        return highest * (1.25 if unbounded else 1)  # or it would look full
 
     def tone_of(self, device: DeviceReadings) -> str:
         """Return the chart's colour. Errors have none while there are none."""

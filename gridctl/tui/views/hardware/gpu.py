@@ -60,6 +60,7 @@ class GpuView(NodePartView):
         gpu = self.found.readings(name)
         facts = (
             f"found: {LETTER_WORDS.get(letter, 'unknown')}",
+            f"node: {row.verdict}",
             "LOST" if gpu.values.get("lost") else "",
             f"throttled: {', '.join(throttled_by(gpu))}" if throttled_by(gpu) else "",
             gpu.about.get("model", row.gpu_model),
@@ -71,7 +72,7 @@ class GpuView(NodePartView):
         )
         problem = self.readings_problem
         yield [Box(title, [line], problem or span_text(self.found), LETTER_TONES.get(letter, ""))]
-        yield from self.charts(name, GPU_FIGURES, max(2, self.app.size.height // 5))
+        yield from self.charts(name, GPU_FIGURES, max(4, (self.app.size.height - 25) // 2))
         yield from self.beside(
             self.events("Xids, and the node's incidents", self.found.xids(name)), self.processes([name])
         )

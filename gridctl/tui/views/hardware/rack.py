@@ -83,14 +83,14 @@ class RackView(BoxView):
         yield [Box("Open incidents", incidents[:NODES_MAX] or [toned("none", "dim")])]
         if any(row.gpus for row in rows) and self.line_width >= 72:
             room = self.app.size.height - len(lines) - max(1, len(incidents)) - 9
-            yield [self._bars(rows[:NODES_MAX], figure, min(16, max(3, room))) for figure in GPU_FIGURES[:3]]
+            across, height = (1, (room - 5) // 3) if room >= 17 else (3, max(3, room))
+            width = self.line_width // across - FRAME_CELLS
+            bars = [self._bars(rows[:NODES_MAX], figure, width, height) for figure in GPU_FIGURES[:3]]
+            yield from (bars[at : at + across] for at in range(0, len(bars), across))
 
-    def _bars(self, rows: Sequence[NodeRow], figure: Figure, height: int) -> Box:
+    def _bars(self, rows: Sequence[NodeRow], figure: Figure, width: int, height: int) -> Box:
         """Return a bar for each GPU, in the table's order. Those of the selected node stand out."""
-        chosen, width = (
-            self.chosen and self.chosen.name,
-            self.line_width // 3 - FRAME_CELLS,
-        )
+        chosen = self.chosen and self.chosen.name
         gpus = [(v, row.name == chosen) for row in rows for v in (*getattr(row, figure.name), None)][:-1]
         if not (known := [value for value, _ in gpus if value is not None]):
             return Box(figure.title, [toned("no readings", "dim")])
