@@ -186,7 +186,7 @@ def test_enter_leads_from_the_rack_to_the_incident() -> None:
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2", "j", "enter", "u")
         for view, words in (
-            ("rack", "> n2"), ("node", "> 1   f fatal"), ("gpu", "Memory 40/80 GiB"), ("xid", "double-bit ECC"),
+            ("rack", "> n2"), ("node", "> 1   f fatal"), ("gpu", "Memory 40/80 GiB"), ("xid", "Xid 48 on"),
         ):  # fmt: skip
             await world.until(pilot, lambda words=words: words in painted(world))
             assert world.app.current_view.name == view
