@@ -76,6 +76,9 @@ def sit(site: Site, play: Callable[[Newcomer], Awaitable[None]]) -> None:
 
 def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: pytest.MonkeyPatch) -> None:
     async def play(person: Newcomer) -> None:
+        await person.reads(r"j1-ddp +step +[1-9]\d* +loss +\d\S* +[▁-█]")
+        await person.reads(r"(EXPOSED|UNKNOWN|AT RISK) +standby 0/2, snapshots off, no known checkpoint")
+        await person.reads("n3 parked")
         await person.presses("9")
         await person.chooses("plan a maintenance")
         await person.reads("Type a hostlist")

@@ -41,7 +41,7 @@ class OverviewView(Dashboard, can_focus=True):
     def on_click(self, click: Click) -> None:
         """Select what is under the pointer; a double click opens it."""
         for name in PANELS:
-            if click.screen_offset in self._panels[name].region:
+            if self._panels[name].region.contains(*click.screen_offset):
                 x, y = click.screen_offset - self._sheets[name].region.offset
                 for region, subject in self._places.get(name, ()):
                     if region.contains(x, y):
