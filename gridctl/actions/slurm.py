@@ -112,3 +112,4 @@ RELEASE = _verb(
 )
 
 VERBS = (DRAIN, RESUME, REBOOT, SHRINK, DOWN, RESERVE, UNRESERVE, SIGNAL, HOLD, RELEASE)
+BY_COMMAND = {verb.command.split()[1]: verb for verb in VERBS}

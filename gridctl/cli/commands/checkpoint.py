@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from gridctl.actions import checkpoints
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
 from gridctl.cli.commands.recover import Job
@@ -33,9 +34,7 @@ from gridctl.model.checkpoints import (
     Catalog,
     Checkpoint,
     CheckpointRequest,
-    Difference,
     Exported,
-    Removal,
     Trial,
 )
 from gridctl.model.fleet import join_names
@@ -55,13 +54,6 @@ Tenant = Annotated[str, typer.Argument(help="Specify the tenant: `gridagent exec
 PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 
 
-def _remarks(checkpoint: Checkpoint) -> str:
-    needs = f"unrecoverable if any of {join_names(checkpoint.needs)} is lost" if checkpoint.needs else ""
-    return "; ".join(
-        filter(None, (checkpoint.why, "abandoned" * checkpoint.abandoned, checkpoint.kept, needs))
-    )
-
-
 CHECKPOINTS = (
     Column("id", lambda c: c.id),
     Column("state", lambda c: c.state),
@@ -69,7 +61,7 @@ CHECKPOINTS = (
     Column("ranks", lambda c: c.world_size),
     Column("bytes", lambda c: sum(c.bytes.values()), size),
     Column("tiers", lambda c: c.tiers),
-    Column("remarks", _remarks, wraps=True),
+    Column("remarks", checkpoints.remarks, wraps=True),
 )
 COPIES = (
     Column("rank", lambda c: c.shard.rank),
@@ -138,7 +130,7 @@ def show(context: typer.Context, name: Name, output: Output = Format.table) -> N
         *(
             ("checkpoint", checkpoint.id),
             ("state", checkpoint.state),
-            ("remarks", _remarks(checkpoint)),
+            ("remarks", checkpoints.remarks(checkpoint)),
             ("taken", local_time(checkpoint.t_unix_s)),
         ),
         *(("parent", checkpoint.parent), ("last loss", first.loss), ("sha256", checkpoint.sha256)),
@@ -166,9 +158,7 @@ def diff(
 
     Only digests are compared, so no key is released.
     """
-    found = Console.of(context).controller.checkpoint(
-        "diff", CheckpointRequest(name=old, other=new), list[Difference]
-    )
+    found = checkpoints.DIFF.call(Console.of(context).controller, old, None, other=new)
     present(listing(found, DIFFERENCES, "", where), output)
 
 
@@ -187,8 +177,9 @@ def verify(
     """
     console = Console.of(context)
     console.require_writable("release keys")
-    request = CheckpointRequest(name=name, other=on, gate=Gate(who=who()))
-    _report_trials(console.controller.checkpoint("verify", request, list[Trial]), "verified", output)
+    _report_trials(
+        checkpoints.VERIFY.call(console.controller, name, Gate(who=who()), on=on), "verified", output
+    )
 
 
 @app.command()
@@ -212,13 +203,15 @@ def restore(
     digests and run a trial step before they train. With JOB alone, an older checkpoint is used if the
     newest is unusable.
     """
-    console, request = Console.of(context), CheckpointRequest(name=name, other=into, force=force)
-    planned = listing(console.controller.checkpoint("restore", request, list[Trial]), TRIALS, "")
+    console = Console.of(context)
+    planned = listing(
+        checkpoints.RESTORE.call(console.controller, name, None, into=into, force=force), TRIALS, ""
+    )
     if dry_run:
         return present(planned, output)
     confirmation = _confirm(console, planned, into or name.partition("@")[0], reason, yes=yes)
     return _report_trials(
-        console.controller.checkpoint("restore", replace(request, gate=confirmation), list[Trial]),
+        checkpoints.RESTORE.call(console.controller, name, confirmation, into=into, force=force),
         "restored",
         output,
     )
@@ -314,11 +307,8 @@ def pin(
     """Protect a checkpoint from removal, except in memory."""
     console = Console.of(context)
     checkpoint = console.controller.checkpoint("show", CheckpointRequest(name=name), Checkpoint)
-    request = CheckpointRequest(
-        name=checkpoint.id,
-        gate=_confirm(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes),
-    )
-    found = console.controller.checkpoint("unpin" if remove else "pin", request, Checkpoint)
+    gate = _confirm(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes)
+    found = (checkpoints.UNPIN if remove else checkpoints.PIN).call(console.controller, checkpoint.id, gate)
     present(listing([found], CHECKPOINTS, ""), output)
 
 
@@ -338,11 +328,11 @@ def gc(
 
     Always keeps pinned checkpoints, the newest verified one, and the last one before a suspect step.
     """
-    console, request = Console.of(context), CheckpointRequest(name=job, keep=keep or 0)
-    found = console.controller.checkpoint("gc", request, list[Removal])
+    console = Console.of(context)
+    found = checkpoints.PRUNE.call(console.controller, job, None, keep=keep or 0)
     if found and not dry_run:
         confirmation = _confirm(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
-        found = console.controller.checkpoint("gc", replace(request, gate=confirmation), list[Removal])
+        found = checkpoints.PRUNE.call(console.controller, job, confirmation, keep=keep or 0)
     present(listing(found, REMOVALS, "nothing to remove"), output)
 
 

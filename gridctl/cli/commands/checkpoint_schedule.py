@@ -1,25 +1,15 @@
 """`gridctl checkpoint start|stop|advise`: how often a job takes checkpoints, and where they go."""
 
-import math
-import random
-import re
 from typing import Annotated, Any
 
 import typer
-from msgspec.structs import replace
 
-from gridagent.wire import Schedule
-from gridctl.assess import cadence
-from gridctl.assess.costs import priors
-from gridctl.assess.outlook import NodeRisk
+from gridctl.actions import cadence
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
-from gridctl.cli.context import Console, Reason, Yes, seconds, time_option
+from gridctl.cli.context import Console, Reason, Yes, time_option
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, duration, present, print_preview, to_full_builtins
-from gridctl.errors import Refused
-from gridctl.model import fleet
-from gridctl.model.plans import Request
 
 ADVICE = (
     Column("by", lambda a: a.by),
@@ -66,21 +56,12 @@ def start(
         "object_each": object_each,
     }
     given = {name: value for name, value in {**given, "keep": keep}.items() if value is not None}
-    if re.fullmatch("[0-9]{1,12}", every):
-        given |= {"every_steps": int(every), "every_s": 0.0}
-    elif every:
-        given |= {"every_steps": 0, "every_s": seconds(every)}
-    if found := re.fullmatch(r"([1-9][0-9]?)\+([1-9][0-9]?)", code):
-        given |= {"data": int(found[1]), "parity": int(found[2])}
-    elif code:
-        raise typer.BadParameter(f"invalid --code {code!a}; expected K+M, for example 4+2")
-    schedule = replace(_schedule(_job(Console.of(context), job)), **given)
-    if not (schedule.every_steps or schedule.every_s):
-        raise typer.BadParameter("--every is required and must be above 0; or use `gridctl checkpoint stop`")
-    if code and not schedule.erasure_each:
-        raise typer.BadParameter("--code requires --erasure-each")
-    request = Request(runbook="checkpoint", job=job, schedule=schedule)
-    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
+    try:
+        given["every"] = cadence.parse_interval(every) if every else None
+        given["code"] = cadence.parse_code(code) if code else None
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    plan_and_apply(context, cadence.START, job, reason, output, yes=yes, dry_run=dry_run, **given)
 
 
 def stop(
@@ -92,7 +73,7 @@ def stop(
     output: Output = Format.table,
 ) -> None:
     """Stop checkpointing a job; existing checkpoints are kept."""
-    plan_and_apply(context, Request(runbook="checkpoint", job=job), reason, output, yes=yes, dry_run=dry_run)
+    plan_and_apply(context, cadence.STOP, job, reason, output, yes=yes, dry_run=dry_run)
 
 
 def advise(
@@ -119,23 +100,8 @@ def advise(
     """
     if not job and (apply or mtti is None or stall is None):
         raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
-    console = Console.of(context)
-    live = _job(console, job) if job else None
-    known = _measured_conditions(console, live) if live else {}
-    given = {
-        name: value
-        for name, value in (("mtti_s", mtti), ("stall_s", stall), ("restart_s", restart))
-        if value is not None
-    }
-    if "stall_s" not in known | given:
-        raise Refused("not-now", f"{job} has no measured checkpoint stall yet; pass --stall")
-    try:
-        conditions = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from None
-    schedule = _schedule(live) if live else Schedule()
-    now_s = schedule.every_s or schedule.every_steps * (live.ranks[0].step_s_median if live else 0)
-    found = cadence.advise(conditions, now_s, random.Random(0).random)
+    client = Console.of(context).controller if job else None
+    conditions, found = cadence.ADVISE.call(client, job, None, mtti=mtti, stall=stall, restart=restart)
     basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"
     facts = [
         (
@@ -154,36 +120,5 @@ def advise(
     if not apply:
         return present(page, output)
     print_preview(page)
-    best_s = next(math.ceil(advice.interval_s) for advice in found if advice.by == "monte-carlo")
-    request = Request(runbook="checkpoint", job=job, schedule=replace(schedule, every_s=best_s))
-    return plan_and_apply(context, request, reason, output, yes=yes, dry_run=False)
-
-
-def _job(console: Console, name: str) -> fleet.Job:
-    return console.controller.get("job", name, fleet.Job)
-
-
-def _schedule(job: fleet.Job) -> Schedule:
-    return job.checkpointing.schedule if job.checkpointing else Schedule()
-
-
-def _measured_conditions(console: Console, job: fleet.Job) -> dict[str, Any]:
-    """Return `Conditions` fields from the fleet's history, the job's last checkpoint and the site policy."""
-    from gridctl.control.hosted import config
-
-    policy, names = config.policy(console.home), {rank.node for rank in job.ranks}
-    forecasts = [risk.forecast for risk in console.controller.view("risk", NodeRisk) if risk.node in names]
-    low, high = (sum(forecast.p_24h_range[end] for forecast in forecasts) for end in (0, 1))
-    known = {
-        "mtti_s": 86400 / sum(forecast.hazard.cumulative(24) for forecast in forecasts),
-        "spread": high / low,
-        "restart_s": 3600 * (policy.recovery_h or priors().recovery.hours),
-        "gpus": sum(len(rank.gpus) or 1 for rank in job.ranks),
-        "usd_per_gpu_h": policy.price_usd_per_gpu_h,
-    }
-    if saved := [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]:
-        known |= {
-            "stall_s": max(saving.stall_s for saving in saved),
-            "write_s": max(saving.write_s for saving in saved),
-        }
-    return known
+    every = {"every_s": cadence.best_interval_s(found)}
+    return plan_and_apply(context, cadence.START, job, reason, output, yes=yes, dry_run=False, every=every)

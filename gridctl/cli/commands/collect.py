@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from gridagent.plural import plural
+from gridctl.actions import nodes as node_actions
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
@@ -13,9 +14,9 @@ from gridctl.cli.dry_run import calls_page
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, size, to_full_builtins
 from gridctl.errors import Refused
-from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.evidence import CollectedEvidence
 from gridctl.model.fleet import Node
-from gridctl.model.plans import DryCall
+from gridctl.model.plans import DryCall, Gate
 from gridctl.model.runs import Incident
 
 ITEMS = (
@@ -52,8 +53,7 @@ def collect(
         present(calls_page(_calls(console, target)), output)
         return
     console.require_writable("collect evidence")
-    request = EvidenceRequest(target=target, folder=str(out.absolute()), who=who())
-    found = console.controller.collect(request)
+    found = node_actions.COLLECT.call(console.controller, target, Gate(who=who()), value=out)
     present(_page(found), output)
     missing = (
         f"; {len(found.missing_items)} of {plural(len(found.items), 'item')} missing"

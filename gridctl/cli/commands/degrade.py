@@ -4,12 +4,12 @@ from typing import Annotated
 
 import typer
 
+from gridctl.actions import planning
 from gridctl.cli.commands.recover import Job, Node
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Reason, Yes
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output
-from gridctl.model.plans import Request
 
 app = typer.Typer(no_args_is_help=True, help="Reduce a node's work or power instead of swapping it.")
 
@@ -37,8 +37,8 @@ def shares(
     """
     if restore != (rank is None):
         raise typer.BadParameter("give either --rank or --restore")
-    request = Request(runbook="shares", job=job, rank=-1 if rank is None else rank, speed=speed or 0.0)
-    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
+    slow = {"rank": -1 if rank is None else rank, "speed": speed or 0.0}
+    plan_and_apply(context, planning.DEGRADE, job, reason, output, yes=yes, dry_run=dry_run, **slow)
 
 
 @app.command()
@@ -62,5 +62,14 @@ def power(
     if restore != (watts is None):
         raise typer.BadParameter("give either --watts or --restore")
     devices = [f"gpu:{index}" for index in gpu or []]
-    request = Request(runbook="power-cap", node=node, devices=devices, limit_w=watts or 0)
-    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
+    plan_and_apply(
+        context,
+        planning.CAP,
+        node,
+        reason,
+        output,
+        yes=yes,
+        dry_run=dry_run,
+        devices=devices,
+        limit_w=watts or 0,
+    )

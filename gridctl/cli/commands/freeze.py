@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from gridctl.actions import safety
 from gridctl.cli import complete
 from gridctl.cli.confirm import Consent, consent
 from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
@@ -74,7 +75,11 @@ def _set_frozen(
         answers, retry_hint = _send_freeze(console, scope, confirmation, retry_hint)
     else:
         answers = with_approval(
-            console, verb, scope, confirmation, lambda: console.controller.thaw(scope, to_gate(confirmation))
+            console,
+            verb,
+            scope,
+            confirmation,
+            lambda: safety.THAW.call(console.controller, scope, to_gate(confirmation)),
         )
     present(listing(answers, REPLIES, "the fleet has no nodes"), form)
     if code := _report_outcome(f"{scope}: {'frozen' if frozen else 'thawed'}", answers, retry_hint):
@@ -107,7 +112,7 @@ def _send_freeze(
         The agents' replies, and what happens to agents that missed it: `retry_hint` if there is a controller.
     """
     try:
-        answers = console.controller.freeze(scope, to_gate(confirmation))
+        answers = safety.FREEZE.call(console.controller, scope, to_gate(confirmation))
         if console.controller.health()["journal_owed"]:
             print_notice(
                 "cannot write the journal now; the controller will record the freeze as soon as it can"

@@ -6,11 +6,14 @@ from typing import Annotated
 
 import typer
 
+from gridctl.actions import incidents
+from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.confirm import check_can_confirm, prompt_line, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import print_notice
-from gridctl.model.runs import Incident, IncidentAction
+from gridctl.model.plans import Gate
+from gridctl.model.runs import Incident
 
 Id = Annotated[
     str, typer.Argument(metavar="ID", help="Specify the incident.", autocompletion=complete.incidents)
@@ -37,7 +40,7 @@ def note(
     console = _writable_console(context)
     if text == "-":
         text = sys.stdin.buffer.read(_READ_BYTES_MAX).decode(errors="replace")
-    console.controller.act(incident, "note", IncidentAction(who=who(), reason=text.strip()))
+    incidents.NOTE.call(console.controller, incident, Gate(who=who(), reason=text.strip()))
     print_notice(f"{incident}: note added")
 
 
@@ -49,7 +52,7 @@ def link(
     reason: Reason = "",
 ) -> None:
     """Link a ticket, dashboard or document."""
-    _act(context, incident, "link", yes, reason, address)
+    _act(context, incident, incidents.LINK, yes, reason, address)
     print_notice(f"{incident}: linked")
 
 
@@ -58,7 +61,7 @@ def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason =
 
     New findings are still added to it.
     """
-    found = _act(context, incident, "ack", yes, reason)
+    found = _act(context, incident, incidents.ACK, yes, reason)
     print_notice(f"{incident}: acknowledged by {found.acked_by}")
 
 
@@ -70,7 +73,7 @@ def assign(
     reason: Reason = "",
 ) -> None:
     """Assign an incident to a person."""
-    found = _act(context, incident, "assign", yes, reason, person)
+    found = _act(context, incident, incidents.ASSIGN, yes, reason, person)
     print_notice(f"{incident}: assigned to {found.assigned_to}")
 
 
@@ -85,13 +88,13 @@ def close(
 
     Also sets the verdict of an automatically closed incident. Later findings on the node open a new one.
     """
-    _act(context, incident, "close", yes, reason, verdict.name)
+    _act(context, incident, incidents.CLOSE, yes, reason, verdict.name)
     print_notice(f"{incident}: closed, {verdict}")
 
 
 def reopen(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
     """Reopen a closed or merged incident."""
-    _act(context, incident, "reopen", yes, reason)
+    _act(context, incident, incidents.REOPEN, yes, reason)
     print_notice(f"{incident}: open")
 
 
@@ -108,18 +111,18 @@ def merge(
 
     The merged incident is closed, stays readable and points to the other.
     """
-    _act(context, incident, "merge", yes, reason, into)
+    _act(context, incident, incidents.MERGE, yes, reason, into)
     print_notice(f"{incident}: closed, merged into {into}")
 
 
 def _act(
-    context: typer.Context, incident: str, verb: str, yes: bool, reason: str, value: str = ""
+    context: typer.Context, incident: str, verb: Verb[Incident], yes: bool, reason: str, value: str = ""
 ) -> Incident:
     """Send the action, prompting for a reason if needed. No name is typed, because it can be undone."""
     console = _writable_console(context)
     check_can_confirm(yes=yes, reason=reason)
     why = reason.strip() or prompt_line("reason: ")
-    return console.controller.act(incident, verb, IncidentAction(who=who(), reason=why, value=value.strip()))
+    return verb.call(console.controller, incident, Gate(who=who(), reason=why), value=value.strip())
 
 
 def _writable_console(context: typer.Context) -> Console:

@@ -1,20 +1,16 @@
 """`gridctl notify`: show receivers and delivery status, send a test, and manage silences."""
 
-import re
-import time
-from datetime import datetime
 from typing import Annotated
 
 import typer
 
+from gridctl.actions import notify
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
+from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
-from gridctl.errors import UsageError
-from gridctl.model import hostlist, name_patterns
-from gridctl.model.notices import NotifyStatus, SilenceRequest, format_matchers
+from gridctl.model.notices import NotifyStatus, format_matchers
 
 app = typer.Typer(no_args_is_help=True, help="Test, inspect or silence notifications.")
 
@@ -116,13 +112,12 @@ def silence(
     """
     console = Console.of(context)
     console.require_writable("add a silence")
-    match = _parse_matchers(of)
-    until_unix_s = _parse_end_time(until, time.time())
+    match = notify.parse_matchers(of)
+    until_unix_s = notify.parse_end_unix_s(until)
     confirmation = consent(format_matchers(match), yes=yes, reason=reason)
-    request = SilenceRequest(
-        match=match, until_unix_s=until_unix_s, who=confirmation.who, reason=confirmation.reason
+    found = notify.SILENCE.call(
+        console.controller, "", to_gate(confirmation), match=match, until=until_unix_s
     )
-    found = console.controller.silence(request)
     present(listing([found], SILENCES, ""), output)
     print_notice(
         f"{found.id}: notifications for {format_matchers(match)} are silenced"
@@ -140,36 +135,7 @@ def unsilence(
     """End a silence early."""
     console = Console.of(context)
     console.require_writable("end a silence")
-    found = console.controller.unsilence(silence, to_gate(consent(silence, yes=yes, reason=reason)))
+    found = notify.UNSILENCE.call(
+        console.controller, silence, to_gate(consent(silence, yes=yes, reason=reason))
+    )
     print_notice(f"{found.id}: notifications for {format_matchers(found.match)} resumed")
-
-
-def _parse_matchers(words: list[str]) -> dict[str, str]:
-    match: dict[str, str] = {}
-    name = ""
-    for word in words:
-        if "=" not in word and match.get(name, "").endswith(","):  # the shell has split `node=n1, n2`
-            word = f"{name}={word}"
-        name, equals, pattern = word.partition("=")
-        if not (name and equals and pattern):
-            raise typer.BadParameter(f"{word!r} is not LABEL=PATTERN")
-        match[name] = f"{match.get(name, '')} {pattern}".strip()
-    if nodes := match.get("node"):
-        # Wildcards and classes of letters are not a hostlist's business.
-        ranges = [word for word in name_patterns.split(nodes) if re.search(r"\[[0-9]", word)]
-        try:
-            hostlist.count(",".join(re.sub(r"[*?]|\[[^0-9\]][^\]]*\]", "x", word) for word in ranges))
-        except ValueError as error:
-            raise UsageError(str(error)) from None
-    return match
-
-
-def _parse_end_time(text: str, now_unix_s: float) -> float:
-    try:
-        return datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError, OSError):
-        pass
-    try:
-        return now_unix_s + seconds(text)
-    except typer.BadParameter as error:
-        raise typer.BadParameter(f"{error.message}; or give an end time such as 2026-12-24T18:00") from None

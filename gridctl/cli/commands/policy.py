@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from gridctl.actions import safety
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, print_notice
@@ -94,7 +95,12 @@ def rearm(
             raise Refused("not-now", "`auto` has not disarmed itself: see `gridctl policy status`")
         print_notice(f"disarmed by {before.why}")
         print_notice(f"this arms `auto` for {before.scope}")
-    present(_status_page(console.controller.rearm(to_gate(consent("fleet", yes=yes, reason=reason)))), output)
+    present(
+        _status_page(
+            safety.REARM.call(console.controller, "fleet", to_gate(consent("fleet", yes=yes, reason=reason)))
+        ),
+        output,
+    )
 
 
 def _status_page(found: RolloutStatus) -> Page:

@@ -1,10 +1,11 @@
 """`gridctl run`: inspect and control runs."""
 
-from collections.abc import Callable
 from typing import Annotated
 
 import typer
 
+from gridctl.actions import runs as run_actions
+from gridctl.actions.verb import Verb
 from gridctl.cli import complete
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
@@ -12,7 +13,6 @@ from gridctl.cli.dry_run import calls_page
 from gridctl.cli.follow import follow, run_page
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Watch, age, duration, fetch_and_present, listing, present, where_option
-from gridctl.model.plans import Gate
 from gridctl.model.runs import Run
 
 app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
@@ -77,7 +77,7 @@ def abort(
     output: Output = Format.table,
 ) -> None:
     """Abort a run before it commits; the old ranks keep training."""
-    _act(context, "abort", run, yes, reason, dry_run, output)
+    _act(context, run_actions.ABORT, run, yes, reason, dry_run, output)
 
 
 @app.command()
@@ -90,7 +90,7 @@ def rollback(
     output: Output = Format.table,
 ) -> None:
     """Undo a run's steps, newest first."""
-    _act(context, "rollback", run, yes, reason, dry_run, output)
+    _act(context, run_actions.ROLLBACK, run, yes, reason, dry_run, output)
 
 
 @app.command()
@@ -103,19 +103,18 @@ def resume(
     output: Output = Format.table,
 ) -> None:
     """Resume a held or interrupted run at its current step."""
-    _act(context, "resume", run, yes, reason, dry_run, output)
+    _act(context, run_actions.RESUME, run, yes, reason, dry_run, output)
 
 
 def _act(
-    context: typer.Context, verb: str, run: str, yes: bool, reason: str, dry_run: bool, output: Format
+    context: typer.Context, verb: Verb[Run], run: str, yes: bool, reason: str, dry_run: bool, output: Format
 ) -> None:
     console = Console.of(context)
     if not dry_run:
-        console.require_writable(f"{verb} a run")
+        console.require_writable(f"{verb.name} a run")
     found = console.controller.get("run", run, Run)
     if dry_run:
-        present(calls_page(console.controller.dry_run_action(found.id, verb)), output)
+        present(calls_page(console.controller.dry_run_action(found.id, verb.name)), output)
         return
     agreed = consent(found.node, yes=yes, reason=reason)
-    act: Callable[[str, Gate], Run] = getattr(console.controller, verb)
-    follow(console, act(found.id, to_gate(agreed)), output)
+    follow(console, verb.call(console.controller, found.id, to_gate(agreed)), output)

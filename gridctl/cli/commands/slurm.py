@@ -1,15 +1,15 @@
 """`gridctl slurm`: query Slurm, and change it without overriding what operators have set."""
 
-import math
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Annotated, Any
 
 import typer
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from gridctl.actions import slurm
 from gridctl.cli.confirm import check_can_confirm, consent
-from gridctl.cli.context import Console, Reason, Yes, node_names, seconds, to_gate
+from gridctl.cli.context import Console, Reason, Yes, node_names, to_gate
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
 from gridctl.model.hostlist import compress
@@ -107,9 +107,10 @@ def down(
 
 
 def _minutes(text: str) -> int:
-    if not 1 <= (minutes := math.ceil(seconds(text, "m") / 60)) <= 525_600:
-        raise typer.BadParameter("a reservation lasts from a minute to a year")
-    return minutes
+    try:
+        return slurm.parse_minutes(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
 
 
 @app.command()
@@ -122,7 +123,7 @@ def reserve(
     start: Annotated[
         datetime | None,
         typer.Option(
-            formats=["%Y-%m-%dT%H:%M%z"],
+            formats=[slurm.START_FORMAT],
             metavar="TIME",
             help="Set the start, e.g. 2027-01-09T02:00+01:00 (default: now).",
         ),
@@ -183,17 +184,18 @@ def change(
 ) -> None:
     """Preview a change to Slurm, ask for confirmation and apply it."""
     console = Console.of(context)
+    action = slurm.BY_COMMAND[verb]
     if verb in _ON_NODES:
         node_names(change_request.target or " ")
     if not dry_run:
         console.require_writable("make changes in Slurm")
         check_can_confirm(yes=yes, reason=reason)
         if not yes:
-            print_notice(console.controller.slurm(verb, change_request, str)[0])
+            print_notice(action.call(console.controller, "", **asdict(change_request))[0])
         change_request = replace(
             change_request, gate=to_gate(consent(change_request.name, yes=yes, reason=reason))
         )
-    text, fallback_note = console.controller.slurm(verb, change_request, str)
+    text, fallback_note = action.call(console.controller, "", **asdict(change_request))
     emit(f"{escape(text)}{' (dry run: nothing was changed)' * dry_run}\n")
     if fallback_note:
         print_notice(fallback_note)

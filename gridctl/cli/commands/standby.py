@@ -3,9 +3,9 @@
 from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 
-from gridagent.wire import Cadence
+from gridctl.actions import planning
+from gridctl.actions.verb import Verb
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.swap import To, TransportOption, plan_page, propose
 from gridctl.cli.confirm import check_can_confirm, who
@@ -14,7 +14,7 @@ from gridctl.cli.follow import confirm_and_apply
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Watch, fetch_and_present, listing
 from gridctl.model.fleet import Spare
-from gridctl.model.plans import Request
+from gridctl.model.plans import Gate, Request
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -51,15 +51,18 @@ def add(
     It stays bit-identical to the rank at every step. Confirming also authorises the takeover: when the rank
     dies, a running controller acts without asking.
     """
+    way = transport.value if transport else ""
     plan_and_apply(
         context,
-        Request(
-            runbook="standby-add", job=job, rank=rank, to=to, transport=transport.value if transport else ""
-        ),
+        planning.STANDBY,
+        job,
         reason,
         output,
         yes=yes,
         dry_run=dry_run,
+        rank=rank,
+        to=to,
+        transport=way,
     )
 
 
@@ -95,9 +98,7 @@ def drop(
     output: Output = Format.table,
 ) -> None:
     """Stop a rank's hot standby and park a spare in its place."""
-    plan_and_apply(
-        context, Request(runbook="standby-drop", job=job, rank=rank), reason, output, yes=yes, dry_run=dry_run
-    )
+    plan_and_apply(context, planning.DROP, job, reason, output, yes=yes, dry_run=dry_run, rank=rank)
 
 
 def replicate(
@@ -124,21 +125,31 @@ def replicate(
     Losing a rank that has no replica (FSDP2) then costs at most --every steps, and the job can be rolled
     back.
     """
-    request = Request(runbook="replicate", job=job, cadence=Cadence(every, disk_every, remote_every, keep))
-    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
+    cadence = {"every": every, "disk_every": disk_every, "remote_every": remote_every, "keep": keep}
+    plan_and_apply(context, planning.REPLICATE, job, reason, output, yes=yes, dry_run=dry_run, **cadence)
 
 
 def plan_and_apply(
-    context: typer.Context, request: Request, reason: str, form: Format, *, yes: bool, dry_run: bool
+    context: typer.Context,
+    verb: Verb[Request],
+    name: str,
+    reason: str,
+    form: Format,
+    *,
+    yes: bool,
+    dry_run: bool,
+    **values: object,
 ) -> None:
     """Plan, confirm and run a runbook that moves no rank, in one command."""
+    console = Console.of(context)
+    if not dry_run:
+        console.require_writable("apply a plan")
+        check_can_confirm(yes=yes, reason=reason)
+    request = verb.call(console.controller, name, Gate(who=who()), **values)
     if dry_run:
         propose(context, request, form, dry_run=True)
         return
-    console = Console.of(context)
-    console.require_writable("apply a plan")
-    check_can_confirm(yes=yes, reason=reason)
-    plan = console.controller.plan(replace(request, who=who()))
+    plan = console.controller.plan(request)
     confirm_and_apply(
         console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False
     )

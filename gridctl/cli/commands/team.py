@@ -7,6 +7,8 @@ from typing import Annotated
 import typer
 
 from gridctl import contexts
+from gridctl.actions import safety
+from gridctl.actions.verb import Verb
 from gridctl.cli.commands.trust import ControllerUrl, change_trust
 from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
@@ -81,19 +83,17 @@ def approvals(context: typer.Context, output: Output = Format.table) -> None:
 
 def approve(context: typer.Context, approval: ApprovalId, yes: Yes = False, reason: Reason = "") -> None:
     """Approve a colleague's action, as the second person."""
-    _answer(Console.of(context), approval, "approve", yes, reason)
+    _answer(Console.of(context), approval, safety.APPROVE, yes, reason)
 
 
 def deny(context: typer.Context, approval: ApprovalId, yes: Yes = False, reason: Reason = "") -> None:
     """Deny a colleague's action, or withdraw your own."""
-    _answer(Console.of(context), approval, "deny", yes, reason)
+    _answer(Console.of(context), approval, safety.DENY, yes, reason)
 
 
-def _answer(console: Console, name: str, verb: str, yes: bool, reason: str) -> None:
-    from gridctl.client.approvals import answer
-
-    console.require_writable(verb)
+def _answer(console: Console, name: str, verb: Verb[Approval], yes: bool, reason: str) -> None:
+    console.require_writable(verb.name)
     for line in console.controller.get("approval", name, Approval).lines():
         print_notice(line)
-    answered = answer(console.controller, name, verb, to_gate(consent(name, yes=yes, reason=reason)))
+    answered = verb.call(console.controller, name, to_gate(consent(name, yes=yes, reason=reason)))
     print_notice(f"{name}: {answered.state}")

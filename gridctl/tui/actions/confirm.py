@@ -153,6 +153,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         self.query_one("#do").disabled = bool(wrong) or not self.accepts_input
         self.query_one("#twin", Static).update(visible(f"$ {self.question.cli_command(self.answers)}"))
         hint = wrong[0] if wrong else "Tab to the button, then Enter confirms; Esc cancels."
+        hint += " (type it; Enter: next field)" * hint.endswith(": required")
         hint = hint if self.accepts_input else "one moment ..."
         self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
 
