@@ -103,6 +103,7 @@ async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
         camera = Photographer(pilot, app, folders, "gridctl tui --demo")
         await camera.until(lambda: any(i.node == world.FAULTY and i.choice for i in app.picture.incidents))
         await camera.until(lambda: bool(app.picture.maintenances))
+        await camera.until(lambda: bool(app.picture.health and not app.picture.health.lag_s))
         incident = app.picture.nodes[world.FAULTY].incident
         subjects = {
             "rack": "r1",

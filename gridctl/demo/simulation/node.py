@@ -102,7 +102,7 @@ class SimulatedNode:
         )
         return self._ops[op.id]
 
-    def record(self, t_s: int, reading: world.Reading) -> wire.StreamRecord:
+    def record(self, t_s: float, reading: world.Reading) -> wire.StreamRecord:
         """Return the stream's next record."""
         self._seq += 1
         (kind, v), t_unix_s = reading, self._start_unix_s + t_s
@@ -123,7 +123,9 @@ class SimulatedNode:
                 # The limit is for a laptop that wakes up.
                 for t_s in range(max(self._streamed_s + 1, self._t_s - _CHARTED_S), self._t_s + 1):
                     readings = [("beat", {"boot": "boot", "seq": t_s}), *self._readings(t_s)]
-                    records = [self.record(t_s, reading) for reading in readings]
+                    # Stamped now, or a slow start would look like a controller that is behind.
+                    now_s = time.time() - self._start_unix_s
+                    records = [self.record(now_s, reading) for reading in readings]
                     await response.write(msgspec.json.Encoder().encode_lines(records))
                     self._streamed_s = t_s
                 await asyncio.sleep(1 - (time.time() - self._start_unix_s) % 1)
