@@ -1,0 +1,14 @@
+"""Kubernetes is started once for all tests of a session."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from support.kubernetes.api_server import ApiServer, api_server
+
+
+@pytest.fixture(scope="session")
+def api() -> Iterator[ApiServer]:
+    """The API server alone. A test deletes the nodes that it creates."""
+    with api_server() as server:
+        yield server
