@@ -29,14 +29,23 @@ class Gpu(Message):
     by_local_rank: bool = False  #: `index` is its LOCAL_RANK
 
 
+class PodRef(Message):
+    """The pod of an Indexed Job in which a process runs."""
+
+    namespace: str
+    name: str
+    uid: str
+
+
 class Seat(Message):
     """The allocation, launcher and GPU with which a process was started."""
 
     allocation: str = ""  #: Slurm's job; the process ends with it
-    slot_of: str = ""  #: the job whose `gridagent exec --spares` started it, and will park the next spare
+    slot_of: str = ""  #: the job whose `exec --spares` or `pod` command started it, and will park the next spare
     fraction: str = ""  #: its share of a GPU, if less than a whole one: "MIG", "50 % by MPS", "2 shards"
     launcher: Launcher | None = None
     gpu: Gpu | None = None
+    pod: PodRef | None = None
 
     @property
     def managed(self) -> bool:
