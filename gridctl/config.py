@@ -14,6 +14,7 @@ from gridctl.errors import ConfigError
 from gridctl.ha_settings import load_settings
 from gridctl.home import Home
 from gridctl.model import hostlist
+from gridctl.model.kubernetes import KubernetesAccess
 from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmAccess
 from gridctl.model.topology import Switch, Zone
@@ -44,6 +45,7 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
     switch: list[Switch] = []
     zone: list[Zone] = []
     slurm: SlurmAccess | None = None
+    kubernetes: KubernetesAccess | None = None
 
 
 #: A key in the wrong file -> where it belongs.

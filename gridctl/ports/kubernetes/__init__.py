@@ -1,0 +1,1 @@
+"""The Kubernetes API server. lightkube is imported only when a client makes its first call."""

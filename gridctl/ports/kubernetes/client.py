@@ -1,0 +1,152 @@
+"""Calls to the API server.
+
+lightkube supplies kubeconfig, TLS and credentials. Its typed calls are not used: they build every field of
+every pod, and its watch has neither a deadline nor a way to learn of deletions that it missed.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import msgspec
+
+from gridctl.errors import ConfigError, GridctlError
+from gridctl.model.kubernetes import KubeJob, KubeNode, KubePod, KubernetesAccess
+from gridctl.ports.kubernetes import shapes
+from gridctl.ports.kubernetes.connection import connect
+from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused, KubeUnreachable
+from gridctl.ports.kubernetes.permissions import GROUPS, describe
+
+if TYPE_CHECKING:
+    import httpx2
+
+_WRITES = {"create": "POST", "update": "PUT", "patch": "PATCH", "delete": "DELETE"}
+
+
+class Kube:
+    """One API server. Every call raises `KubeRefused`, `KubeUnreachable` or `ConfigError`.
+
+    A relative path of a kubeconfig starts at `base`.
+    """
+
+    def __init__(self, access: KubernetesAccess, base: Path = Path()) -> None:
+        self.access, self._base = access, base
+        self._http: httpx2.AsyncClient | None = None
+        self._connecting = asyncio.Lock()
+
+    async def close(self) -> None:
+        """Close the connections. A later call reads the kubeconfig again."""
+        http, self._http = self._http, None
+        if http:
+            await http.aclose()
+
+    async def node(self, name: str) -> KubeNode | None:
+        """Read the node now; None if there is none."""
+        data = await self._get("nodes", name, "")
+        return shapes.node_of(data, self.access) if data else None
+
+    async def pod(self, namespace: str, name: str) -> KubePod | None:
+        """Read the pod now; None if there is none."""
+        data = await self._get("pods", name, namespace)
+        return shapes.pod_of(data) if data else None
+
+    async def job(self, namespace: str, name: str) -> KubeJob | None:
+        """Read the Job now; None if there is none."""
+        data = await self._get("jobs", name, namespace)
+        return shapes.job_of(data) if data else None
+
+    async def _get(self, resource: str, name: str, namespace: str) -> msgspec.Raw | None:
+        try:
+            data: msgspec.Raw = await self.call("get", resource, name, namespace=namespace, shape=msgspec.Raw)
+        except KubeRefused as error:
+            if error.status == 404:
+                return None
+            raise
+        return data
+
+    async def call(
+        self,
+        verb: str,
+        resource: str,
+        name: str = "",
+        *,
+        namespace: str = "",
+        body: Any = None,
+        params: Mapping[str, str] | None = None,
+        shape: Any = dict,
+    ) -> Any:
+        """Return the reply, decoded as `shape`. Verb and resource are RBAC's; a patch is a strategic merge."""
+        if name in (".", "..") or (not name and verb not in ("list", "create")):  # it would mean all of them
+            raise KubeRefused(404, f"Kubernetes has no {resource} named {name!a}")
+        async with self.request(verb, resource, name, namespace, body, params or {}) as response:
+            return msgspec.json.decode(await response.aread(), type=shape)
+
+    @contextlib.asynccontextmanager
+    async def request(
+        self, verb: str, resource: str, name: str, namespace: str, body: Any, params: Mapping[str, str]
+    ) -> AsyncIterator["httpx2.Response"]:
+        """Yield a successful response whose body is unread. The deadline includes reading it."""
+        http = await self._connected()
+        import httpx2
+        import lightkube
+
+        deadline_s = self.access.timeout_s + int(params.get("timeoutSeconds", 0))
+        kind = "strategic-merge-patch+json" if verb == "patch" else "json"
+        try:
+            async with (
+                asyncio.timeout(deadline_s),
+                http.stream(
+                    _WRITES.get(verb, "GET"),
+                    _path(resource, name, namespace),
+                    params={**params, "fieldManager": shapes.MANAGER} if verb in _WRITES else params,
+                    content=None if body is None else msgspec.json.encode(body),
+                    headers={"Content-Type": f"application/{kind}", "User-Agent": shapes.MANAGER},
+                    timeout=None,
+                ) as response,
+            ):
+                if not response.is_success:
+                    raise failure(response.status_code, await response.aread(), verb, resource, namespace)
+                yield response
+        except lightkube.ConfigError as error:
+            raise ConfigError(f"cannot get credentials for Kubernetes: {str(error)[:300]}") from None
+        except (httpx2.HTTPError, OSError, msgspec.DecodeError) as error:
+            why = "timed out" if isinstance(error, TimeoutError) else str(error) or "connection lost"
+            raise KubeUnreachable(
+                f"no answer from the Kubernetes API server at {http.base_url}: {why}"
+            ) from None
+
+    async def _connected(self) -> "httpx2.AsyncClient":
+        async with self._connecting:
+            if self._http is None:  # the import takes a quarter of a second
+                self._http = await asyncio.to_thread(connect, self.access, self._base)
+            return self._http
+
+
+def _path(resource: str, name: str, namespace: str) -> str:
+    plural, _, part = resource.partition("/")
+    root = ["apis", group] if (group := GROUPS.get(plural)) else ["api"]
+    steps = [*root, "v1", *(["namespaces", namespace] if namespace else []), plural, name, part]
+    return "/".join(quote(step, safe="") for step in steps if step)
+
+
+def failure(status: int, body: bytes, verb: str, resource: str, namespace: str) -> GridctlError:
+    """Return the error for a reply that is not a success."""
+    try:
+        message = str(msgspec.json.decode(body)["message"])[:500]
+    except (msgspec.DecodeError, KeyError, TypeError):  # a proxy's 404 does not mean that a pod is gone
+        return KubeUnreachable(f"no answer from the Kubernetes API server: HTTP {status} from its address")
+    if status == 401:
+        return KubeRefused(status, "Kubernetes rejects gridctl's credentials: renew them in the kubeconfig")
+    if status == 403 and " cannot " in message and 'User "' in message:  # admission also answers 403
+        account = message.partition('User "')[2].partition('"')[0]
+        return KubeForbidden(
+            status,
+            f"{account} lacks the Kubernetes permission to {describe(verb, resource, namespace)}:"
+            " grant it in the account's role",
+        )
+    if status >= 500:
+        return KubeUnreachable(f"the Kubernetes API server failed to {verb} {resource}: {message}")
+    return KubeRefused(status, f"Kubernetes refused to {verb} {resource}: {message}")

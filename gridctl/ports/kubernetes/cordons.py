@@ -1,0 +1,58 @@
+"""Cordon and uncordon nodes. A write names the version that was judged, so it cannot undo another's."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from gridctl.errors import Refused
+from gridctl.model.kubernetes import Cordon, KubeNode
+from gridctl.ports.kubernetes.client import Kube
+from gridctl.ports.kubernetes.errors import KubeRefused
+from gridctl.ports.kubernetes.shapes import OWNER_ANNOTATION, REASON_ANNOTATION, node_of
+
+_TRIES = 8
+#: Called with the node before each write; raises to prevent it.
+Check = Callable[[KubeNode], None]
+
+
+def objection(node: KubeNode) -> str:
+    """Return why gridctl must leave the node's cordon alone, or ""."""
+    if node.cordon is None or node.cordon.ours:
+        return ""
+    by = f" ({node.cordon.owner})" if node.cordon.owner else ""
+    return f"{node.name} was cordoned by someone else{by}, who must lift it: `kubectl uncordon {node.name}`"
+
+
+async def cordon(kube: Kube, name: str, owner: str, reason: str, check: Check | None = None) -> KubeNode:
+    """Cordon the node, or reword our cordon, and return it. Raises `Refused` if it has someone else's."""
+    return await _set(kube, name, Cordon(ours=True, owner=owner[:256], reason=reason[:1024]), check)
+
+
+async def uncordon(kube: Kube, name: str, check: Check | None = None) -> KubeNode:
+    """Lift our cordon, if any, and return the node. Raises `Refused` if it has someone else's."""
+    return await _set(kube, name, None, check)
+
+
+async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None) -> KubeNode:
+    annotations = {OWNER_ANNOTATION: wanted and wanted.owner, REASON_ANNOTATION: wanted and wanted.reason}
+    for _ in range(_TRIES):
+        if (node := await kube.node(name)) is None:
+            raise KubeRefused(404, f"Kubernetes has no node {name!a}")
+        if why := objection(node):
+            raise Refused("not-ours", why)
+        if node.cordon == wanted:
+            return node
+        if check:
+            check(node)
+        patch = {
+            "metadata": {"resourceVersion": node.version, "annotations": annotations},
+            "spec": {"unschedulable": True if wanted else None},
+        }
+        try:
+            return node_of(
+                await kube.call("patch", "nodes", name, body=patch, shape=msgspec.Raw), kube.access
+            )
+        except KubeRefused as error:
+            if error.status != 409:
+                raise
+    raise KubeRefused(409, f"node {name} keeps changing in Kubernetes; try again")

@@ -1,0 +1,217 @@
+"""Decode the API server's objects. Undeclared fields, which are most of a pod, are skipped and never built."""
+
+from typing import Any
+
+import msgspec
+
+from gridctl.model.kubernetes import (
+    Condition,
+    Cordon,
+    FailureRule,
+    KubeJob,
+    KubeNode,
+    KubePod,
+    KubernetesAccess,
+    Owner,
+    Taint,
+)
+from gridctl.ports.kubernetes import topology
+
+#: Our name in managedFields and in events.
+MANAGER = "gridctl"
+OWNER_ANNOTATION = "gridctl/cordon-owner"
+REASON_ANNOTATION = "gridctl/cordon-reason"
+_GPUS = ("nvidia.com/gpu", "amd.com/gpu")
+#: A Job's condition -> its state; the first that holds counts.
+_JOB_STATES = {
+    "Failed": "Failed",
+    "Complete": "Complete",
+    "FailureTarget": "Failing",
+    "SuccessCriteriaMet": "Completing",
+    "Suspended": "Suspended",
+}
+
+
+class _Reference(Owner, frozen=True):
+    controller: bool = False
+
+
+class _Meta(msgspec.Struct, frozen=True, rename="camel"):
+    name: str
+    namespace: str = ""
+    uid: str = ""
+    resource_version: str = ""
+    deletion_timestamp: str | None = None
+    labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
+    owner_references: list[_Reference] = []
+    managed_fields: msgspec.Raw = msgspec.Raw(b"[]")
+
+    @property
+    def owner(self) -> Owner | None:
+        return next((Owner(o.kind, o.name, o.uid) for o in self.owner_references if o.controller), None)
+
+
+class _Status(msgspec.Struct, frozen=True):
+    conditions: list[Condition] = []
+    addresses: list[dict[str, str]] = []
+    allocatable: dict[str, str] = {}
+    phase: str = "Pending"
+    active: int = 0
+    succeeded: int = 0
+    failed: int = 0
+
+    @property
+    def holding(self) -> dict[str, Condition]:
+        return {condition.type: condition for condition in self.conditions if condition.status == "True"}
+
+
+class _NodeSpec(msgspec.Struct, frozen=True):
+    unschedulable: bool = False
+    taints: list[Taint] = []
+
+
+class _Container(msgspec.Struct, frozen=True):
+    name: str
+    resources: dict[str, Any] = {}
+
+
+class _PodSpec(msgspec.Struct, frozen=True, rename="camel"):
+    containers: list[_Container]
+    node_name: str = ""
+    restart_policy: str = ""
+
+
+class _Template(msgspec.Struct, frozen=True):
+    spec: _PodSpec
+
+
+class _JobSpec(msgspec.Struct, frozen=True, rename="camel"):
+    template: _Template
+    completion_mode: str = ""
+    completions: int | None = None
+    parallelism: int = 1
+    backoff_limit: int = 6
+    backoff_limit_per_index: int | None = None
+    max_failed_indexes: int | None = None
+    pod_failure_policy: dict[str, Any] = {}
+    success_policy: dict[str, Any] = {}
+    pod_replacement_policy: str = ""
+
+
+class _Object(msgspec.Struct, frozen=True):
+    metadata: _Meta
+    spec: msgspec.Raw
+    status: _Status = _Status()
+
+
+def node_of(data: bytes | msgspec.Raw, access: KubernetesAccess) -> KubeNode:
+    """Decode a Node."""
+    found = msgspec.json.decode(data, type=_Object)
+    meta, spec, status = found.metadata, msgspec.json.decode(found.spec, type=_NodeSpec), found.status
+    conditions = {condition.type: condition for condition in status.conditions}
+    ready = conditions["Ready"].status if "Ready" in conditions else ""
+    return KubeNode(
+        name=meta.name,
+        uid=meta.uid,
+        version=meta.resource_version,
+        ready={"True": True, "False": False}.get(ready),
+        cordon=_cordon(meta) if spec.unschedulable else None,
+        taints=spec.taints,
+        conditions=conditions,
+        labels=meta.labels,
+        addresses=[entry["address"] for entry in status.addresses if entry["type"] == "InternalIP"],
+        gpus=_gpus(status.allocatable),
+        rack=topology.rack(meta.labels, access),
+        switches=topology.switches(meta.labels, access),
+        nvlink_domain=topology.nvlink_domain(meta.labels),
+    )
+
+
+def _cordon(meta: _Meta) -> Cordon:
+    """Our annotations outlive `kubectl uncordon`, so only managedFields tells whose the next cordon is."""
+    setters, editors = set[str](), set[str]()
+    for entry in msgspec.json.decode(meta.managed_fields):
+        fields = entry.get("fieldsV1", {})
+        if "f:unschedulable" in fields.get("f:spec", {}):
+            setters.add(entry.get("manager", ""))
+        annotated = fields.get("f:metadata", {}).get("f:annotations", {})
+        if f"f:{OWNER_ANNOTATION}" in annotated or f"f:{REASON_ANNOTATION}" in annotated:
+            editors.add(entry.get("manager", ""))
+    if setters != {MANAGER}:
+        return Cordon(ours=False, owner=", ".join(sorted(setters - {MANAGER})))
+    owner, reason = meta.annotations.get(OWNER_ANNOTATION), meta.annotations.get(REASON_ANNOTATION)
+    ours = editors == {MANAGER} and owner is not None and reason is not None
+    return Cordon(ours=ours, owner=owner or "", reason=reason or "")
+
+
+def pod_of(data: bytes | msgspec.Raw) -> KubePod:
+    """Decode a Pod."""
+    found = msgspec.json.decode(data, type=_Object)
+    meta, spec, holding = found.metadata, msgspec.json.decode(found.spec, type=_PodSpec), found.status.holding
+    disruption = holding.get("DisruptionTarget")
+    return KubePod(
+        namespace=meta.namespace,
+        name=meta.name,
+        uid=meta.uid,
+        node=spec.node_name,
+        phase=found.status.phase,
+        ready="Ready" in holding,
+        deleting=meta.deletion_timestamp is not None,
+        disruption=(disruption.reason or disruption.type) if disruption else "",
+        owner=meta.owner,
+        index=_number(meta.annotations.get("batch.kubernetes.io/job-completion-index", "")),
+        index_failures=_number(meta.annotations.get("batch.kubernetes.io/job-index-failure-count", "")) or 0,
+        labels=meta.labels,
+        gpus=sum(_gpus(container.resources.get("limits", {})) for container in spec.containers),
+    )
+
+
+def job_of(data: bytes | msgspec.Raw) -> KubeJob:
+    """Decode a Job."""
+    found = msgspec.json.decode(data, type=_Object)
+    meta, spec, status = found.metadata, msgspec.json.decode(found.spec, type=_JobSpec), found.status
+    holding = status.holding
+    failure = holding.get("Failed") or holding.get("FailureTarget")
+    states = (state for condition, state in _JOB_STATES.items() if condition in holding)
+    return KubeJob(
+        namespace=meta.namespace,
+        name=meta.name,
+        uid=meta.uid,
+        state=next(states, "Running" if status.active else "Pending"),
+        reason=(failure.message or failure.reason) if failure else "",
+        owner=meta.owner,
+        indexed=spec.completion_mode == "Indexed",
+        completions=spec.completions,
+        parallelism=spec.parallelism,
+        active=status.active,
+        succeeded=status.succeeded,
+        failed=status.failed,
+        backoff_limit=spec.backoff_limit,
+        backoff_limit_per_index=spec.backoff_limit_per_index,
+        max_failed_indexes=spec.max_failed_indexes,
+        failure_rules=[_rule(rule) for rule in spec.pod_failure_policy.get("rules") or []],
+        has_success_policy=bool(spec.success_policy),
+        replacement_policy=spec.pod_replacement_policy,
+        restart_policy=spec.template.spec.restart_policy,
+        containers=[container.name for container in spec.template.spec.containers],
+    )
+
+
+def _rule(rule: dict[str, Any]) -> FailureRule:
+    codes = rule.get("onExitCodes") or {}  # older releases write null for what is absent
+    return FailureRule(
+        action=rule["action"],
+        operator=codes.get("operator", ""),
+        exit_codes=codes.get("values", []),
+        container=codes.get("containerName") or "",
+        conditions=msgspec.convert(rule.get("onPodConditions") or [], list[Condition]),
+    )
+
+
+def _gpus(resources: dict[str, str]) -> int:
+    return sum(_number(resources.get(name, "")) or 0 for name in _GPUS)
+
+
+def _number(text: str) -> int | None:
+    return int(text) if text.isascii() and text.isdecimal() and len(text) < 11 else None
