@@ -24,6 +24,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import FleetView, plan
+from gridctl.runbook.slurm.allocations import workload
 from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.runbook.swap.selection import select
 from support.samples.runbook_world import NOW, node, rank, spare, status
@@ -60,7 +61,9 @@ def main(count: int) -> None:
 
     def planned(parallel: int) -> Maintenance:
         terms = Terms(nodes=f"n[0-{count - 1}]", window="now+99d", max_parallel=parallel)
-        made = plan("m", terms, FleetView(NOW, nodes, Policy(), slurm=seen, slurm_jobs=jobs), [])
+        made = plan(
+            "m", terms, FleetView(NOW, nodes, Policy(), scheduling=seen, workloads=[*map(workload, jobs)]), []
+        )
         assert sum(bool(visit.at_unix_s) for visit in made.visits) == count
         return made
 

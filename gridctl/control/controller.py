@@ -36,6 +36,7 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, run_forever
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
@@ -105,10 +106,11 @@ class Controller:
         planner = Planner(fleet, self.monitor, self.assessor, spares)
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
-        self.scheduler = SlurmManager(fleet, spares)
-        self.rehearsals = RehearsalManager(fleet, planner, self.runs, self.scheduler)
+        self.schedulers = Schedulers(fleet)
+        self.scheduler = SlurmManager(fleet, self.schedulers, spares)
+        self.rehearsals = RehearsalManager(fleet, planner, self.runs, self.schedulers)
 
-        plans, quarantine = MaintenancePlans(fleet, self.scheduler), QuarantineRecords(fleet)
+        plans, quarantine = MaintenancePlans(fleet, self.schedulers), QuarantineRecords(fleet)
         node_maintenance = partial(
             NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.streams
         )
@@ -146,7 +148,7 @@ class Controller:
             ("storing the streams' cursors", self._store_cursors),
             ("signing the journal", self.signer.tick),
             ("managing checkpoints", self.checkpoint_manager.tick),
-            ("mirroring cordons to Slurm", self.scheduler.tick),
+            ("mirroring cordons to the scheduler", self.schedulers.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
@@ -194,7 +196,7 @@ class Controller:
         await self.runs.close()
         await self.job_deaths.close()
         await self.checkpoint_manager.close()
-        await self.scheduler.close()
+        await self.schedulers.close()
 
     def _route_record(self, record: StreamRecord) -> None:
         """Keep a rehearsal's steps and deaths out of detection and history. Its runs watch the steps."""

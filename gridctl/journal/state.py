@@ -30,6 +30,7 @@ from gridctl.journal.continuity import Continuity
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
+from gridctl.journal.mirrored_drains import MirroredDrains
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
@@ -75,7 +76,7 @@ class JournalState:
         self.job_ends = JobEnds()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
-        self.drains: dict[str, dict[str, Any]] = {}  #: node -> audit record of its cordon's Slurm drain
+        self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
         self.marks = Marks()
         self.rehearsals: dict[str, Rehearsal] = {}  #: by id, oldest first
@@ -276,10 +277,8 @@ class JournalState:
             self.approvals[approval["id"]] = approval
         if audit.get("what") in ("freeze", "thaw"):
             self.freezes[audit["scope"]] = audit
-        elif "drain" in audit and audit["state"] in ("done", "left"):
-            self.drains[audit["node"]] = audit
-            if not audit["drain"]:
-                del self.drains[audit["node"]]
+        elif "drain" in audit:
+            self.drains.feed(audit)
         elif audit.get("what") == "relayed":
             self.missed[audit["scope"]] = set(audit["missed"])
         elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:

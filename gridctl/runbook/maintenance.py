@@ -22,11 +22,11 @@ from gridctl.model.live import Saved
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.model.slurm import SlurmJob
+from gridctl.model.scheduler import SLURM, Workload
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.reset import GPU_RESET_ACTIONS, REBOOT
-from gridctl.runbook.slurm.allocations import POOL, allocations_in, why_node_needed
-from gridctl.runbook.slurm.drains import SlurmView
+from gridctl.runbook.scheduling import SchedulerView
+from gridctl.runbook.slurm.allocations import allocations_in
 from gridctl.runbook.swap.launchers import must_stay_up
 
 #: Work that ends all of a node's processes, so the node leaves its Slurm jobs first.
@@ -44,15 +44,15 @@ class FleetView:
     policy: Policy
     saved: Mapping[str, Saved] = field(default_factory=dict)
     incidents: Iterable[Incident] = ()  #: the open ones
-    slurm: SlurmView = field(default_factory=SlurmView)
-    slurm_jobs: Iterable[SlurmJob] = ()
+    scheduling: SchedulerView = field(default_factory=SchedulerView)
+    workloads: Iterable[Workload] = ()
     holds: bool = False  #: spares can be held by jobs of their own
 
     @cached_property
-    def jobs_on(self) -> Mapping[str, list[SlurmJob]]:
+    def jobs_on(self) -> Mapping[str, list[Workload]]:
         found = defaultdict(list)
-        for job in self.slurm_jobs:
-            for name in job.nodes if job.live else ():
+        for job in self.workloads:
+            for name in job.nodes:
                 found[name].append(job)
         return found
 
@@ -78,7 +78,7 @@ def skip_reason(fleet: FleetView, visit: MaintenanceEntry) -> str:
     for command in (_COMMANDS.get(visit.work), "renew" * visit.renews):
         if command and command not in status.resets:
             return f"its agent.toml has no command `{command}`"
-    return fleet.slurm.taken(node.name)
+    return fleet.scheduling.taken(node.name)
 
 
 def delays(
@@ -88,7 +88,7 @@ def delays(
     node = fleet.nodes[visit.node]
     if not node.reachable:
         yield "it is unreachable: its state is unknown"
-    theirs = fleet.slurm.reserved(node.name, at_unix_s, at_unix_s + terms.per_node_s)
+    theirs = fleet.scheduling.reserved(node.name, at_unix_s, at_unix_s + terms.per_node_s)
     if theirs and visit.work != "none":
         yield f"it is in someone else's reservation {theirs.name}"
     yield from _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
@@ -102,20 +102,20 @@ def delays(
 
 def _late_job_reasons(fleet: FleetView, visit: MaintenanceEntry, until_unix_s: float) -> list[str]:
     return [
-        f"it drains at job end, which may be after the window: job {job.id}, {why}"
+        f"it drains at job end, which may be after the window: {job.title}, {why}"
         for job, why in blocking_jobs(fleet, visit)
         if (job.end_unix_s or math.inf) > until_unix_s
     ]
 
 
-def blocking_jobs(fleet: FleetView, visit: MaintenanceEntry) -> Iterator[tuple[SlurmJob, str]]:
-    """Yield the Slurm jobs that the work must wait for, with the reason."""
+def blocking_jobs(fleet: FleetView, visit: MaintenanceEntry) -> Iterator[tuple[Workload, str]]:
+    """Yield the jobs and pods that the work must wait for, with the reason."""
     for job in fleet.jobs_on[visit.node]:
-        if job.name == POOL + visit.node or visit.work == "evict":
+        if job.pool or visit.work == "evict":
             continue
-        if str(job.id) not in fleet.ours and str(job.id) not in visit.allocations:
+        if job.id not in fleet.ours and job.id not in visit.allocations:
             yield job, "which cannot be moved"
-        elif visit.work in POWERS_OFF and (why := why_node_needed(job, visit.node)):
+        elif visit.work in POWERS_OFF and (why := job.needs.get(visit.node)):
             yield job, why
 
 
@@ -124,7 +124,7 @@ def rejoins_pool(fleet: FleetView, visit: MaintenanceEntry) -> bool:
     if not (visit.allocations and fleet.holds) or fleet.jobs_on[visit.node]:
         return False
     training = {rank.job for node in fleet.nodes.values() for rank in active_ranks(node)}
-    live = {str(job.id) for job in fleet.slurm_jobs if job.live}
+    live = {job.id for job in fleet.workloads}
     return visit.pooled or bool(training.intersection(visit.jobs) or live.intersection(visit.allocations))
 
 
@@ -233,7 +233,7 @@ def _schedule(
     end_unix_s: float,
 ) -> Iterator[MaintenanceEntry]:
     parked = [s for s in spares(fleet.nodes.values()) if s.state == "parked"]
-    parked = [s for s in parked if not fleet.slurm.why_barred(s.node, start_unix_s)]
+    parked = [s for s in parked if not fleet.scheduling.why_barred(s.node, start_unix_s)]
     on, racks, stops = Counter(s.node for s in parked), {s.rack for s in parked}, []
     for cost, visit in wanted.values():
         if why := skip_reason(fleet, visit) or "; ".join(
@@ -266,7 +266,7 @@ def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: in
     status, jobs = fleet.nodes[visit.node].status, fleet.jobs_on[visit.node]
     ranks = active_ranks(fleet.nodes[visit.node])
     seats = [p.seat for p in ranks] + [p.seat for p in (status.spares if status else [])]
-    freed = visit.work in POWERS_OFF or all(job.name.startswith(POOL) for job in jobs)
+    freed = visit.work in POWERS_OFF or all(job.pool for job in jobs)
     parks = (
         not seat.managed or (seat.slot_of and visit.work not in POWERS_OFF) or (freed and fleet.holds)
         for seat in seats
@@ -277,7 +277,7 @@ def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: in
         kind=_kind(fleet, visit.node),
         ranks=len(ranks),
         spares=parked,
-        priority=max((job.priority or 0 for job in jobs), default=0),
+        priority=max((job.priority for job in jobs), default=0),
         cost_per_gpu_h_saved=cost,
         parks=visit.work != "evict" and all(parks),
     )
@@ -298,7 +298,8 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
     if any(v.jobs and v.at_unix_s for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
-    if any(v.work in POWERS_OFF and fleet.jobs_on[v.node] for v in maintenance.visits):
+    powered_off = (v.node for v in maintenance.visits if v.work in POWERS_OFF)
+    if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"
         if fleet.holds:
             yield "if that job is still training, the node is then a spare until `gridctl spares release`"

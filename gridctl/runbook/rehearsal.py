@@ -13,7 +13,7 @@ from gridctl.model.plans import Call, DryCall
 from gridctl.model.rehearsals import TRIALS, Rehearsal, RehearsalRequest, TrialResult
 from gridctl.model.rows import STALE_S
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.slurm.drains import SlurmView
+from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.swap.selection import status_of
 
 _CALL_S = 60.0
@@ -46,7 +46,9 @@ def outline(request: RehearsalRequest, gpus: int) -> Rehearsal:
     )
 
 
-def why_busy(node: Node, samples: Mapping[str, Sample], slurm: SlurmView, now_unix_s: float) -> Iterator[str]:
+def why_busy(
+    node: Node, samples: Mapping[str, Sample], scheduling: SchedulerView, now_unix_s: float
+) -> Iterator[str]:
     """Yield what uses a reachable node, or keeps it out of service."""
     status = status_of(node)
     if status.rehearsal:
@@ -68,7 +70,7 @@ def why_busy(node: Node, samples: Mapping[str, Sample], slurm: SlurmView, now_un
     monitored = any(s.name in _GPU_SOURCES and s.state == "working" for s in status.sources or ())
     if status.gpus and monitored and not gpus:  # as just after the controller's start
         yield "its GPUs may be in use, since the controller has no recent reading of them; try again shortly"
-    if why := slurm_objection(node.name, slurm) or slurm.why_barred(node.name, now_unix_s):
+    if why := scheduling.why_busy(node.name) or scheduling.why_barred(node.name, now_unix_s):
         yield why
 
 
@@ -94,13 +96,6 @@ def _holds_memory(sample: Sample) -> bool:
 def _fresh_gpus(node: Node, samples: Mapping[str, Sample], now_unix_s: float) -> dict[str, Sample]:
     since_unix_s = now_unix_s + node.skew_s - STALE_S
     return {name: s for name, s in samples.items() if name.startswith("gpu:") and s.t_unix_s >= since_unix_s}
-
-
-def slurm_objection(name: str, slurm: SlurmView) -> str:
-    """Return a text if Slurm runs a job on the node, else ""."""
-    node = slurm.nodes.get(name)
-    allocated = node and node.state.running
-    return f"Slurm has allocated {name} to a job" if allocated else ""
 
 
 def call(node: Node, verb: str, order: Order) -> Call:

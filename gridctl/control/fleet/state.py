@@ -21,6 +21,7 @@ from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine.scope import Scope
+from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.trust import IdentityError
 
@@ -98,6 +99,11 @@ class FleetState:
     def nodes(self) -> dict[str, Node]:
         """Every node of the fleet as the last poll found it."""
         return self.poll.nodes
+
+    @property
+    def scheduling(self) -> SchedulerView:
+        """What the schedulers reported last."""
+        return self.slurm
 
     async def poll_now(self, names: set[str]) -> Mapping[str, Node]:
         """Poll these nodes now and return them."""

@@ -34,6 +34,7 @@ from gridctl.model.fleet import active_ranks, jobs
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import ENDS, IncidentAction, Run
+from gridctl.model.scheduler import SLURM
 from gridctl.model.slurm import SlurmRequest
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
@@ -46,8 +47,6 @@ from gridctl.runbook.maintenance import (
     rejoins_pool,
     skip_reason,
 )
-from gridctl.runbook.slurm import drains
-from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
 
@@ -183,7 +182,7 @@ class NodeMaintenance:
         fleet, scene, visit = self._fleet, await self._scene(), self._entry
         if why := skip_reason(scene, visit):
             return "reopening", why
-        status, slurm_node = await self._status(), scene.slurm.nodes.get(self._name)
+        status = await self._status()
         if not status.cordoned:
             return "left", "its cordon was lifted"
         if self._jobs():
@@ -191,16 +190,18 @@ class NodeMaintenance:
         if visit.work == "evict":
             return "quarantined", f"{fleet.state.incident(visit.incident).title} ({visit.incident})"
         self._check_may_continue(scene, self._maintenance.terms.soak_s)
-        if slurm_node and not drains.is_out(slurm_node):
-            raise _not_yet("Slurm does not show it as drained; a manual resume in Slurm is not overridden")
+        for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.out):
+            raise _not_yet(
+                f"{where} does not show it as drained; a manual resume in {where} is not overridden"
+            )
         for job, why in blocking_jobs(scene, visit):
-            raise _not_yet(f"it drains at job end: job {job.id}, {why}")
+            raise _not_yet(f"it drains at job end: {job.title}, {why}")
         for spare in status.spares:
             await self._operate("spare.end", {"session": spare.session})
-        if any(job.name == POOL + self._name for job in scene.jobs_on[self._name]):
+        if any(job.pool for job in scene.jobs_on[self._name]):
             await self._slurm("release")
         if visit.work in POWERS_OFF and any(
-            not job.name.startswith(POOL) for job in scene.jobs_on[self._name]
+            job.scheduler == SLURM and not job.pool for job in scene.jobs_on[self._name]
         ):
             await self._slurm("shrink")
         await self._operate("node.clear", {})
@@ -293,9 +294,10 @@ class NodeMaintenance:
                 self._name, self._gate, repaired=visit.cordoned or bool(visit.incident)
             )
         scene, status = await self._scene(), await self._status()
-        if self._name in fleet.state.drains and self._name in scene.slurm.nodes:
-            raise _not_yet("Slurm has not been updated yet")
-        if why := scene.slurm.taken(self._name) or status.cordon_reason:
+        for seen in scene.scheduling.of(self._name):
+            if fleet.state.drains.get(seen.scheduler, self._name):
+                raise _not_yet(f"{seen.scheduler} has not been updated yet")
+        if why := scene.scheduling.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
         had = [process.gpus for process in status.spares] + [
             process.gpus for process in active_ranks(scene.nodes[self._name])

@@ -9,14 +9,13 @@ from msgspec.structs import replace
 
 from gridctl.assess.handover_limits import HOUR_S
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.slurm.manager import SlurmManager
+from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import active_ranks
 from gridctl.model.hostlist import compress
 from gridctl.model.maintenance import ACTIVE, Hardware, Maintenance, QuarantineCase, Terms
 from gridctl.model.plans import Gate
-from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook import maintenance
 from gridctl.runbook.maintenance import FleetView
 from gridctl.runbook.serials import hardware_of, not_replaced
@@ -25,17 +24,13 @@ from gridctl.runbook.serials import hardware_of, not_replaced
 class MaintenancePlans:
     """Plan, confirm and journal maintenances. Raises `Refused`."""
 
-    def __init__(self, fleet: FleetState, scheduler: SlurmManager) -> None:
-        self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.state.maintenance.maintenances
+    def __init__(self, fleet: FleetState, schedulers: Schedulers) -> None:
+        self._fleet, self._schedulers, self._all = fleet, schedulers, fleet.state.maintenance.maintenances
 
     async def scene(self) -> FleetView:
-        """Return the fleet with Slurm's current state. Without it, other users of a node are unknown."""
+        """Return the fleet with the schedulers' state. Without it, other users of a node are unknown."""
         fleet, access = self._fleet, self._fleet.config.slurm
-        try:
-            jobs = await self._scheduler.slurm().jobs() if access else []
-            seen = await self._scheduler.poll_now()
-        except SlurmUnreachable as error:
-            raise Refused("slurm-away", str(error)) from None
+        seen, jobs = await self._schedulers.survey()
         state, holds = fleet.state, bool(access and access.spare_job)
         return FleetView(
             time.time(),

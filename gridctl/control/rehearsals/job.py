@@ -14,7 +14,7 @@ from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
 from gridctl.model.rehearsals import Rehearsal
 from gridctl.runbook.engine.scope import Scope
-from gridctl.runbook.rehearsal import call, slurm_objection, start_orders
+from gridctl.runbook.rehearsal import call, start_orders
 from gridctl.runbook.swap.selection import status_of
 
 POLL_S = 0.25
@@ -109,7 +109,7 @@ class RehearsedJob:
                 raise Stopped(f"{name} has left: a job or spare started there, or its agent restarted")
             if {"fleet", self.name}.intersection(status.frozen) or status.quarantined:
                 raise Stopped(f"{name} was {'quarantined' if status.quarantined else 'frozen'}")
-            if why := slurm_objection(name, self._fleet.slurm):
+            if why := self._fleet.scheduling.why_busy(name):
                 raise Stopped(why)
         if why := self._fleet.read_only:
             raise Stopped(f"this controller cannot make changes: {why}")

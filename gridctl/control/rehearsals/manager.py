@@ -19,7 +19,7 @@ from gridctl.control.rehearsals.trials import STEPS_BEFORE_WATCH, Trial
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.control.runs.planner import Planner
-from gridctl.control.slurm.manager import SlurmManager
+from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import Gate
@@ -52,8 +52,8 @@ log = logging.getLogger("gridctl.control")
 class RehearsalManager:
     """One per controller. Its methods raise `Refused`."""
 
-    def __init__(self, fleet: FleetState, planner: Planner, runs: RunManager, slurm: SlurmManager) -> None:
-        self._fleet, self._planner, self._runs, self._slurm = fleet, planner, runs, slurm
+    def __init__(self, fleet: FleetState, planner: Planner, runs: RunManager, schedulers: Schedulers) -> None:
+        self._fleet, self._planner, self._runs, self._schedulers = fleet, planner, runs, schedulers
         self._known = fleet.state.rehearsals
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stops: dict[str, asyncio.Future[str]] = {}  #: rehearsal -> why it is to stop
@@ -75,7 +75,7 @@ class RehearsalManager:
             raise Refused("bad-request", f"{text}. On one machine, use --local")
         if request.steps < (needed := STEPS_BEFORE_WATCH + fleet.policy.watch_steps):
             raise Refused("bad-request", f"with watch_steps of policy.toml, --steps must be {needed} or more")
-        await self._slurm.poll_now()
+        await self._schedulers.poll_now()
         nodes = list((await fleet.poll_now(set(request.nodes))).values())
         refuse_if_fatal([blocker for node in nodes for blocker in node_blockers(node, "", fleet.policy)])
         refuse_if_fatal(
@@ -100,7 +100,7 @@ class RehearsalManager:
 
     def _why_busy(self, node: Node) -> Iterator[str]:
         fleet, now_unix_s = self._fleet, time.time()
-        yield from why_busy(node, fleet.devices.samples_for(node.name), fleet.slurm, now_unix_s)
+        yield from why_busy(node, fleet.devices.samples_for(node.name), fleet.scheduling, now_unix_s)
         for run, plan in fleet.state.claims(now_unix_s).runs.items():
             if node.name in (plan.node, *plan.nodes):
                 yield f"run {run} has not ended"

@@ -27,7 +27,7 @@ Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 def node_places(fleet: FleetState, only: Collection[str] | None = None) -> list[Place]:
     """Return the place of every node, or `only` of these, sorted by name."""
-    config, slurm, now_unix_s = fleet.config, fleet.slurm, time.time()
+    config, scheduling, now_unix_s = fleet.config, fleet.scheduling, time.time()
     nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
     switch_by_node = {name: names[-1] for name, names in leaf_switches(fleet).items() if names}
     if only is not None:  # a place depends on the other nodes of its switch and its cooling zone
@@ -39,7 +39,7 @@ def node_places(fleet: FleetState, only: Collection[str] | None = None) -> list[
     samples = {node.name: fleet.devices.samples_for(node.name) for node in nodes}
     renamed = serials.renamed(fleet.state.maintenance.cases.values(), fleet.nodes)
     return [
-        replace(place, barred=renamed.get(place.node) or slurm.why_barred(place.node, now_unix_s))
+        replace(place, barred=renamed.get(place.node) or scheduling.why_barred(place.node, now_unix_s))
         for place in places(nodes, samples, switch_by_node, config.switch, config.zone)
         if only is None or place.node in only
     ]

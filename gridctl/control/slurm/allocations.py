@@ -1,24 +1,22 @@
 """Change Slurm jobs: submit one-node jobs that hold spares, and remove nodes from running jobs."""
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
+from gridctl.control.scheduler.changes import Change
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.fleet import active_ranks, jobs, join_names, state_of
 from gridctl.model.hostlist import compress
 from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL, allocations_in, in_use, why_down_kills, why_node_needed
 from gridctl.runbook.swap.selection import status_of
-
-#: A description of a change, and the function that makes it.
-Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
 async def hold(
@@ -123,7 +121,7 @@ async def down(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: 
             or _why_needed(fleet, job, name)
         ):
             ended[job.id] = f"{_describe_job(job)}: {why}"
-    reason = drains.reason_of(request.gate.who, request.gate.reason, request.incident) if request.gate else ""
+    reason = reason_of(request.gate.who, request.gate.reason, request.incident) if request.gate else ""
     which = "; ".join(ended.values())
     if ended.keys() <= set(request.ends):
         return f"{name}: DOWN, which ends {which or 'no job'}", partial(slurm.down, name, reason)

@@ -1,7 +1,5 @@
-"""Serve `gridctl slurm` requests, journaling each change before and after, and mirror cordons as drains."""
+"""Serve `gridctl slurm` requests, journaling each change before and after."""
 
-import asyncio
-import logging
 import secrets
 import time
 from functools import partial
@@ -9,37 +7,34 @@ from typing import Any
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.placement import Candidates
-from gridctl.control.slurm.allocations import Change, down, hold, release, shrink
-from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.journal.state import POLICY
+from gridctl.control.scheduler.changes import Change, apply
+from gridctl.control.scheduler.manager import Schedulers
+from gridctl.control.scheduler.slurm import SlurmScheduler
+from gridctl.control.slurm.allocations import down, hold, release, shrink
+from gridctl.errors import ConfigError, Refused
 from gridctl.model.fleet import active_ranks
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.plans import Gate
+from gridctl.model.scheduler import SLURM
 from gridctl.model.slurm import Reservation, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook.engine import gates
+from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm import drains
 
 _JOB_CHANGES = {"release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
 CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_JOB_CHANGES)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
-#: Interval for polling Slurm's nodes, and for retrying a cordon that Slurm does not show yet.
-_POLL_S = 15.0
-
-log = logging.getLogger("gridctl.control")
 
 
 class SlurmManager:
     """One per controller. Reads Slurm right before each change, since Slurm offers nothing more atomic."""
 
-    def __init__(self, fleet: FleetState, candidates: Candidates) -> None:
-        self._fleet, self._lock = fleet, asyncio.Lock()
+    def __init__(self, fleet: FleetState, schedulers: Schedulers, candidates: Candidates) -> None:
+        self._fleet, self._lock = fleet, schedulers.locks[SLURM]
         self._candidates = candidates
-        self._mirroring: asyncio.Task[None] | None = None
-        self._due: dict[str, bool] = {}
-        self._next_poll_s, self._last_error = 0.0, ""
 
     async def handle(self, verb: str, request: SlurmRequest) -> tuple[Any, str]:
         """Return a list or a change, and `Slurm.fallback_reason`. Raises `Refused` or `ConfigError`."""
@@ -55,32 +50,8 @@ class SlurmManager:
     async def poll_now(self) -> drains.SlurmView:
         """Poll Slurm now, if it is configured. Raises `SlurmUnreachable`, `Refused`, `ConfigError`."""
         if self._fleet.config.slurm is not None:
-            slurm = self.slurm()
-            self._fleet.slurm = drains.SlurmView(await slurm.nodes(), await slurm.reservations())
+            self._fleet.slurm = await SlurmScheduler(self.slurm()).view()
         return self._fleet.slurm
-
-    async def tick(self) -> None:
-        """Mirror cordons to Slurm. Each is drained only once, so an operator's resume in Slurm is kept."""
-        fleet = self._fleet
-        if fleet.config.slurm is None or (self._mirroring and not self._mirroring.done()):
-            return
-        due = {
-            name: cordoned
-            for name, node in fleet.nodes.items()
-            if node.reachable and node.status and not fleet.read_only
-            if (cordoned := node.status.cordon_owner == "gridctl") != (name in fleet.state.drains)
-        }
-        if due != self._due or time.monotonic() > self._next_poll_s:
-            self._next_poll_s, self._mirroring = (
-                time.monotonic() + _POLL_S,
-                asyncio.create_task(self._mirror(due)),
-            )
-        self._due = due
-
-    async def close(self) -> None:
-        if self._mirroring:
-            self._mirroring.cancel()
-            await asyncio.gather(self._mirroring, return_exceptions=True)
 
     def slurm(self) -> Slurm:
         """Return a Slurm client. Raises `ConfigError` if Slurm is not configured."""
@@ -113,7 +84,7 @@ class SlurmManager:
                 "incident": request.incident,
                 "node": nodes[0] if len(nodes) == 1 else None,
             }
-            await self._apply(verb, (text, make), request.gate, about)
+            await apply(self._fleet, f"slurm-{verb}", (text, make), request.gate, about)
         return text
 
     def _node_change(self, slurm: Slurm, verb: str, request: SlurmRequest, nodes: list[SlurmNode]) -> Change:
@@ -126,7 +97,7 @@ class SlurmManager:
         text = "no new jobs" if verb == "drain" else "rebooted, and down until `gridctl slurm resume`"
         if busy := [node.name for node in nodes if node.state.running]:
             text += f"; {compress(busy)} {verb}s at job end"
-        reason = drains.reason_of(gate.who, gate.reason, request.incident)
+        reason = reason_of(gate.who, gate.reason, request.incident)
         return f"{compress(names)}: {text}", partial(
             slurm.drain if verb == "drain" else slurm.reboot, names, reason
         )
@@ -143,66 +114,6 @@ class SlurmManager:
                 f" run `gridctl collect {incident.id}` first"
             )
         return ""
-
-    async def _apply(self, verb: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
-        (text, make), journal_state = change, self._fleet.state
-        self._fleet.check_may_start("fleet")
-        if any(
-            node.status and "fleet" in node.status.frozen
-            for node in self._fleet.nodes.values()
-            if node.reachable
-        ):
-            raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
-        record = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
-        journal_state.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
-        try:
-            self._fleet.role.check_leads()  # it may have been frozen while it waited for the journal
-            await make()
-        except GridctlError as error:
-            state = "unknown" if isinstance(error, SlurmUnreachable) else "failed"
-            journal_state.append("audit", {**record, "state": state, "text": str(error)})
-            raise
-        journal_state.append("audit", {**record, "state": "done", "text": text})
-
-    async def _mirror(self, due: dict[str, bool]) -> None:
-        before, self._last_error = self._last_error, ""
-        try:
-            for name in sorted(due.keys() & (await self.poll_now()).nodes.keys()):
-                async with self._lock:
-                    (node,) = await _lookup_nodes(slurm := self.slurm(), name)
-                    await (self._mirror_cordon if due[name] else self._mirror_uncordon)(slurm, node)
-        except Exception as error:
-            self._last_error = str(error)
-            if self._last_error != before:
-                log.warning("cannot sync with Slurm (cordons: %s): %s", compress(due) or "none", error)
-
-    async def _mirror_cordon(self, slurm: Slurm, node: SlurmNode) -> None:
-        journal_state, status = self._fleet.state, self._fleet.nodes[node.name].status
-        assert status is not None
-        runs = [run for run in journal_state.all_runs() if run.node == node.name]
-        who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
-        gate = Gate(who=who, reason=f"cordoned: {status.cordon_reason}")
-        reason = drains.reason_of(who, gate.reason, incident)
-        about = {"node": node.name, "incident": incident, "drain": reason}
-        if node.reason == reason and drains.is_out(node):  # by a controller that ended before its record
-            record = {"what": "slurm-drain", "who": who, "reason": gate.reason, "state": "done", **about}
-            journal_state.append("audit", {**record, "text": f"{node.name}: no new jobs"})
-        elif node.reason == reason or not (drains.objection("drain", node) or drains.is_ours(node)):
-            change = f"{node.name}: no new jobs", partial(slurm.drain, [node.name], reason)
-            await self._apply("drain", change, gate, about)
-
-    async def _mirror_uncordon(self, slurm: Slurm, node: SlurmNode) -> None:
-        journal_state = self._fleet.state
-        drain = journal_state.drains[node.name]
-        about = {"node": node.name, "incident": drain["incident"], "drain": ""}
-        other = "" if node.reason == drain["drain"] else f"the drain reason of {node.name} has changed"
-        if why := drains.objection("resume", node) or other:
-            journal_state.append(
-                "audit", {"what": "slurm-resume", "who": POLICY, "state": "left", "text": why, **about}
-            )
-        else:
-            change = f"{node.name}: open for new jobs", partial(slurm.resume, [node.name])
-            await self._apply("resume", change, Gate(who=POLICY, reason="its cordon was lifted"), about)
 
 
 async def _lookup_nodes(slurm: Slurm, hostlist: str) -> list[SlurmNode]:

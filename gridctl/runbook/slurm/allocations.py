@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 
 from gridctl.model.fleet import Node
+from gridctl.model.scheduler import SLURM, Workload
 from gridctl.model.slurm import SlurmJob
 from gridctl.runbook.swap.launchers import must_stay_up
 
@@ -39,6 +40,20 @@ def why_node_needed(job: SlurmJob, name: str) -> str:
     if job.nodes == [name]:
         return "it has no other node"
     return "its batch script runs there" if job.batch_host == name else ""
+
+
+def workload(job: SlurmJob) -> Workload:
+    """Return a live job in the terms that the schedulers share."""
+    return Workload(
+        scheduler=SLURM,
+        id=str(job.id),
+        title=f"job {job.id}",
+        nodes=job.nodes,
+        priority=job.priority or 0,
+        end_unix_s=job.end_unix_s,
+        pool=job.name.startswith(POOL) and job.nodes == [job.name.removeprefix(POOL)],
+        needs={name: why for name in job.nodes if (why := why_node_needed(job, name))},
+    )
 
 
 def why_down_kills(script: str) -> str:

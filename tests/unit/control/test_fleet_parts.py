@@ -60,7 +60,9 @@ def test_the_place_of_a_node(seed: int) -> None:
                 devices.feed(StreamRecord(seq=1, boot="b", t_unix_s=second, node=name, kind="sample", v=v))
     config = SimpleNamespace(switch=[Switch(name="s", nodes="n[0-4]")], zone=[Zone(name="z", capacity_w=9e3)])
     state = SimpleNamespace(maintenance=SimpleNamespace(cases={}))
-    fleet = SimpleNamespace(nodes=nodes, devices=devices, config=config, slurm=SlurmView(), state=state)
+    fleet = SimpleNamespace(
+        nodes=nodes, devices=devices, config=config, slurm=SlurmView(), scheduling=SlurmView(), state=state
+    )
     places = node_places(fleet)
     assert any(place.uplink_share for place in places)
     assert [place for name in nodes for place in node_places(fleet, {name})] == places

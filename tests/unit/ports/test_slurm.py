@@ -10,8 +10,9 @@ from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.ports.slurm import shapes
+from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm.allocations import why_down_kills
-from gridctl.runbook.slurm.drains import objection, reason_of
+from gridctl.runbook.slurm.drains import objection
 
 
 @given(st.sets(st.from_regex(r"(n|r1-n|a\.b)(0{0,2}(8|9|10|11|99|100)|[0-9]{12}|)", fullmatch=True)))

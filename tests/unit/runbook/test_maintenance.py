@@ -22,8 +22,10 @@ from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool
 from gridctl.runbook.maintenance_window import window
+from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.serials import not_replaced, renamed
-from gridctl.runbook.slurm.drains import SlurmView, reason_of
+from gridctl.runbook.slurm.allocations import workload
+from gridctl.runbook.slurm.drains import SlurmView
 from support.samples.runbook_world import NOW, fleet
 
 NAMES = ("n1", "n2", "n3", "n4")
@@ -158,7 +160,9 @@ def test_nodes_held_by_others_or_running_unmovable_jobs_are_skipped() -> None:
     drained = SlurmNode(name="n1", state=State("IDLE", ("DRAIN",)), reason="bad cable", reason_by="bo")
     job = SlurmJob(id=7, name="x", user="bo", state="RUNNING", nodes=["n4"], priority=1, end_unix_s=None)
     cordon = {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": "fan"}
-    reasons = whys(planned(scene({"n2": cordon}, slurm=SlurmView([drained], [theirs]), slurm_jobs=[job])))
+    reasons = whys(
+        planned(scene({"n2": cordon}, scheduling=SlurmView([drained], [theirs]), workloads=[workload(job)]))
+    )
     for name, part in zip(NAMES, ("bad cable", "cordoned by nhc", "reservation bo", "job 7"), strict=True):
         assert part in reasons[name]
 
@@ -167,7 +171,7 @@ def test_a_drain_made_through_gridctl_by_an_operator_is_respected() -> None:
     def drained(name: str, why: str) -> SlurmNode:
         return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
 
-    view = scene(slurm=SlurmView([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
+    view = scene(scheduling=SlurmView([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
     assert list(whys(planned(view))) == ["n1"]
 
 

@@ -8,7 +8,7 @@ from gridagent.wire.node import SourceStatus
 from gridctl.model.fleet import Sample
 from gridctl.model.slurm import Reservation, SlurmNode
 from gridctl.model.slurm_states import parse_state
-from gridctl.runbook.rehearsal import has_unchecked_gpus, slurm_objection, why_busy
+from gridctl.runbook.rehearsal import has_unchecked_gpus, why_busy
 from gridctl.runbook.slurm.drains import SlurmView
 from support.samples.runbook_world import NOW, node, status
 
@@ -29,7 +29,7 @@ def gpus(second: dict[str, Any], age_s: float = 0) -> dict[str, Sample]:
 @pytest.mark.parametrize("state", ["ALLOCATED", "mix", "IDLE+COMPLETING", "MIXED+DRAIN", "drng", "failg"])
 def test_a_slurm_job_is_seen_in_every_notation(state: str) -> None:
     assert list(why_busy(NODE, gpus(IDLE), slurm(state), NOW)) == ["Slurm has allocated n5 to a job"]
-    assert slurm_objection("n6", slurm(state)) == ""
+    assert slurm(state).why_busy("n6") == ""
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""Slurm and Kubernetes behind one interface, and the mirroring of cordons to them."""

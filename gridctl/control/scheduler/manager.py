@@ -1,0 +1,108 @@
+"""Keep the view of the configured schedulers current, and their drains in step with gridctl's cordons."""
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.scheduler.interface import Scheduler
+from gridctl.control.scheduler.mirror import is_due, mirror
+from gridctl.control.scheduler.slurm import SlurmScheduler
+from gridctl.errors import GridctlError, NoResponse, Refused
+from gridctl.model.hostlist import compress
+from gridctl.model.scheduler import SLURM, Workload
+from gridctl.ports.slurm import Slurm
+from gridctl.runbook.scheduling import SchedulerView
+
+#: Interval for polling Slurm's nodes, and for retrying a cordon that a scheduler does not show yet.
+_POLL_S = 15.0
+
+log = logging.getLogger("gridctl.control")
+
+
+@dataclass
+class _Sync:
+    """Each scheduler has its own, so that one that hangs does not hold up the other."""
+
+    task: asyncio.Task[None] | None = None
+    due: dict[str, object] = field(default_factory=dict)  #: node -> what warrants a new try if it changes
+    next_s: float = 0.0
+    error: str = ""
+
+
+class Schedulers:
+    """One per controller."""
+
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet = fleet
+        self._syncs: dict[str, _Sync] = defaultdict(_Sync)
+        #: scheduler -> held from the read before a change until the change is made
+        self.locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def poll_now(self) -> SchedulerView:
+        """Read all nodes now. Raises as a `Scheduler` does."""
+        return SchedulerView.joined([await self._read(scheduler) for scheduler in self._configured()])
+
+    async def survey(self) -> tuple[SchedulerView, list[Workload]]:
+        """Read all nodes and workloads now. Raises `Refused` or `ConfigError`."""
+        views, workloads = [], []
+        for scheduler in self._configured():
+            try:  # nodes first: nothing starts on a node that was seen drained
+                views.append(await self._read(scheduler))
+                workloads += await scheduler.workloads()
+            except NoResponse as error:
+                raise Refused(scheduler.away_code, str(error)) from None
+        return SchedulerView.joined(views), workloads
+
+    async def tick(self) -> None:
+        fleet = self._fleet
+        for scheduler in self._configured():
+            sync = self._syncs[scheduler.name]
+            if sync.task and not sync.task.done():
+                continue
+            due: dict[str, object] = {
+                name: (node.status.cordon_owner, [seen.out for seen in fleet.scheduling.of(name)])
+                for name, node in fleet.nodes.items()
+                if node.status and is_due(fleet, scheduler.name, name) and not fleet.read_only
+            }
+            if due != sync.due or time.monotonic() > sync.next_s:
+                sync.due, sync.next_s = due, time.monotonic() + _POLL_S
+                sync.task = asyncio.create_task(self._sync(scheduler, sync))
+
+    async def close(self) -> None:
+        tasks = [sync.task for sync in self._syncs.values() if sync.task]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _configured(self) -> list[Scheduler]:
+        access = self._fleet.config.slurm
+        return [SlurmScheduler(Slurm(access))] if access else []
+
+    async def _read(self, scheduler: Scheduler) -> SchedulerView:
+        if not isinstance(scheduler, SlurmScheduler):  # a watch keeps the fleet's copy current
+            return await scheduler.view()
+        try:
+            self._fleet.slurm = await scheduler.view()
+        except GridctlError as error:
+            self._fleet.slurm = self._fleet.slurm.stale(str(error))
+            raise
+        return self._fleet.slurm
+
+    async def _sync(self, scheduler: Scheduler, sync: _Sync) -> None:
+        before, sync.error = sync.error, ""
+        try:
+            view = await self._read(scheduler) if scheduler.name == SLURM else self._fleet.scheduling
+            for name in sorted(filter(view.of, sync.due)):
+                try:
+                    async with self.locks[scheduler.name]:
+                        await mirror(self._fleet, scheduler, name)
+                except Refused as error:  # perhaps only for this node
+                    sync.error = str(error)
+        except Exception as error:
+            sync.error = str(error)
+        if sync.error not in ("", before):
+            cordons = compress(sync.due) or "none"
+            log.warning("cannot sync with %s (cordons: %s): %s", scheduler.name, cordons, sync.error)

@@ -1,0 +1,33 @@
+"""Slurm as a `Scheduler`."""
+
+from gridctl.control.scheduler.interface import refuse_if
+from gridctl.model.scheduler import SLURM, SchedulerNode, Workload
+from gridctl.ports.slurm import Slurm
+from gridctl.runbook.slurm.allocations import workload
+from gridctl.runbook.slurm.drains import SlurmView, scheduler_node
+
+
+class SlurmScheduler:
+    """Slurm has no conditional update: a drain set between our read and our write is overwritten."""
+
+    name, away_code = SLURM, "slurm-away"
+
+    def __init__(self, slurm: Slurm) -> None:
+        self._slurm = slurm
+
+    async def view(self) -> SlurmView:
+        return SlurmView(await self._slurm.nodes(), await self._slurm.reservations())
+
+    async def node(self, name: str) -> SchedulerNode | None:
+        return next((scheduler_node(node) for node in await self._slurm.nodes() if node.name == name), None)
+
+    async def workloads(self) -> list[Workload]:
+        return [workload(job) for job in await self._slurm.jobs() if job.live]
+
+    async def drain(self, node: SchedulerNode, reason: str) -> None:
+        refuse_if(node.why_not_drain)
+        await self._slurm.drain([node.name], reason)
+
+    async def resume(self, node: SchedulerNode) -> None:
+        refuse_if(node.why_not_resume)
+        await self._slurm.resume([node.name])

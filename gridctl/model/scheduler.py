@@ -1,0 +1,37 @@
+"""Nodes and workloads in the terms that Slurm and Kubernetes share."""
+
+import msgspec
+
+SLURM, KUBERNETES = "Slurm", "Kubernetes"
+#: The journal's names for taking a node out of service and for returning it.
+ACTIONS = {SLURM: ("slurm-drain", "slurm-resume"), KUBERNETES: ("kube-cordon", "kube-uncordon")}
+
+
+class SchedulerNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node as one scheduler reports it."""
+
+    name: str
+    scheduler: str
+    out: bool = False  #: it takes no new work
+    draining: bool = False  #: out because somebody asked for it, not merely down
+    ours: bool = False  #: gridctl took it out, and nobody has changed that since
+    reason: str = ""  #: "" unless it is out
+    reason_by: str = ""  #: Slurm's account, or Kubernetes's field manager
+    busy: bool = False  #: it is allocated to a job; in Kubernetes, a pod has some of its GPUs
+    why_not_drain: str = ""
+    why_not_resume: str = ""
+    why_not_work: str = ""  #: why a maintenance must leave it alone
+    version: str = ""  #: for a change that fails if the node has changed since; Slurm has none
+
+
+class Workload(msgspec.Struct, frozen=True, kw_only=True):
+    """What holds or awaits nodes: a Slurm job, or a pod that a drain would evict."""
+
+    scheduler: str
+    id: str  #: the job's number, or the pod's UID
+    title: str  #: "job 12", "pod team/train-0"
+    nodes: list[str]
+    priority: int = 0
+    end_unix_s: int | None = None
+    pool: bool = False  #: gridctl submitted it to hold spares
+    needs: dict[str, str] = {}  #: node -> why the workload's job would not survive without it
