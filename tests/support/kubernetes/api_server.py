@@ -14,7 +14,7 @@ from typing import Any
 import httpx
 
 from support.fleets.agents import free_port, wait_for
-from support.kubernetes.programs import program
+from support.kubernetes.programs import output, program
 
 PATIENCE_S = 300
 RBAC = "rbac.authorization.k8s.io"
@@ -104,10 +104,10 @@ class ApiServer:
         return subprocess.run(argv, env=self.environment, input=stdin, capture_output=True, text=True)
 
     def kubectl(self, *args: str | Path, stdin: str = "") -> str:
-        return _output(self.run("kubectl", *args, stdin=stdin))
+        return output(self.run("kubectl", *args, stdin=stdin))
 
     def helm(self, *args: str | Path, stdin: str = "") -> str:
-        return _output(self.run("helm", *args, stdin=stdin))
+        return output(self.run("helm", *args, stdin=stdin))
 
     def apply(self, *objects: dict[str, Any]) -> None:
         self.kubectl("apply", "-f", "-", stdin="\n".join(map(json.dumps, objects)))
@@ -174,7 +174,7 @@ class ApiServer:
             f" -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{self.address}",
         ):
             argv = [program("openssl"), *new.split(), *options.split()]
-            _output(subprocess.run(argv, cwd=self.root, capture_output=True, text=True))
+            output(subprocess.run(argv, cwd=self.root, capture_output=True, text=True))
 
     def _ready(self) -> bool:
         for name in ("etcd", "api"):
@@ -182,11 +182,6 @@ class ApiServer:
         with suppress(httpx.TransportError):
             return self.request("GET", "/readyz").is_success
         return False
-
-
-def _output(done: subprocess.CompletedProcess[str]) -> str:
-    assert done.returncode == 0, f"{done.args}: {done.stdout}{done.stderr}"
-    return done.stdout
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -18,3 +19,8 @@ def program(name: str) -> str:
     if name.startswith(("kube", "helm")):
         pytest.skip(f"{name} missing: put it on the PATH, or install micromamba and `make .venv/kubernetes`")
     pytest.skip(f"{name} missing: apt-get install {DEBIAN.get(name, name)}")
+
+
+def output(done: subprocess.CompletedProcess[str]) -> str:
+    assert done.returncode == 0, f"{done.args}: {done.stdout}{done.stderr}"
+    return done.stdout
