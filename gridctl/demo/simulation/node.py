@@ -17,7 +17,7 @@ from gridagent.ops.cordon import Cordon, Cordons, CordonState, Uncordon
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.lease import Lease
 from gridagent.signals.recent import RecentDevices
-from gridagent.wire.devices import DeviceReport, GpuProcess
+from gridagent.wire import DeviceReport, GpuProcess
 from gridctl import __version__
 from gridctl.control.api.routes import json_response
 from gridctl.demo.simulation import world

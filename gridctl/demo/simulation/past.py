@@ -65,7 +65,7 @@ def _incident(t_s: float, node: str, kind: str, why: str) -> Iterator[_Entry]:
     found = about | {"kind": kind, "device": device, "action": "evacuate_and_reset_gpu", "why": [why]}
     run = about | {"run": f"r-{key}", "plan": plan.id, "who": "ann"}
     step = {"incident": plan.incident, "run": run["run"], "step": "cut", "index": 0}
-    cut = {"cut_ms": round(chance.uniform(4000, 14_000)), "outcome": "commit", "handover": plan.handover}
+    cut = {"cut_ms": round(chance.uniform(300, 980)), "outcome": "commit", "handover": plan.handover}
     yield t_s, "incident", incident | {"state": "open"}
     yield t_s, "finding", found | {"type": "finding", "severity": "critical"}
     yield t_s, "decision", found | {"type": "decision", "decision": "swap_now"}
