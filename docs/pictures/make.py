@@ -107,6 +107,7 @@ async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
         incident = app.picture.nodes[world.FAULTY].incident
         subjects = {
             "rack": "r1",
+            "node": world.FAULTY,
             "gpu": f"{world.FAULTY}/3",
             "xid": f"{world.FAULTY}/3/64",
             "job": world.JOBS[0].name,
@@ -117,7 +118,7 @@ async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
             "history": "incident-cost",
         }
         for name, place in PLACES.items():
-            if name not in ("nodes", "node", "runbook"):  # the swap shows these
+            if name not in ("nodes", "runbook"):  # the swap shows these
                 app.command(f"{name} {subjects.get(name, world.JOBS[0].name * place.about)}".strip())
                 await camera.settles()
                 await camera.takes(name)
@@ -131,7 +132,6 @@ async def story(camera: Photographer) -> None:
     await camera.takes("nodes")
     await camera.presses("enter")
     await camera.settles()
-    await camera.takes("node")
     await camera.presses("a")
     await camera.takes("acts")
     await camera.presses("s")
