@@ -5,6 +5,7 @@ python docs/pictures/make.py [FOLDER] [--size 80x24 --size 200x60] [--only simul
 
 import argparse
 import asyncio
+import html
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -35,7 +36,16 @@ SIZE = (120, 34)
 SETTLED_S = 0.8
 #: Pictures must not fetch fonts: any local monospace font will do.
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
+_BRAILLE = re.compile(r'x="([\d.]+)" (y="[\d.]+") textLength="([\d.]+)"[^>]*>([^<]*[\u2800-\u28ff][^<]*)')
 DEADLINE_S = 120.0
+
+
+def on_the_grid(found: re.Match[str]) -> str:
+    """Place each character of a chart's line, because few monospace fonts have Braille of their own width."""
+    left, text = float(found[1]), html.unescape(found[4])
+    width = float(found[3]) / len(text)
+    cells = ((left + n * width, html.escape(cell)) for n, cell in enumerate(text) if cell.strip())
+    return f"{found[2]}>" + "".join(f'<tspan x="{x:.0f}">{cell}</tspan>' for x, cell in cells)
 
 
 class Photographer:
@@ -83,7 +93,7 @@ class Photographer:
             await self._pilot.resize_terminal(*size)
             await self._pilot.pause()
             drawn = self._app.export_screenshot(title=self._title, simplify=True)
-            (folder / f"{name}.svg").write_text(_FONT.sub("", drawn))
+            (folder / f"{name}.svg").write_text(_BRAILLE.sub(on_the_grid, _FONT.sub("", drawn)))
 
 
 def console(home: Home, connect: Callable[[], Client], *, simulated: bool = False) -> ConsoleApp:
