@@ -1,0 +1,127 @@
+"""What a pod knows of its Job's training, and when and how it exits. Pure: the caller passes the time.
+
+Pods read each other's `View` and keep the newer of each fact, so no pod is special once training has begun.
+"""
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.launcher.outcome import SILENT_S
+from gridagent.launcher.pod.layout import Layout
+
+#: News that another process has taken a rank arrives well within this time.
+GRACE_S = 10.0
+
+
+class RankRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """A rank's latest process. Of two records the greater is the newer."""
+
+    epoch: int = 0
+    ended: bool = False
+    status: int = 0
+    recoverable: bool = False  #: the other ranks wait for a replacement
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """A pod's exit status, and the reason for its log."""
+
+    status: int
+    why: str
+
+
+class View(msgspec.Struct):
+    """What one pod tells the others."""
+
+    job_uid: str
+    index: int
+    launcher: str  #: random: a pod's successor, or its restarted container, has another
+    starters: list[str] = []  #: by index, the only launchers that may start ranks; []: not begun
+    master: str = ""  #: the address of the first of them
+    ranks: dict[int, RankRecord] = {}
+    beat: int = 0  #: rises while any pod has a rank
+    verdict: Verdict | None = None
+
+
+class Ledger:
+    """One pod's view. `hold_s`: how long ranks wait for a dead one's replacement."""
+
+    def __init__(self, layout: Layout, launcher: str, hold_s: float) -> None:
+        self._layout, self._silent_s = layout, max(hold_s, SILENT_S)
+        self.view = View(layout.job_uid, layout.index, launcher)
+        self._heard_s: dict[int, float] = {}
+        self._beat_s = 0.0
+        self._failing_s: float | None = None
+
+    @property
+    def starts_ranks(self) -> bool:
+        return self.view.launcher in self.view.starters
+
+    def hear(self, views: Sequence[View], now_s: float) -> None:
+        """Take in the answers to one round of questions."""
+        own = self.view
+        for view in (view for view in views if view.starters):
+            # A new pod stays out of a failed training: the Job may be starting all pods again.
+            failed = view.verdict and view.verdict.status and own.launcher not in view.starters
+            if not (own.starters or failed):
+                own.starters, own.master, self._beat_s = view.starters, view.master, now_s
+            if view.starters == own.starters:
+                self._heard_s[view.index] = now_s
+                own.verdict = own.verdict or view.verdict
+                if view.beat > own.beat:
+                    own.beat, self._beat_s = view.beat, now_s
+                for rank, record in view.ranks.items():
+                    self.record([rank], record)
+        if own.index == 0 and not any(view.starters for view in (own, *views)):
+            self._begin({view.index: view.launcher for view in (own, *views)}, now_s)
+
+    def _begin(self, waiting: dict[int, str], now_s: float) -> None:
+        """Begin once all pods for ranks wait, and too few are silent to be training by themselves."""
+        needed = range(self._layout.rank_pods)
+        if waiting.keys() >= set(needed) and len(self._layout.hosts) - len(waiting) < len(needed):
+            self.view.starters = [waiting[index] for index in needed]
+            self.view.master, self._beat_s = self._layout.address, now_s
+
+    def record(self, ranks: Iterable[int], record: RankRecord) -> None:
+        for rank in ranks:
+            self.view.ranks[rank] = max(record, self.view.ranks.get(rank, record))
+
+    def beat(self, now_s: float) -> None:
+        """Note that this pod has a rank."""
+        self.view.beat, self._beat_s = self.view.beat + 1, now_s
+
+    def verdict(self, now_s: float) -> Verdict | None:
+        """Return how this pod exits; None while training runs or may run again."""
+        own = self.view
+        if own.verdict or not own.starters:
+            return own.verdict
+        records = (own.ranks.get(rank, RankRecord()) for rank in range(self._layout.world_size))
+        ended = {rank: record for rank, record in enumerate(records) if record.ended}
+        if len(ended) == self._layout.world_size:
+            own.verdict = _failure(ended) or Verdict(0, "all ranks have finished")
+            return own.verdict
+        certain = any(record.status and not record.recoverable for record in ended.values())
+        given_up = any(record.status == EXIT_REQUEUE for record in ended.values())
+        if not (certain or given_up or now_s - self._beat_s > self._silent_s):
+            self._failing_s = None
+            return None
+        since_s = self._failing_s = now_s if self._failing_s is None else self._failing_s
+        if now_s - since_s < GRACE_S:
+            return None
+        # A pod that is cut off sees the same, and must not fail a Job that trains on without it.
+        in_touch = 1 + sum(heard_s > since_s for heard_s in self._heard_s.values())
+        if certain or 2 * in_touch > len(self._layout.hosts):
+            own.verdict = _failure(ended) or Verdict(EXIT_REQUEUE, "no pod has a rank any more")
+        elif now_s - since_s > SILENT_S:
+            return Verdict(EXIT_LEFT, "most pods do not answer, so it is unknown whether training goes on")
+        return own.verdict
+
+
+def _failure(ended: dict[int, RankRecord]) -> Verdict | None:
+    """Name a rank that failed, rather than one that gave up waiting for it."""
+    failed = [(record.status == EXIT_REQUEUE, rank) for rank, record in ended.items() if record.status]
+    if not failed:
+        return None
+    rank = min(failed)[1]
+    return Verdict(ended[rank].status, f"rank {rank} exited with status {ended[rank].status}")

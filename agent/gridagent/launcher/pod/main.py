@@ -1,0 +1,207 @@
+"""Keep a rank or a spare running on each of a pod's GPUs, and exit when the Job's training ends."""
+
+import contextlib
+import os
+import queue
+import random
+import secrets
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+
+from gridagent.environment import EXIT_LEFT, hold_s
+from gridagent.exits import notes
+from gridagent.home import AgentConfig, Home
+from gridagent.launcher.pod.layout import Layout
+from gridagent.launcher.pod.ledger import GRACE_S, Ledger, RankRecord, Verdict, View
+from gridagent.launcher.pod.peers import Peers
+from gridagent.launcher.pod.worker import Worker
+from gridagent.launcher.slot import FAILURES_MAX
+from gridagent.launcher.spec import LaunchError, session_environment
+
+_POLL_S, _ROUND_S, _REMIND_S = 0.1, 0.5, 30.0
+#: How many pods are asked in a round. News reaches N pods in about log N rounds.
+_ASKED = 4
+#: How long to wait for the other pods to start, as torch does for its ranks.
+START_S = 1800.0
+#: How long to stay after the end, for workers to exit and for other pods to learn of it.
+_LINGER_S = 30.0
+
+
+def count_ranks(wanted: str) -> str:
+    """Turn torchrun's words for one rank per GPU into a number; 1 without GPUs. Raises `LaunchError`."""
+    if wanted not in ("auto", "gpu"):
+        return wanted
+    code = "import torch; print(torch.accelerator.device_count() or 1)"  # the launcher stays small
+    found = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=False)
+    if found.returncode:
+        raise LaunchError("torch cannot count this pod's GPUs: pass --ranks-per-pod")
+    return found.stdout.split()[-1]
+
+
+class PodLauncher:
+    """`rank_args` are the `gridagent` arguments that start a rank. Raises `LaunchError`."""
+
+    def __init__(self, home: Home, layout: Layout, rank_args: list[str]) -> None:
+        if not os.access(home.pods, os.W_OK):
+            raise LaunchError(
+                f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath"
+                " volume), and run the container as the agent's user"
+            )
+        self._home, self._layout, self._rank_args = home, layout, rank_args
+        self._ledger = Ledger(layout, secrets.token_hex(8), hold_s())
+        self._peers = Peers(layout)
+        self._others = [index for index in range(len(layout.hosts)) if index != layout.index]
+        self._rounds: queue.SimpleQueue[list[View]] = queue.SimpleQueue()
+        self._workers: dict[int, Worker] = {}  #: by local rank
+        self._failures: Counter[int] = Counter()
+        self._signal = 0
+
+    def run(self) -> int:
+        """Return 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status."""
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, self._stop)
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, self._signal_ranks)
+        threading.Thread(target=self._keep_asking, daemon=True).start()
+        self._wait_for_start()
+        verdict = self._train()
+        self._log(f"exits with status {verdict.status}: {verdict.why}")
+        self._linger()
+        return verdict.status
+
+    def _wait_for_start(self) -> None:
+        started_s = reminded_s = time.monotonic()
+        while not (self._ledger.view.starters or self._signal):
+            if (now_s := self._tick()) - reminded_s > _REMIND_S:
+                reminded_s, errors = now_s, sorted(self._peers.errors.copy().items())[:_ASKED]
+                silent = ", ".join(f"{self._layout.hosts[index]} ({why})" for index, why in errors)
+                text = (
+                    f"{silent or self._layout.hosts[0]}: check that the pods run, that --pods is the Job's"
+                    f" parallelism, that a headless Service names them, and that port {self._layout.port} is"
+                    " open between them"
+                )
+                if now_s - started_s > START_S:
+                    raise LaunchError(f"gave up waiting for {text}")
+                self._log(f"waits for {text}")
+
+    def _train(self) -> Verdict:
+        local_ranks = range(self._layout.ranks_per_pod)
+        if self._ledger.starts_ranks and not self._signal:
+            self._log("starts its ranks")
+            for local_rank in local_ranks:
+                self._start(local_rank, is_rank=True)
+        while not (verdict := self._ledger.verdict(self._tick())):
+            if self._signal:
+                if not self._workers:
+                    return Verdict(EXIT_LEFT, f"it received {signal.Signals(self._signal).name}")
+                self._end_workers(self._signal)
+            elif not self._home.cordon_flag.exists():
+                for local_rank in local_ranks:
+                    if local_rank not in self._workers and self._failures[local_rank] < FAILURES_MAX:
+                        self._start(local_rank, is_rank=False)
+        return verdict
+
+    def _linger(self) -> None:
+        self._end_workers(signal.SIGTERM)
+        own, until_s = self._ledger.view, time.monotonic() + _LINGER_S
+        unaware = self._others if own.verdict else []
+        while (unaware or self._workers) and self._tick() < until_s:
+            concerned = [own.starters] if own.verdict and own.verdict.status else [own.starters, []]
+            views = self._peers.ask(unaware)
+            unaware = [view.index for view in views if not view.verdict and view.starters in concerned]
+        for worker in self._workers.values():
+            worker.send_signal(signal.SIGKILL)
+
+    def _tick(self) -> float:
+        """Wait a moment, take in what has happened, and return the time."""
+        time.sleep(_POLL_S)
+        now_s = time.monotonic()
+        while not self._rounds.empty():
+            self._ledger.hear(self._rounds.get(), now_s)
+        for local_rank, worker in list(self._workers.items()):
+            if (status := worker.poll()) is not None:
+                self._ended(local_rank, status)
+            elif worker.report.ranks:
+                self._ledger.record(worker.report.ranks, RankRecord(worker.report.epoch))
+                self._ledger.beat(now_s)
+                self._fence_if_replaced(worker, now_s)
+        self._reap_orphans()
+        self._peers.tell(self._ledger.view)
+        return now_s
+
+    def _start(self, local_rank: int, *, is_rank: bool) -> None:
+        layout = self._layout
+        environment = {
+            **({"OMP_NUM_THREADS": "1"} if layout.ranks_per_pod > 1 else {}),  # as under torchrun
+            "PYTHONUNBUFFERED": "1",
+            **os.environ,
+            **layout.variables(local_rank),
+            **session_environment(self._home, AgentConfig(node="", listen=f"{layout.address}:0"), layout.job),
+            "MASTER_ADDR": self._ledger.view.master,
+            "GRIDAGENT_SLOT": layout.job,
+        }
+        args = self._rank_args if is_rank else ["park", f"--home={self._home.root}"]
+        self._workers[local_rank] = Worker(args, environment, [int(environment["RANK"])] * is_rank)
+
+    def _ended(self, local_rank: int, status: int) -> None:
+        worker = self._workers.pop(local_rank)
+        report = worker.report
+        # A script that saves and exits with 0 on SIGTERM has not finished its training.
+        if worker.stop or self._signal or status == EXIT_LEFT:
+            self._failures[local_rank] = 0
+        elif report.ranks:
+            self._ledger.record(report.ranks, RankRecord(report.epoch, True, status, report.recoverable))
+            self._log(f"saw rank {report.ranks[0]} exit with status {status}")
+            self._failures[local_rank] = 0 if status and report.recoverable else FAILURES_MAX
+        elif status != 128 + signal.SIGKILL:  # which is how the agent ends a spare
+            self._failures[local_rank] += 1
+            self._log(f"saw a spare exit with status {status} ({self._failures[local_rank]} of {FAILURES_MAX})")
+
+    def _fence_if_replaced(self, worker: Worker, now_s: float) -> None:
+        rank = worker.report.ranks[0]
+        epoch = self._ledger.view.ranks[rank].epoch
+        worker.outdated_s = (worker.outdated_s or now_s) if epoch > worker.report.epoch else None
+        if worker.outdated_s and now_s - worker.outdated_s > GRACE_S and not worker.stop:
+            self._log(f"fences its process of rank {rank}: generation {epoch} trains without it")
+            worker.stop = notes.Note("retired", time.time())
+            worker.send_signal(signal.SIGKILL)
+
+    def _end_workers(self, number: int) -> None:
+        for worker in self._workers.values():
+            if not worker.stop:
+                worker.stop = notes.Note("stop" if self._signal else "ended", time.time(), status=-number)
+                worker.send_signal(number if worker.report.ranks else signal.SIGKILL)
+
+    def _reap_orphans(self) -> None:
+        """A container's first process inherits the children of every process that dies."""
+        workers = {worker.pid for worker in self._workers.values()}
+        with contextlib.suppress(ChildProcessError):
+            while child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if child.si_pid in workers:
+                    return
+                os.waitpid(child.si_pid, 0)
+
+    def _keep_asking(self) -> None:
+        with contextlib.suppress(RuntimeError):  # Python is exiting, and has closed the pool
+            while True:
+                gathers = self._layout.index == 0 and not self._ledger.view.starters
+                count = len(self._others) if gathers else min(_ASKED, len(self._others))
+                self._rounds.put(self._peers.ask(random.sample(self._others, count)))
+                time.sleep(_ROUND_S)
+
+    def _stop(self, number: int, _frame: object) -> None:
+        self._signal = number
+
+    def _signal_ranks(self, number: int, _frame: object) -> None:
+        for worker in self._workers.values():
+            if worker.report.ranks:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(worker.pid, number)
+
+    def _log(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            print(f"gridagent: pod {self._layout.index} of {self._layout.job} {text}", file=sys.stderr)

@@ -1,0 +1,54 @@
+# Two pods with eight ranks each, and one spare pod. See docs/launchers.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: lm
+spec:  # gives pod N the name lm-N.lm
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    batch.kubernetes.io/job-name: lm
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: lm
+spec:
+  completionMode: Indexed
+  completions: 3
+  parallelism: 3
+  backoffLimit: 0
+  podFailurePolicy:
+    rules:  # a pod that is evicted or deleted is replaced; a failed training fails the Job
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      - action: Ignore
+        onExitCodes: {operator: In, values: [76]}
+  successPolicy:
+    rules:  # a pod succeeds only after all ranks have, so do not wait for a spare that has no node
+      - succeededCount: 1
+  template:
+    spec:
+      subdomain: lm
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      containers:
+        - name: train
+          image: registry.example.com/lm:1  # with torch, gridagent and the script
+          command: [gridagent, pod, --pods=3, --spares=1, --ranks-per-pod=8, --, python, train.py]
+          env:
+            - {name: MASTER_ADDR, value: lm-0.lm}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          resources:
+            limits: {nvidia.com/gpu: 8}
+          volumeMounts:
+            - {name: gridagent, mountPath: /var/lib/gridagent/pods}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        - name: gridagent  # the agent's sockets, without the node's key
+          hostPath: {path: /var/lib/gridagent/pods, type: Directory}
+        - name: shm  # snapshots pass through it, and outlive the pod
+          hostPath: {path: /dev/shm, type: Directory}
