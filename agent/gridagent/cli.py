@@ -9,7 +9,8 @@ from importlib.util import find_spec
 
 from gridagent import __version__
 from gridagent.errors import AgentError
-from gridagent.home import DEFAULT_HOME, Home
+from gridagent.home import DEFAULT_HOME, AgentConfig, Home
+from gridagent.launcher.pod.reports import REPORT_TO
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
@@ -56,18 +57,26 @@ def _parser() -> argparse.ArgumentParser:
     execute.add_argument(
         "--job", help="job name (default: from torchrun's --rdzv-id, Slurm's job, or the script's name)"
     )
-    execute.add_argument("--tenant", help="the job's owner: only that tenant can decrypt its checkpoints")
-    execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
-    execute.add_argument(
-        "--auto", action="store_true", help="support an unchanged transformers.Trainer or Lightning script"
-    )
+    pod = add("pod", _pod, "Run the ranks or spares of one pod of an Indexed Job, in place of torchrun.")
+    pod.add_argument("--job", help="job name (default: NAMESPACE.JOB, or JOB in the namespace default)")
+    pod.add_argument("--pods", metavar="N", help="the Job's completions, with spares (default: $PET_NNODES)")
+    pod.add_argument("--spares", type=int, default=0, metavar="N", help="the last N pods begin as spares")
+    pod.add_argument("--ranks-per-pod", metavar="N", help="default: $PET_NPROC_PER_NODE, or one for each GPU")
+    for sub in (execute, pod):
+        sub.add_argument("--tenant", help="the job's owner: only that tenant can decrypt its checkpoints")
+        sub.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
+        sub.add_argument(
+            "--auto",
+            action="store_true",
+            help="support an unchanged transformers.Trainer or Lightning script",
+        )
+        sub.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     execute.add_argument(
         "--spares",
         type=int,
         metavar="N",
         help="park the last N tasks as spares, and any task whose rank has moved away",
     )
-    execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     park = add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
     park.add_argument(
         "--gpu", default="", help="index or UUID of its GPU (default: a free one of those it sees)"
@@ -98,7 +107,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.spec import LaunchError, command_to_run, place_in_job, register
 
     home = Home(arguments.home)
-    config = home.config()
+    config = _config(home)
     argv: list[str] = arguments.argv
     if arguments.tenant:
         os.environ["GRIDAGENT_TENANT"] = arguments.tenant
@@ -121,7 +130,8 @@ def _exec(arguments: argparse.Namespace) -> int:
     environment = register(home, config, job, argv)
     if arguments.resume:
         environment["GRIDAGENT_RESUME"] = "1"
-    if not supervised:
+    has_node_pid = REPORT_TO not in os.environ
+    if has_node_pid and not supervised:
         announce_start(environment, os.getpid())
     if not _agent_is_listening(home):
         print(
@@ -131,8 +141,35 @@ def _exec(arguments: argparse.Namespace) -> int:
     try:
         return _run(command, environment, home if supervised else None)
     except LaunchError as error:
-        announce_start(environment, os.getpid(), str(error))
+        if has_node_pid:
+            announce_start(environment, os.getpid(), str(error))
         raise
+
+
+def _pod(arguments: argparse.Namespace) -> int:
+    from gridagent.launcher.command import starts_launcher
+    from gridagent.launcher.pod.layout import read_layout
+    from gridagent.launcher.pod.main import PodLauncher, count_ranks
+
+    if launcher := " ".join(starts_launcher(arguments.argv)):
+        raise AgentError(
+            f"`gridagent pod` takes the place of {launcher}: use `gridagent pod --pods N --ranks-per-pod N --"
+            " python SCRIPT ARGS`"
+        )
+    ranks = count_ranks(arguments.ranks_per_pod or os.environ.get("PET_NPROC_PER_NODE", "auto"))
+    layout = read_layout(
+        os.environ, job=arguments.job, pods=arguments.pods, spares=arguments.spares, ranks_per_pod=ranks
+    )
+    options = [f"--home={arguments.home}", f"--job={layout.job}", f"--tenant={arguments.tenant or ''}"]
+    options += ["--resume"] * arguments.resume + ["--auto"] * arguments.auto
+    return PodLauncher(Home(arguments.home), layout, ["exec", *options, "--", *arguments.argv]).run()
+
+
+def _config(home: Home) -> AgentConfig:
+    """Return the settings for a training process. A pod has its own address, and cannot see agent.toml."""
+    if REPORT_TO in os.environ:
+        return AgentConfig(node=os.environ["POD_NAME"], listen=f"{os.environ['POD_IP']}:0")
+    return home.config()
 
 
 def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
@@ -157,14 +194,15 @@ def _park(arguments: argparse.Namespace) -> int:
             f"a spare needs torch, which {sys.executable} lacks: run park in the training environment"
         )
     home = Home(arguments.home)
-    config = home.config()
+    config = _config(home)
     os.environ.update(session_environment(home, config, job=""))
     activity = (
         "waiting for a rank"
         if _agent_is_listening(home)
         else f"waiting for `gridagent serve --home {home.root}`"
     )
-    print(f"gridagent: spare on node {config.node}, {activity}", file=sys.stderr, flush=True)
+    place = "in pod" if REPORT_TO in os.environ else "on node"
+    print(f"gridagent: spare {place} {config.node}, {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park
     from gridagent.train.supervisors import REPORTER

@@ -15,7 +15,7 @@ from pathlib import Path
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
 from gridagent.launcher.notices import CONTACT
 from gridagent.redact import is_secret, redacted_text
-from gridagent.wire import Seat
+from gridagent.wire import PodRef, Seat
 
 #: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
 EXIT_REQUEUE = 75
@@ -32,6 +32,7 @@ LAUNCHER_VARIABLES = (
     *(f"SLURM_{name}" for name in ("JOB_ID", "JOBID", "JOB_NAME", "ARRAY_JOB_ID", "RESTART_COUNT")),
     *(f"SLURM_{name}" for name in ("NODELIST", "JOB_NODELIST", "CPUS_PER_TASK", "GPUS_ON_NODE")),
     *("SLURM_STEP_TASKS_PER_NODE", "SLURM_DISTRIBUTION"),
+    "JOB_COMPLETION_INDEX",
 )
 #: Per-job settings: a spare drops its own values and takes the rank's.
 JOB_VARIABLES = (
@@ -146,6 +147,7 @@ NOT_COMPARED = (
     *(
         "KUBERNETES_*",
         "POD_*",
+        "JOB_COMPLETION_INDEX",
         "VC_TASK_INDEX",
         "VC_*_HOSTS",
         "VC_*_NUM",
@@ -249,11 +251,13 @@ def seat_from_environment(environ: Mapping[str, str]) -> Seat:
         percent and f"{percent[:8]} % by MPS",
         shards and f"{shards[:8]} shards",
     )
+    pod = [environ.get(name, "") for name in ("POD_NAMESPACE", "POD_NAME", "POD_UID")]
     return Seat(
         environ.get("SLURM_JOB_ID", ""),
         environ.get("GRIDAGENT_SLOT", ""),
         ", ".join(filter(None, fractions)),
         describe_launcher(environ),
+        pod=PodRef(*pod) if all(pod) and "JOB_COMPLETION_INDEX" in environ else None,
     )
 
 

@@ -14,6 +14,7 @@ from gridagent.errors import ConfigError
 from gridagent.toml_hints import usable
 
 DEFAULT_HOME = "/var/lib/gridagent"
+PODS_FOLDER = "pods"
 #: The kernel's limit for a Unix socket's path, without the terminating NUL.
 SOCKET_PATH_BYTES_MAX = 107
 SPOOL_BYTES_MAX = 256 << 20
@@ -68,10 +69,14 @@ class Home:
         self.trust = self.root / "trust"
         self.spool = self.root / "spool"
         self.ops = self.root / "ops"
-        self.launch = self.root / "launch"
-        self.handovers = self.root / "handovers"
-        self.socket = self.root / "agent.sock"
-        self.checkpoint_socket = self.root / "vault.sock"
+        #: If it exists, all that training processes use is in it, so that a pod need not mount the keys.
+        self.pods = self.root / PODS_FOLDER
+        shared = self.pods if os.path.isdir(self.pods) else self.root
+        self.launch = shared / "launch"
+        self.handovers = shared / "handovers"
+        self.socket = shared / "agent.sock"
+        self.checkpoint_socket = shared / "vault.sock"
+        self.cordon_flag = self.pods / "cordoned"
         self.url_file = self.root / "url"
         self.lease_file = self.root / "lease.json"
         self.freeze_file = self.root / "freeze.json"
@@ -93,8 +98,9 @@ class Home:
         try:
             config, warnings = toml_file.convert(toml_file.Document(self.config_file), AgentConfig)
         except FileNotFoundError:
+            in_pod = "; in a training pod, run `gridagent pod`" * os.path.isdir(self.pods)
             raise ConfigError(
-                f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`"
+                f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`{in_pod}"
             ) from None
         for warning in warnings:
             if warning not in self.config_warnings:

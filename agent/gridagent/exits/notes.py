@@ -49,10 +49,10 @@ def write(folder: Path, name: str, note: Note) -> None:
             os.close(descriptor)
 
 
-def write_child(folder: Path, pid: int, status: int, stop: Note | None) -> None:
-    """Note a child's exit status, and the `stop_note` of a signal that its parent received."""
+def write_child(folder: Path, name: int | str, status: int, stop: Note | None) -> None:
+    """Note a child's exit status under its pid or session, and the `stop_note` of a signal to its parent."""
     for note in filter(None, (stop, Note("status", time.time(), status=status))):
-        write(folder, str(pid), note)
+        write(folder, str(name), note)
 
 
 def stop_note(number: int) -> Note | None:

@@ -41,15 +41,25 @@ def default_job(environ: Mapping[str, str], argv: Sequence[str]) -> str:
     return name if name not in ("", FLEET) else "job"
 
 
+def starts_launcher(argv: list[str]) -> tuple[str, ...]:
+    """Return the words that name the launcher which `argv` starts; () for any other program."""
+    words = _program(argv)[1]
+    return next((head for head in _LAUNCHERS if tuple(words[: len(head)]) == head), ())
+
+
+def _program(argv: list[str]) -> tuple[bool, list[str]]:
+    """Return whether `argv` runs a module, and the module or program with its arguments."""
+    module = is_python(argv[0]) and script_args(argv)[:1] == ["-m"]
+    return module, script_args(argv)[1:] if module else [os.path.basename(argv[0]), *argv[1:]]
+
+
 def rewrite_launcher_command(argv: list[str], exec_args: list[str]) -> list[str]:
     """Turn `torchrun OPTIONS train.py` into `torchrun OPTIONS -m gridagent exec ... -- python train.py`.
 
     Returns [] if `argv` does not start a launcher. Raises `LaunchError` for one that cannot be rewritten.
     """
-    module = is_python(argv[0]) and script_args(argv)[:1] == ["-m"]
-    words = script_args(argv)[1:] if module else [os.path.basename(argv[0]), *argv[1:]]
-    head = next((head for head in _LAUNCHERS if tuple(words[: len(head)]) == head), None)
-    if head is None:
+    module, words = _program(argv)
+    if not (head := starts_launcher(argv)):
         return []
     options = _parse(_LAUNCHERS[head], words[len(head) :])
     if options is None or getattr(options, "run_path", False):

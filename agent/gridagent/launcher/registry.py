@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import secrets
 from pathlib import Path
 from typing import BinaryIO
 
@@ -13,9 +14,11 @@ from gridagent.wire import Seat, SupervisorStatus
 
 def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
     """Register this process for as long as the returned file is open. Raises `OSError`."""
-    file = (folder / f"{os.getpid()}.supervisor").open("wb", buffering=0)
+    # On the node, a pid of a pod is another process's.
+    name, pid = (secrets.token_hex(8), 0) if seat.pod else (str(os.getpid()), os.getpid())
+    file = (folder / f"{name}.supervisor").open("wb", buffering=0)
     fcntl.flock(file, fcntl.LOCK_EX)
-    file.write(msgspec.json.encode(SupervisorStatus(job=job, pid=os.getpid(), seat=seat)))
+    file.write(msgspec.json.encode(SupervisorStatus(job=job, pid=pid, seat=seat)))
     return file
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from gridagent.environment import carried_variables, count_withheld
 from gridagent.errors import AgentError
-from gridagent.home import AgentConfig, Home
+from gridagent.home import PODS_FOLDER, AgentConfig, Home
 from gridagent.identity import NAME, write_file
 from gridagent.names import job_name_error
 from gridagent.redact import is_secret
@@ -87,7 +87,9 @@ class Launches:
         self._assignment_file(session).unlink(missing_ok=True)
 
     def _write(self, path: Path, spec: LaunchSpec) -> None:
-        with_reserve(self._folder.parent, lambda: write_file(path, msgspec.json.encode(spec), 0o600))
+        above = self._folder.parent
+        home = above.parent if above.name == PODS_FOLDER else above
+        with_reserve(home, lambda: write_file(path, msgspec.json.encode(spec), 0o600))
 
     def _rank_file(self, job: str, rank: int) -> Path:
         return self._folder / f"{check_job(job)}-{rank}.json"

@@ -1,11 +1,13 @@
 """Cordons: whether new work may come to this node, and who decided. Persisted across restarts."""
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from gridagent.errors import ConfigError, Refused
+from gridagent.home import Home
 from gridagent.identity import write_file
 from gridagent.ops import arguments
 from gridagent.reserve import with_reserve
@@ -45,12 +47,23 @@ class Cordons:
                 raise ConfigError(
                     f"{path} is damaged ({error}); remove it, then cordon again if needed"
                 ) from None
+        self._show_pods()
+
+    def _show_pods(self) -> None:
+        """Pods park no spares on a cordoned node, and have no certificate with which to ask."""
+        flag = Home(self._path.parent).cordon_flag
+        with contextlib.suppress(OSError):  # there are no pods; or the disk is full, and plans still refuse
+            if self.state.owner:
+                flag.touch(exist_ok=False)
+            else:
+                flag.unlink()
 
     def set(self, state: CordonState) -> dict[str, Any]:
         """Apply a state; return it with the previous one, which an undo needs. Raises `OSError`."""
         before = self.state
         with_reserve(self._path.parent, lambda: write_file(self._path, msgspec.json.encode(state), 0o600))
         self.state = state
+        self._show_pods()
         return {"before": msgspec.to_builtins(before), "now": msgspec.to_builtins(state)}
 
 

@@ -44,6 +44,8 @@ class SupervisorEnd:
 
     def _find(self, request: OpRequest) -> SupervisorStatus | None:
         pid = arguments(request, _End).pid
+        if pid <= 0:  # that of a pod, which Kubernetes ends
+            return None
         return next(
             (supervisor for supervisor in supervisors_in(self._folder) if supervisor.pid == pid), None
         )

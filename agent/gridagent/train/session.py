@@ -25,6 +25,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
+from gridagent.launcher.pod.reports import Report, keep_reporting
 from gridagent.names import job_name_error
 from gridagent.plural import plural
 from gridagent.train import device, gpu_choice
@@ -162,6 +163,14 @@ class Session:
             REPORTER.start(
                 self.runtime, lambda: self.ranks, lambda: self.attempts.enabled and CONTEXT.session is self
             )
+            keep_reporting(self._pod_report)
+
+    def _pod_report(self) -> Report:
+        runtime = self.runtime
+        has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
+        recoverable = self.attempts.enabled and CONTEXT.session is self
+        ranks = [runtime.rank, *runtime.absent] if has_rank else []
+        return Report(ranks, runtime.epoch, recoverable, CONTEXT.session_id)
 
     # ----------------------------------------------------------------------- what a script calls
 

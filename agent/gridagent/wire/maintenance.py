@@ -41,7 +41,7 @@ class Seat(Message):
     """The allocation, launcher and GPU with which a process was started."""
 
     allocation: str = ""  #: Slurm's job; the process ends with it
-    slot_of: str = ""  #: the job whose `exec --spares` or `pod` command started it, and will park the next spare
+    slot_of: str = ""  #: the job whose `exec --spares` or `pod` started it, and will park the next spare
     fraction: str = ""  #: its share of a GPU, if less than a whole one: "MIG", "50 % by MPS", "2 shards"
     launcher: Launcher | None = None
     gpu: Gpu | None = None
@@ -57,7 +57,7 @@ class SupervisorStatus(Message):
     """A `gridagent exec` that stays under its launcher until the job ends, even after its rank has left."""
 
     job: str
-    pid: int
+    pid: int  #: 0: it runs in a pod
     seat: Seat
 
 

@@ -86,7 +86,9 @@ def read_layout(
         )
     count = _number("--pods (the Job's completions)", pods or environ.get("PET_NNODES", ""), 1, _PODS_MAX)
     if not 0 <= spares < count:
-        raise LaunchError(f"invalid --spares {spares} for {plural(count, 'pod')}: --pods counts the spares too")
+        raise LaunchError(
+            f"invalid --spares {spares} for {plural(count, 'pod')}: --pods counts the spares too"
+        )
     port = environ.get("MASTER_PORT") or environ.get("PET_MASTER_PORT") or _MASTER_PORT
     namespace = environ["POD_NAMESPACE"]
     if job is None:

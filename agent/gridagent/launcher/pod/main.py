@@ -12,13 +12,14 @@ import threading
 import time
 from collections import Counter
 
-from gridagent.environment import EXIT_LEFT, hold_s
+from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.pod.layout import Layout
 from gridagent.launcher.pod.ledger import GRACE_S, Ledger, RankRecord, Verdict, View
 from gridagent.launcher.pod.peers import Peers
 from gridagent.launcher.pod.worker import Worker
+from gridagent.launcher.registry import announce
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
 
@@ -59,6 +60,9 @@ class PodLauncher:
         self._workers: dict[int, Worker] = {}  #: by local rank
         self._failures: Counter[int] = Counter()
         self._signal = 0
+        home.launch.mkdir(mode=0o700, exist_ok=True)
+        seat = seat_from_environment({**os.environ, "GRIDAGENT_SLOT": layout.job})
+        self._entry = announce(home.launch, layout.job, seat)
 
     def run(self) -> int:
         """Return 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status."""
@@ -159,7 +163,9 @@ class PodLauncher:
             self._failures[local_rank] = 0 if status and report.recoverable else FAILURES_MAX
         elif status != 128 + signal.SIGKILL:  # which is how the agent ends a spare
             self._failures[local_rank] += 1
-            self._log(f"saw a spare exit with status {status} ({self._failures[local_rank]} of {FAILURES_MAX})")
+            self._log(
+                f"saw a spare exit with status {status} ({self._failures[local_rank]} of {FAILURES_MAX})"
+            )
 
     def _fence_if_replaced(self, worker: Worker, now_s: float) -> None:
         rank = worker.report.ranks[0]
