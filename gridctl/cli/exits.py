@@ -33,7 +33,7 @@ MEANINGS: dict[Exit, str] = {
     Exit.BROKEN_PIPE: "broken pipe: the reader of stdout closed it",
 }
 
-_UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown", "slurm-away"}
+_UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown", "slurm-away", "kubernetes-away"}
 
 
 def code_for(error: GridctlError) -> Exit:

@@ -19,6 +19,7 @@ from gridctl.home import Home
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.fleet import Node
+from gridctl.model.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.model.live import Live
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.notices import NotifyStatus, Silence, SilenceRequest
@@ -212,6 +213,18 @@ class Client:
     def slurm(self, verb: str, request: SlurmRequest, answer: type[T]) -> tuple[T, str]:
         """Run a `gridctl slurm` subcommand; return its result and why slurmrestd was skipped, if it was."""
         return self.call("POST", f"/v1/slurm/{verb}", tuple[answer, str], request, 2 * PLAN_S)  # type: ignore[valid-type]
+
+    def kube_nodes(self) -> list[KubeNodeRow]:
+        """Return the nodes of Kubernetes."""
+        return self.call("GET", "/v1/kube/nodes", list[KubeNodeRow], None, 2 * PLAN_S)
+
+    def kube_jobs(self) -> list[KubeJobRow]:
+        """Return the Jobs of Kubernetes."""
+        return self.call("GET", "/v1/kube/jobs", list[KubeJobRow], None, 2 * PLAN_S)
+
+    def kube_checks(self) -> list[tuple[str, str]]:
+        """Check the controller's access to Kubernetes; return each check's state and text."""
+        return self.call("GET", "/v1/kube/checks", list[tuple[str, str]], None, 2 * PLAN_S)
 
     def maintenance(self, verb: str, request: MaintenanceRequest, answer: type[T]) -> T:
         """Run `maintain/VERB` or `quarantine/VERB`."""

@@ -26,6 +26,7 @@ from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
+from gridctl.control.kubernetes.reporter import NodeReporter
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.quarantine import QuarantineManager
@@ -99,6 +100,7 @@ class Controller:
         """Build the services that act. What they must remember is in the journal."""
         fleet = self.fleet
         self.checkpoint_manager = CheckpointManager(fleet)
+        self.node_reporter = NodeReporter(fleet, self.monitor)
         self.job_deaths = JobDeaths(fleet, self.streams.seqs)
         self.monitor.is_undecided = self.job_deaths.is_undecided
 
@@ -120,6 +122,7 @@ class Controller:
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
         self._expect_handovers()
+        await self.fleet.kubernetes.tick()
         self.fleet.poll.set_members(self.fleet.config.node)
         await self.fleet.poll.wait_first_poll()
         self.archiver.start()
@@ -136,6 +139,7 @@ class Controller:
     def _services(self) -> tuple[Service, ...]:
         return (
             ("following node streams", self._follow),
+            ("watching Kubernetes", self.fleet.kubernetes.tick),
             ("watching for dead jobs", self.job_deaths.tick),
             ("maintaining certificates", self._maintain_trust),
             (
@@ -149,6 +153,7 @@ class Controller:
             ("signing the journal", self.signer.tick),
             ("managing checkpoints", self.checkpoint_manager.tick),
             ("mirroring cordons to the scheduler", self.schedulers.tick),
+            ("reporting findings to Kubernetes", self.node_reporter.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
@@ -186,6 +191,7 @@ class Controller:
         await self.monitor.close()
         if self._has_journaled_all():
             self.cursors.save()
+        await self.fleet.kubernetes.close()
         await self.fleet.agents.close()
         self.fleet.state.close()
 
@@ -195,6 +201,7 @@ class Controller:
         await self.rehearsals.close()
         await self.runs.close()
         await self.job_deaths.close()
+        await self.node_reporter.close()
         await self.checkpoint_manager.close()
         await self.schedulers.close()
 

@@ -26,6 +26,8 @@ MEANINGS: dict[str, str] = {
     "no-key": "this home cannot decrypt the checkpoint: its key is foreign, stale or unreadable",
     "slurm-away": "Slurm does not answer: its state is unknown, and a change may or may not have been made",
     "slurm-refused": "Slurm rejected the request",
+    "kubernetes-away": "the Kubernetes API server does not answer: the cluster's state is unknown",
+    "kubernetes-refused": "Kubernetes rejected the request; if a permission is missing, the message names it",
     "stale-plan": "what the plan relied on has changed since it was made",
     "expired-plan": "the plan is older than the policy allows",
     "used-plan": "the plan was already applied",

@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import devices, hosted, team
+from gridctl.control.api import devices, hosted, kubernetes, team
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.live import LIVE_S, PictureBuilder
@@ -89,6 +89,7 @@ class Service:
             *self._own_routes(),
             *self._approvals.routes(),
             *devices.routes(controller),
+            *kubernetes.routes(controller.fleet),
             *team.routes(controller),
             *hosted.routes(controller),
         ]
@@ -202,6 +203,9 @@ class Service:
         if request.match_info["what"] == "places" and not controller.fleet.slurm.nodes:
             with suppress(GridctlError, TimeoutError):  # just started: Slurm was not queried yet
                 await asyncio.wait_for(controller.scheduler.poll_now(), SLURM_S)
+        if request.match_info["what"] == "places" and controller.fleet.config.kubernetes:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(controller.fleet.kubernetes.settled(), SLURM_S)
         return json_response(view())
 
     async def _get_item(self, request: web.Request) -> web.StreamResponse:

@@ -75,6 +75,7 @@ class FailoverController(Controller):
         leadership, fleet = self._leadership, self.fleet
         standing_by = (
             ("standing by", self._stand_by),
+            ("watching Kubernetes", fleet.kubernetes.tick),
             ("renewing its certificate", partial(fleet.tls_identity.tick, fleet.agents, [], read_only=True)),
             ("pruning the spool", self.archiver.tick),
         )

@@ -18,6 +18,7 @@ from gridctl.control.fleet.pacing import Pacer
 from gridctl.errors import Refused
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node, jobs, missed
+from gridctl.model.kubernetes import ClusterView
 from gridctl.ports.agents import KEEPALIVE_S, AgentError, Agents, AgentTimeout
 
 POLL_S = 2.0
@@ -59,7 +60,10 @@ def pause_s(failures: int, chance: float) -> float:
 class Poll:
     """Polls each node in its own task, so that a silent node delays no other."""
 
-    def __init__(self, agents: Agents, devices: DeviceLog | None = None) -> None:
+    def __init__(
+        self, agents: Agents, devices: DeviceLog | None = None, cluster: ClusterView | None = None
+    ) -> None:
+        self._cluster = cluster or ClusterView()
         self._devices = devices or DeviceLog()
         self._agents = agents
         self._members: dict[str, FleetNode] = {}
@@ -234,6 +238,9 @@ class Poll:
         name, url = member.name, member.url
         if not status.rack:  # the agent's overrides the one that the operator gave at enrolment
             status = msgspec.structs.replace(status, rack=member.rack)
+        if labelled := self._cluster.nodes.get(name):
+            rack, domain = status.rack or labelled.rack, status.nvlink_domain or labelled.nvlink_domain
+            status = msgspec.structs.replace(status, rack=rack, nvlink_domain=domain)
         if status.sources is None and not (status.gpus and self._reads_gpus(name, status.now_unix_s)):
             status = msgspec.structs.replace(status, unmonitored=_OLDER_AGENT)
         if status.node != name:

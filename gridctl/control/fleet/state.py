@@ -20,6 +20,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
+from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.slurm.drains import SlurmView
@@ -65,7 +66,8 @@ class FleetState:
         self.lease.confirm = self.role.check_leads
         self.steps = StepLog()
         self.devices = DeviceLog()
-        self.poll = Poll(self.agents, self.devices)
+        self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
+        self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.slurm = SlurmView()  #: what Slurm reported last
         self._on_policy = on_policy
         self._files = _mtimes(home)

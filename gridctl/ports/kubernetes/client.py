@@ -16,7 +16,7 @@ import msgspec
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.model.kubernetes import KubeJob, KubeNode, KubePod, KubernetesAccess
 from gridctl.ports.kubernetes import shapes
-from gridctl.ports.kubernetes.connection import connect
+from gridctl.ports.kubernetes.connection import connect, kubeconfig_mtime_ns
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused, KubeUnreachable
 from gridctl.ports.kubernetes.permissions import GROUPS, describe
 
@@ -35,6 +35,7 @@ class Kube:
     def __init__(self, access: KubernetesAccess, base: Path = Path()) -> None:
         self.access, self._base = access, base
         self._http: httpx2.AsyncClient | None = None
+        self._mtime_ns = 0
         self._connecting = asyncio.Lock()
 
     async def close(self) -> None:
@@ -58,6 +59,12 @@ class Kube:
         data = await self._get("jobs", name, namespace)
         return shapes.job_of(data) if data else None
 
+    async def pods_on(self, node: str) -> list[KubePod]:
+        """Read a node's pods of all namespaces now."""
+        params = {"fieldSelector": f"spec.nodeName={node}"}
+        found = await self.call("list", "pods", params=params, shape=shapes.Reply)
+        return [shapes.pod_of(item) for item in found.items or []]
+
     async def _get(self, resource: str, name: str, namespace: str) -> msgspec.Raw | None:
         try:
             data: msgspec.Raw = await self.call("get", resource, name, namespace=namespace, shape=msgspec.Raw)
@@ -78,7 +85,7 @@ class Kube:
         params: Mapping[str, str] | None = None,
         shape: Any = dict,
     ) -> Any:
-        """Return the reply, decoded as `shape`. Verb and resource are RBAC's; a patch is a strategic merge."""
+        """Return the reply as `shape`. Verb and resource are RBAC's; a patch is a strategic merge."""
         if name in (".", "..") or (not name and verb not in ("list", "create")):  # it would mean all of them
             raise KubeRefused(404, f"Kubernetes has no {resource} named {name!a}")
         async with self.request(verb, resource, name, namespace, body, params or {}) as response:
@@ -95,14 +102,16 @@ class Kube:
 
         deadline_s = self.access.timeout_s + int(params.get("timeoutSeconds", 0))
         kind = "strategic-merge-patch+json" if verb == "patch" else "json"
+        path, content = _path(resource, name, namespace), None if body is None else msgspec.json.encode(body)
+        response = None
         try:
             async with (
                 asyncio.timeout(deadline_s),
                 http.stream(
                     _WRITES.get(verb, "GET"),
-                    _path(resource, name, namespace),
+                    path,
                     params={**params, "fieldManager": shapes.MANAGER} if verb in _WRITES else params,
-                    content=None if body is None else msgspec.json.encode(body),
+                    content=content,
                     headers={"Content-Type": f"application/{kind}", "User-Agent": shapes.MANAGER},
                     timeout=None,
                 ) as response,
@@ -110,16 +119,29 @@ class Kube:
                 if not response.is_success:
                     raise failure(response.status_code, await response.aread(), verb, resource, namespace)
                 yield response
-        except lightkube.ConfigError as error:
+        except httpx2.LocalProtocolError:  # its text would quote the token
+            raise ConfigError(
+                "the token for Kubernetes has invalid characters: check the kubeconfig"
+            ) from None
+        except (lightkube.ConfigError, FileNotFoundError, PermissionError) as error:
             raise ConfigError(f"cannot get credentials for Kubernetes: {str(error)[:300]}") from None
         except (httpx2.HTTPError, OSError, msgspec.DecodeError) as error:
             why = "timed out" if isinstance(error, TimeoutError) else str(error) or "connection lost"
             raise KubeUnreachable(
                 f"no answer from the Kubernetes API server at {http.base_url}: {why}"
             ) from None
+        except (ValueError, KeyError, TypeError):
+            if response is not None:
+                raise
+            raise ConfigError(
+                "the kubeconfig's user gives no usable token: check its exec or token"
+            ) from None
 
     async def _connected(self) -> "httpx2.AsyncClient":
         async with self._connecting:
+            if (mtime_ns := kubeconfig_mtime_ns(self.access, self._base)) != self._mtime_ns:
+                self._mtime_ns = mtime_ns
+                await self.close()  # its credentials may have been renewed
             if self._http is None:  # the import takes a quarter of a second
                 self._http = await asyncio.to_thread(connect, self.access, self._base)
             return self._http

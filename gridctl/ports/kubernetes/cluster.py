@@ -2,14 +2,15 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 
-from gridctl.errors import ConfigError
+from gridctl.errors import ConfigError, Refused
 from gridctl.model.kubernetes import ClusterView, KubernetesAccess
 from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.client import Kube
+from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.ports.kubernetes.watch import Watch
 
 
@@ -20,7 +21,7 @@ class Cluster(ClusterView):
         super().__init__()
         self._access, self._base = access, base
         self._kube: Kube | None = None
-        self._retired: list[Kube] = []
+        self._retired: list[tuple[Kube, list[asyncio.Task[None]]]] = []
         self._watches: list[Watch] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._configure()
@@ -37,8 +38,7 @@ class Cluster(ClusterView):
         """Start the watches, or restart them if the settings changed. Does not wait for the server."""
         self._configure()
         self._tasks = self._tasks or [asyncio.create_task(watch.run()) for watch in self._watches]
-        while self._retired:
-            await self._retired.pop().close()
+        await self._close_retired()
 
     async def settled(self) -> None:
         """Wait, within the timeout, until every watch has come up or failed once. Then see `stale`."""
@@ -48,20 +48,33 @@ class Cluster(ClusterView):
                 for watch in self._watches:
                     await watch.tried.wait()
 
+    async def check_current(self) -> None:
+        """Like `settled`, then raise `Refused` or `ConfigError` if the view is stale."""
+        await self.settled()
+        for error in (watch.error for watch in self._watches):
+            if isinstance(error, ConfigError) or (
+                isinstance(error, KubeRefused) and error.status in (401, 403)
+            ):
+                raise error.with_traceback(None)
+        if self.stale:
+            raise Refused("kubernetes-away", self.stale)
+
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for kube in filter(None, [self._kube, *self._retired]):
+        self._access = lambda: None
+        await self.tick()
+
+    async def _close_retired(self) -> None:
+        while self._retired:
+            kube, tasks = self._retired.pop()
+            await end_tasks(tasks)
             await kube.close()
 
     def _configure(self) -> None:
         access = self._access()
         if access == (self._kube and self._kube.access):
             return
-        for task in self._tasks:
-            task.cancel()
-        self._retired += filter(None, [self._kube])
+        if self._kube:
+            self._retired.append((self._kube, self._tasks))
         self.nodes, self.pods, self.jobs, self.problems = {}, {}, {}, {}
         self._kube, self._watches, self._tasks = None, [], []
         if access is None:
@@ -72,3 +85,10 @@ class Cluster(ClusterView):
         for namespace in dict.fromkeys(access.namespaces or [""]):
             self._watches.append(watch("pods", namespace, shapes.pod_of, self.pods))
             self._watches.append(watch("jobs", namespace, shapes.job_of, self.jobs))
+
+
+async def end_tasks(tasks: Collection[asyncio.Task[None]]) -> None:
+    """Cancel the tasks until they have ended: an HTTP client may swallow a cancellation."""
+    while running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running, timeout=0.1)
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -44,6 +44,14 @@ def connect(access: KubernetesAccess, base: Path) -> "httpx2.AsyncClient":
     raise ConfigError(f"cannot use {source}: {problem}; check kubeconfig under [kubernetes] in fleet.toml")
 
 
+def kubeconfig_mtime_ns(access: KubernetesAccess, base: Path) -> int:
+    """Return when the kubeconfig changed; 0 if there is none."""
+    try:
+        return (base / os.path.expanduser(access.kubeconfig)).stat().st_mtime_ns if access.kubeconfig else 0
+    except (OSError, ValueError):
+        return 0
+
+
 def _from_pod() -> "SingleConfig":
     from lightkube import KubeConfig
 

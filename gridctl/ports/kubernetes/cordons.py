@@ -39,7 +39,7 @@ async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None
         if (node := await kube.node(name)) is None:
             raise KubeRefused(404, f"Kubernetes has no node {name!a}")
         if why := objection(node):
-            raise Refused("not-ours", why)
+            raise Refused("not-owner", why)
         if node.cordon == wanted:
             return node
         if check:

@@ -1,4 +1,4 @@
-"""Decode the API server's objects. Undeclared fields, which are most of a pod, are skipped and never built."""
+"""Decode the API server's objects. Undeclared fields, which are most of a pod, are never built."""
 
 from typing import Any
 
@@ -30,6 +30,19 @@ _JOB_STATES = {
     "SuccessCriteriaMet": "Completing",
     "Suspended": "Suspended",
 }
+
+
+class _Position(msgspec.Struct, frozen=True):
+    version: str = msgspec.field(name="resourceVersion", default="")
+    more: str = msgspec.field(name="continue", default="")
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """A page of a list, or the object of an event."""
+
+    metadata: _Position
+    items: list[msgspec.Raw] | None = None
+    code: int = 500
 
 
 class _Reference(Owner, frozen=True):

@@ -5,9 +5,14 @@ from collections.abc import Iterable, Mapping
 from gridctl.model.kubernetes import KubernetesAccess
 
 _RACKS = ("gridctl/rack", "topology.kubernetes.io/rack")
-_DOMAINS = ("nvidia.com/gpu.clique", "network.topology.nvidia.com/accelerator")
-#: Each from the leaf upwards: NVIDIA Topograph, GKE, and EKS with four or three layers.
+_DOMAINS = (
+    "nvidia.com/gpu.clique",
+    "accelerator.topograph.run/domain",
+    "network.topology.nvidia.com/accelerator",
+)
+#: Each from the leaf upwards: NVIDIA Topograph from 1.0 on and before, GKE, and EKS with four or three layers.
 _SWITCHES = (
+    [f"fabric.topograph.run/tier-{tier}" for tier in range(8)],
     [f"network.topology.nvidia.com/{tier}" for tier in ("leaf", "spine", "core")],
     [f"cloud.google.com/gce-topology-{tier}" for tier in ("subblock", "block")],
     [f"topology.k8s.aws/network-node-layer-{layer}" for layer in (4, 3, 2, 1)],

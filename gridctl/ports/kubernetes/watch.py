@@ -12,6 +12,7 @@ import msgspec
 from gridctl.errors import GridctlError
 from gridctl.ports.kubernetes.client import Kube, failure
 from gridctl.ports.kubernetes.errors import KubeRefused
+from gridctl.ports.kubernetes.shapes import Reply
 
 #: The server ends each watch after this time. One that outlasts it is on a dead connection.
 WATCH_S = 20
@@ -19,19 +20,6 @@ PAGE = 500
 _RETRY_MIN_S, _RETRY_MAX_S = 0.25, 8.0
 
 log = logging.getLogger("gridctl.control")
-
-
-class _Position(msgspec.Struct, frozen=True):
-    version: str = msgspec.field(name="resourceVersion", default="")
-    more: str = msgspec.field(name="continue", default="")
-
-
-class _Reply(msgspec.Struct, frozen=True):
-    """A page of a list, or the object of an event."""
-
-    metadata: _Position
-    items: list[msgspec.Raw] | None = None
-    code: int = 500
 
 
 class _Event(msgspec.Struct, frozen=True):
@@ -91,8 +79,8 @@ class Watch:
         """Replace the copy all at once, which drops what was deleted unseen. Return the list's version."""
         listed, params = {}, {"limit": str(PAGE)}
         while True:
-            page: _Reply = await self._kube.call(
-                "list", self._resource, namespace=self._namespace, params=params, shape=_Reply
+            page: Reply = await self._kube.call(
+                "list", self._resource, namespace=self._namespace, params=params, shape=Reply
             )
             listed.update({self._key(found): found for found in map(self._decode, page.items or [])})
             if not page.metadata.more:
@@ -124,7 +112,7 @@ class Watch:
         return version
 
     def _apply(self, event: _Event) -> str:
-        head = msgspec.json.decode(event.object, type=_Reply)
+        head = msgspec.json.decode(event.object, type=Reply)
         if event.type == "ERROR":  # inside an HTTP 200
             raise failure(head.code, bytes(event.object), "watch", self._resource, self._namespace)
         if event.type != "BOOKMARK":

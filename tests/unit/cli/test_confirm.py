@@ -101,6 +101,7 @@ def test_every_refusal_has_an_exit_code_that_fits() -> None:
         "rank-silent",
         "outcome-unknown",
         "slurm-away",
+        "kubernetes-away",
     }
     assert set(codes.values()) == {Exit.NOT_FOUND, Exit.UNKNOWN, Exit.REFUSED}
 

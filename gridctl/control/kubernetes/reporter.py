@@ -1,0 +1,111 @@
+"""Keep the nodes' conditions in step with detection, with one event for each change.
+
+What was reported is read from the node itself, so neither a restart nor a new leader repeats it.
+"""
+
+import asyncio
+import math
+import time
+from collections import deque
+from typing import Any
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.kubernetes.conditions import FAULTY, conditions_of, is_reported_by
+from gridctl.detect.fleet.grouping import opens_incident
+from gridctl.model.findings import Finding
+from gridctl.model.kubernetes import Condition, KubeNode
+from gridctl.ports.kubernetes import reports
+from gridctl.ports.kubernetes.cluster import end_tasks
+from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused
+
+#: Unchanged conditions are confirmed this often, so that an old lastHeartbeatTime shows that none leads.
+HEARTBEAT_S = 300.0
+#: A new controller has no verdicts yet. For this long, that is no news about the nodes.
+GRACE_S = 30.0
+_WRITES_MAX = 64  #: of each kind in one round
+_UNSENT_MAX = 1024
+
+
+class NodeReporter:
+    """Writes in the background, so that a slow API server delays no other service."""
+
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+        self._fleet, self._monitor = fleet, monitor
+        self._round: asyncio.Task[None] | None = None
+        self._first_seen_s: dict[str, float] = {}
+        self._written_s: dict[str, float] = {}
+        self._unsent: deque[dict[str, Any]] = deque(maxlen=_UNSENT_MAX)
+        self._error: BaseException | None = None
+
+    async def tick(self) -> None:
+        """Start a round unless one is running. Raises the error of the last one."""
+        if self._round and self._round.done():
+            self._round, self._error = None, self._round.exception()
+        if self._round is None and self._fleet.config.kubernetes:
+            self._round = asyncio.create_task(self.report())
+        if self._error:
+            raise self._error.with_traceback(None)
+
+    async def close(self) -> None:
+        await end_tasks([self._round] if self._round else [])
+
+    async def report(self) -> None:
+        """Write what is due. Raises like `Kube`, and `Refused` once this controller may no longer act."""
+        if self._fleet.read_only or self._fleet.kubernetes.nodes_stale:
+            return
+        refusal = None
+        for name in self._due()[:_WRITES_MAX]:
+            try:
+                await self._write(name)
+            except KubeForbidden:
+                raise
+            except KubeRefused as error:  # an admission policy may protect just this node
+                refusal, self._written_s[name] = error, time.monotonic()
+        for _ in range(min(len(self._unsent), _WRITES_MAX)):
+            self._fleet.check_may_act()
+            await reports.post_event(self._fleet.kubernetes.client, self._unsent[0])
+            self._unsent.popleft()
+        if refusal:
+            raise refusal
+
+    def _due(self) -> list[str]:
+        """Return the nodes to write to: changes before heartbeats, and the longest unwritten first."""
+        due, now_s = [], time.monotonic()
+        for name, node in self._fleet.kubernetes.nodes.items():
+            if wanted := self._wanted(node):
+                same, written_s = _has(node, wanted), self._written_s.get(name, -math.inf)
+                if not same or now_s - written_s >= HEARTBEAT_S:
+                    due.append((same, written_s, name))
+        return [name for *_, name in sorted(due)]
+
+    def _wanted(self, node: KubeNode) -> list[Condition]:
+        fleet, name, now_s = self._fleet.config.fleet.name, node.name, time.monotonic()
+        if (member := self._fleet.nodes.get(name)) is None:
+            return conditions_of(fleet, None, "blind", []) if is_reported_by(fleet, node) else []
+        verdict = self._monitor.verdict(name)
+        if verdict != "blind":
+            self._first_seen_s[name] = -math.inf
+        elif now_s - self._first_seen_s.setdefault(name, now_s) < GRACE_S and FAULTY in node.conditions:
+            return []
+        return conditions_of(fleet, member, verdict, self._findings(name))
+
+    def _findings(self, name: str) -> list[Finding]:
+        return list(filter(opens_incident, self._monitor.findings(name))) if name in self._fleet.nodes else []
+
+    async def _write(self, name: str) -> None:
+        cluster = self._fleet.kubernetes
+        if (node := cluster.nodes.get(name)) is None or not (wanted := self._wanted(node)):
+            return
+        self._fleet.check_may_act()
+        evidence = [found.why[0] for found in self._findings(name) if found.why]
+        if not await reports.set_conditions(cluster.client, node, wanted):
+            return
+        self._written_s[name], new = time.monotonic(), wanted[0]
+        if not _has(node, wanted) and (evidence or FAULTY in node.conditions):
+            text, warning = "; ".join([new.message, *evidence]), bool(evidence) or new.reason != "Healthy"
+            self._unsent.append(reports.event_about(node, f"Gridctl{new.reason}", text, warning=warning))
+
+
+def _has(node: KubeNode, conditions: list[Condition]) -> bool:
+    return all(node.conditions.get(condition.type) == condition for condition in conditions)
