@@ -8,7 +8,7 @@ from gridctl.model.topology import Switch
 
 
 def leaf_switches(fleet: FleetState) -> dict[str, tuple[str, ...]]:
-    """Return node -> its switches in fleet.toml, or else its leaf in Kubernetes's labels or Slurm's topology."""
+    """Return node -> its switches in fleet.toml, or else its leaf according to Kubernetes or Slurm."""
     in_slurm = {name: tuple(node.switches[:1]) for name, node in fleet.slurm.nodes.items()}
     labelled = {name: (node.switches[0],) for name, node in fleet.kubernetes.nodes.items() if node.switches}
     return in_slurm | labelled | _configured(tuple(fleet.config.switch))

@@ -10,7 +10,7 @@ _DOMAINS = (
     "accelerator.topograph.run/domain",
     "network.topology.nvidia.com/accelerator",
 )
-#: Each from the leaf upwards: NVIDIA Topograph from 1.0 on and before, GKE, and EKS with four or three layers.
+#: Each from the leaf upwards: Topograph from 1.0 on and before, GKE, and EKS with four or three layers.
 _SWITCHES = (
     [f"fabric.topograph.run/tier-{tier}" for tier in range(8)],
     [f"network.topology.nvidia.com/{tier}" for tier in ("leaf", "spine", "core")],
