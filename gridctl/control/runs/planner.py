@@ -23,6 +23,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
+from gridctl.control.runs.pod_check import check_pods
 from gridctl.control.runs.survey import survey_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -135,6 +136,7 @@ class Planner:
         fixes = request.runbook in HANDOVER_RUNBOOKS and (selection.moves or request.shrink)
         known = self._fleet.state.incidents.open_for(node, job) if fixes else None
         incident = request.incident or (known.id if known else _new_id("i"))
+        pod_notes = await check_pods(self._fleet, selection)
         reports = [await _describe(self._fleet, speaker) for speaker in selection.reporters]
         plan = build(
             selection,
@@ -146,7 +148,7 @@ class Planner:
             now_unix_s=time.time(),
             outcomes=self._fleet.state.transfer_outcomes(),
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
-            warnings=self._monitor.warnings(job),
+            warnings=[*self._monitor.warnings(job), *pod_notes],
         )
         statuses = filter(None, (nodes[name].status for name in sorted(plan.nodes)))
         used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]

@@ -18,6 +18,13 @@ def launcher_blockers(request: Request, job: Job, status: NodeStatus) -> Iterato
     """Yield what would end the job after this plan. `status` is that of the request's node."""
     for rank in job.ranks:
         launcher = rank.seat.launcher
+        if rank.seat.pod and not (rank.seat.slot_of or (launcher and launcher.supervised)):
+            yield fatal(
+                "launcher",
+                f"pod {rank.seat.pod.name} would end with the process of rank {rank.rank}. Start the job with"
+                " `gridagent pod --pods N --spares 1 -- python SCRIPT ARGS`",
+            )
+            return
         if launcher and not launcher.supervised and launcher.name in _CONSEQUENCES:
             yield fatal(
                 "launcher",

@@ -147,6 +147,14 @@ def seat_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Bl
         yield fatal(
             "spare-barred", f"the spare on {spare.node} belongs to job {spare.seat.slot_of} and exits with it"
         )
+    elif (pod := rank.seat.pod) and not (
+        spare.seat.slot_of and spare.seat.pod and spare.seat.pod.namespace == pod.namespace
+    ):
+        yield fatal(
+            "spare-barred",
+            f"the spare on {spare.node} is outside the Job of pod {pod.name}, which would not learn how the"
+            " rank ends: give the Job spares of its own with `gridagent pod --spares`",
+        )
     if rank.seat.gpu and not spare.seat.gpu:
         text = f"rank {rank.rank} trains on a GPU, and torch sees none in the spare on {spare.node}"
         yield fatal("spare-size", f"{text}: check its driver, torch build and CUDA_VISIBLE_DEVICES")

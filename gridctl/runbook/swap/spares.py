@@ -98,7 +98,7 @@ def _parked(
     """Choose parked spares, ranked by `gridctl.assess.spares`; only unclaimed ones if there are enough."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
-        return Chosen([], [_no_spare_blocker(nodes, to)])
+        return Chosen([], [_no_spare_blocker(nodes, to, in_pod=bool(ranks[0].seat.pod))])
     objections = {spare.session: blockers_for(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
@@ -167,10 +167,15 @@ def _spare_blockers(
     return [blocker for blocker in found if blocker.fatal]
 
 
-def _no_spare_blocker(nodes: Mapping[str, Node], to: str) -> Blocker:
+def _no_spare_blocker(nodes: Mapping[str, Node], to: str, *, in_pod: bool) -> Blocker:
     silent = [node.name for node in nodes.values() if not node.reachable]
     where = f"on {to}" if to else "in the fleet"
     text = f"no spare is parked {where}: run `gridagent park` on a free node"
+    if in_pod:
+        text = (
+            f"no spare is parked {where}: the Job needs a spare pod (`gridagent pod --spares`) that runs on"
+            " an uncordoned node"
+        )
     for spare in spares(nodes.values()):
         if spare.state in ("specialising", "warm") and to in ("", spare.node):
             status = nodes[spare.node].status

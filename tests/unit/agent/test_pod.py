@@ -1,0 +1,122 @@
+"""Which pods start ranks, and how each exits."""
+
+import random
+
+import pytest
+
+from gridagent.home import Home
+from gridagent.launcher.pod.layout import FIELDS, Layout, read_layout
+from gridagent.launcher.pod.ledger import Ledger, RankRecord
+from gridagent.launcher.spec import LaunchError
+from gridagent.ops.cordon import Cordons, CordonState
+
+POD = {**dict.fromkeys(FIELDS, "ml"), "POD_IP": "127.0.0.1", "JOB_COMPLETION_INDEX": "1", "PET_NNODES": "3"}
+POD |= {"PET_MASTER_ADDR": "lm-node-0-0.lm"}
+
+
+def layout(spares: int = 1, ranks: str = "1", **variables: str) -> Layout:
+    return read_layout(POD | variables, job=None, pods=None, spares=spares, ranks_per_pod=ranks)
+
+
+def new_pod(index: int, pods: int = 3, spares: int = 1, life: int = 0) -> Ledger:
+    place = layout(spares, JOB_COMPLETION_INDEX=str(index), PET_NNODES=str(pods))
+    return Ledger(place, f"{index}.{life}", hold_s=600)
+
+
+def talk(pods: list[Ledger], from_s: int = 0, to_s: int = 30) -> list[int | None]:
+    for now_s in range(from_s, to_s, 5):
+        for pod in pods:
+            pod.hear([other.view for other in pods if other is not pod], now_s)
+        verdicts = [pod.verdict(now_s) for pod in pods]
+    return [verdict and verdict.status for verdict in verdicts]
+
+
+@pytest.fixture
+def pods() -> list[Ledger]:
+    talk(started := [new_pod(index) for index in range(3)])
+    assert [pod.starts_ranks for pod in started] == [True, True, False]
+    return started
+
+
+def test_the_variables_of_kubeflow_trainer_give_the_layout():
+    found = layout(ranks="8")
+    assert (found.job, found.hosts[2], found.world_size) == ("ml.lm-node-0", "lm-node-0-2.lm", 16)
+    assert found.variables(3)["RANK"] == "11"
+
+
+@pytest.mark.parametrize(
+    ("variables", "text"),
+    [
+        ({"POD_UID": ""}, 'fieldPath: "metadata.uid"'),
+        ({"POD_IP": "lm"}, "status.podIP"),
+        ({"MASTER_ADDR": "127.0.0.1"}, "JOB-0.SERVICE"),
+        ({"PET_NNODES": "2:4"}, "--pods"),
+        ({"PET_NNODES": "1"}, "counts the spares too"),
+        ({"JOB_COMPLETION_INDEX": "3"}, "with --pods 3"),
+        ({"MASTER_PORT": "²"}, "MASTER_PORT"),
+        ({"POD_NAMESPACE": "n" * 63}, "--job"),
+    ],
+)
+def test_a_wrong_manifest_is_told_what_to_change(variables, text):
+    with pytest.raises(LaunchError, match=text):
+        layout(**variables)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_successor_starts_a_rank_whatever_moves_and_whoever_answers(seed):
+    rng = random.Random(seed)
+    holders, spares = list(range(rng.randint(1, 3))), rng.randint(1, 4)
+    count = len(holders) + spares
+    talk(pods := [new_pod(index, count, spares) for index in range(count)])
+    for life in range(1, 60):
+        free = rng.choice([index for index in range(count) if index not in holders])
+        if pods[free].view.starters and rng.random() < 0.5:
+            holders[rng.randrange(len(holders))] = free
+        else:
+            pods[free] = new_pod(free, count, spares, life)
+        talk(rng.sample(pods, rng.randint(1, count)), 0, 10)
+        assert all(pod.view.launcher.endswith(".0") for pod in pods if pod.starts_ranks)
+
+
+def test_training_begins_while_the_spare_has_no_node():
+    talk(pods := [new_pod(0), new_pod(1)])
+    assert all(pod.starts_ranks for pod in pods)
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_all_pods_wait_for_a_moved_rank_and_exit_with_its_status(pods, status):
+    pods[0].record([0], RankRecord(0, True, 137, recoverable=True))
+    assert talk(pods, 30, 90) == [None] * 3
+    pods[2].record([0], RankRecord(1))
+    talk(pods, 90, 100)
+    pods[1].record([1], RankRecord(1, True, 0))
+    assert talk(pods, 100, 200) == [None] * 3
+    pods[2].record([0], RankRecord(1, True, status))
+    assert talk(pods, 200, 210) == [status] * 3
+
+
+def test_a_rank_that_nobody_waits_for_fails_the_job(pods):
+    pods[1].record([1], RankRecord(0, True, 3))
+    assert talk(pods, 30, 60) == [3] * 3
+
+
+def test_a_rank_that_vanished_is_not_a_success(pods):
+    pods[0].record([0], RankRecord(0, True, 0))
+    assert talk([pods[0], new_pod(1, life=1), pods[2]], 30, 700) == [75] * 3
+
+
+def test_a_pod_that_is_cut_off_does_not_fail_the_job(pods):
+    pods[1].record([1], RankRecord(0, True, 75, recoverable=True))
+    pods[2].record([1], RankRecord(1))
+    assert talk([pods[1]], 30, 200) == [76]
+    assert talk(pods, 200, 300) == [None] * 3
+
+
+def test_pods_see_a_cordon_and_the_sockets_but_no_key(tmp_path):
+    (tmp_path / "pods").mkdir()
+    home = Home(tmp_path)
+    assert {home.socket.parent, home.checkpoint_socket.parent, home.launch.parent} == {home.pods}
+    assert home.pods not in home.trust.parents
+    for owner in ("ann", "bob", ""):
+        Cordons(home.node_file).set(CordonState(owner))
+        assert home.cordon_flag.exists() == bool(owner)
