@@ -33,7 +33,7 @@ REASONS = {
     "upkeep of the history's files": "history stats, history compact, history retain, history import",
     "works without a fleet": "diagnose, simulate, detect score, demo",
     "describes the command line": "version, help exit-codes, help man, help schema, config schema",
-    "has no view yet": "team list, ha status, controller status, config show",
+    "says what the header says: whether the controller answers, and may act": "controller status",
 }
 ROOT = typer.main.get_command(root)
 SAMPLES = ("it's $x", "3", "0.5", "5m", "4+2", "node=n[1-2] job=a*", "2027-01-09T02:00+01:00")

@@ -8,19 +8,25 @@ from textual.binding import Binding, BindingType
 from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
 from gridctl.tui.views.lists import NodesView
+from gridctl.tui.views.overview.gpus import card
+from gridctl.tui.views.overview.items import in_ascii, padded
 from gridctl.tui.widgets.heatmap import Heat
-from gridctl.tui.widgets.lines import Lines
+from gridctl.tui.widgets.lines import Line, Lines
+from gridctl.tui.widgets.panel import Panel
 
 _MARKS = {"cordoned": "C", "quarantined": "Q"}
 _MARKS_LEGEND = " node: C cordoned, Q quarantined, S spare; then a cell for each GPU"
+_CARD_CELLS = 38
+#: The cards are shown if the map leaves this many lines free.
+_CARDS_MIN_LINES = 5
 
 
 class FleetView(View):
-    """The heat map, coloured by one of `MODES`."""
+    """The heat map, coloured by one of `MODES`, and in the room that it leaves, the GPUs' readings."""
 
     BLANK = True  # the heat map covers it
     name = "fleet"
-    DEFAULT_CSS = "FleetView > Lines { height: 2; }"
+    DEFAULT_CSS = "FleetView > Lines { height: 2; } FleetView > Panel { display: none; }"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("r", "rack", "open the node's rack", id="heat.rack")]
     hints = {**View.hints, "console.acts": "act", "heat.open": "open", "console.mode": "colours"}
 
@@ -30,12 +36,15 @@ class FleetView(View):
         self.heat = Heat()
         self._legend = ""
         self._key = Lines(lambda *_: [[(_MARKS_LEGEND, "dim")], [(f" GPU:  {self._legend}", "dim")]])
+        self._cards = Lines(self._draw_cards)
+        self._panel = Panel("GPU use and temperature", self._cards)
         self._marked = False
         self._placed = False  # the heat map's layout is up to date
 
     def compose(self) -> ComposeResult:
         yield self.heat
         yield self._key
+        yield self._panel
 
     def cli_command(self) -> str:
         return "gridctl fleet"
@@ -69,6 +78,12 @@ class FleetView(View):
     def on_heat_opened(self, opened: Heat.Opened) -> None:
         self.console.go("node", opened.node)
 
+    def on_heat_moved(self) -> None:
+        self._show_cards()
+
+    def on_resize(self) -> None:
+        self.call_after_refresh(self._show_cards)  # once the map has its new width
+
     def action_rack(self) -> None:
         """Open the rack of the selected node."""
         if row := self.picture.nodes.get(self.heat.cursor):
@@ -92,3 +107,34 @@ class FleetView(View):
         else:
             self._placed = True
             self.heat.place(groups(rows), max([1, *(row.gpus for row in rows)]), cells)
+        self._show_cards()
+
+    def _show_cards(self) -> None:
+        free_lines = self.size.height - self.heat.lines_used - 2
+        self._panel.display = free_lines >= _CARDS_MIN_LINES and bool(self.picture.nodes)
+        if self._panel.display:
+            self._panel.styles.height = free_lines
+            self._cards.redraw()
+
+    def _draw_cards(self, width: int, height: int) -> list[Line]:
+        """Return the page of cards that has the selected node."""
+        nodes, cursor = self.picture.nodes, self.heat.cursor
+        if cursor not in nodes:
+            return []
+        names = [name for group in groups(nodes.values()) for name in group.nodes]
+        tall = max(row.gpus for row in nodes.values()) + 3
+        columns, lines = max(1, width // _CARD_CELLS), tall if tall <= height else 3
+        page, cells = columns * max(1, height // lines), width // columns
+        cards = [
+            [
+                padded([(">" if (name, y) == (cursor, 0) else " ", "accent bold"), *line], cells)
+                for y, line in enumerate(card(nodes[name], cells - 3, lines))
+            ]
+            for name in names[names.index(cursor) // page * page :][:page]
+        ]
+        drawn = [
+            [part for line in across for part in line]
+            for at in range(0, len(cards), columns)
+            for across in zip(*cards[at : at + columns], strict=True)
+        ]
+        return in_ascii(drawn) if self.ascii else drawn

@@ -66,6 +66,9 @@ _PLACES = (
     Place("topology", "operations.site:TopologyView", "racks, switches and power", "topology"),
     Place("latency", "operations.site:LatencyView", "round trips between nodes", "latency"),
     Place("doctor", "operations.site:DoctorView", "checks of the set-up", "doctor"),
+    Place("config", "operations.site:ConfigView", "each setting and its origin", "config show"),
+    Place("team", "operations.site:TeamView", "colleagues and their roles", "team list"),
+    Place("controllers", "operations.site:ControllersView", "the leader and its standbys", "ha status"),
     # Others
     Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),
     Place("runbook", "runbook:RunbookView", "the steps of a plan or a run", "run show", about=True),

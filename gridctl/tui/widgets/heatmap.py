@@ -153,6 +153,10 @@ class Heat(Sheet, inherit_bindings=False):
             self._forget()
             self.refresh()
 
+    @property
+    def lines_used(self) -> int:
+        return len(self._lines)
+
     def _cells_in(self, line: int) -> list[Sequence[Cell]]:
         return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
 

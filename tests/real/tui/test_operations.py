@@ -52,6 +52,8 @@ def test_a_silence_a_cordon_and_the_lists_of_the_site() -> None:
         await answer(person, typed="n1", reason="loose cable")
         await told(person, "n1: cordoned")
         await row(person, "latency")
+        await row(person, "team", lambda member: member.role == "admin")
+        await row(person, "config", lambda setting: "fleet.toml" in setting.origin)
         await row(person, "doctor")
         assert "loose cable" in str(person.app.current_view.answer)
         for name in ("approvals", "receivers"):

@@ -6,13 +6,14 @@ from typing import Any
 
 from gridctl.client.api import Client
 from gridctl.model.notices import NotifyStatus, format_matchers
-from gridctl.model.team import Approval
+from gridctl.model.team import Approval, Member
 from gridctl.model.topology import Latency, Place
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.columns import several
 from gridctl.tui.views.operations.base import DetailedList, column
 
-_PEOPLE, _SET_UP = ("silences", "receivers", "approvals"), ("doctor", "topology", "latency")
+_PEOPLE = ("silences", "receivers", "approvals", "team")
+_SET_UP = ("doctor", "topology", "latency", "config", "controllers")
 #: Worst first.
 _CHECK_TONES = {"fail": "bad", "unknown": "blind", "warn": "warn", "ok": "good"}
 
@@ -82,11 +83,64 @@ class ApprovalsView(DetailedList):
         return client.call("GET", "/v1/approvals", list[Approval])
 
 
+class TeamView(DetailedList):
+    """The people who have a valid certificate."""
+
+    name, command, neighbours = "team", "gridctl team list", _PEOPLE
+    key = attrgetter("name")
+    shown = (
+        column("name", 20, share=1),
+        column("role", 10),
+        column("until", 20, attrgetter("until_unix_s"), text=utc),
+    )
+
+    def fetch(self, client: Client) -> list[Member]:
+        return client.call("GET", "/v1/team", list[Member])
+
+
+class ControllersView(DetailedList):
+    """The leader and its standbys, as the database sees them."""
+
+    name, command, neighbours = "controllers", "gridctl ha status", _SET_UP
+    key = attrgetter("url")
+    shown = (
+        column("url", 28),
+        column("role", 8, tone=lambda member: "good" if member.role in ("leader", "standby") else "bad"),
+        _figure("seen", "seen_ago_s", "{:.0f} s ago"),
+        _figure("journal", "journal_seq", "{:,}"),
+        column("problem", 12, share=1),
+    )
+
+    def fetch(self, client: Client) -> list[Any]:
+        from gridctl.control.hosted.controllers import members
+
+        return members(client.home)
+
+
+class ConfigView(DetailedList):
+    """Each setting with its origin, the site's own first."""
+
+    name, command, neighbours, refresh_s = "config", "gridctl config show", _SET_UP, math.inf
+    key = staticmethod(lambda setting: f"{setting.file} {setting.key}")
+    shown = (
+        column("file", 7),
+        column("key", 28, share=1),
+        column("value", 16, lambda setting: str(setting.value), share=1),
+        column("origin", 16, share=1),
+    )
+
+    def fetch(self, client: Client) -> list[Any]:
+        from gridctl.control.hosted.settings import DEFAULT, KINDS, settings
+
+        found = (setting for name in KINDS for setting in settings(client.home, name))
+        return sorted(found, key=lambda setting: setting.origin == DEFAULT)
+
+
 class TopologyView(DetailedList):
     """Where each node is."""
 
     name, command, kind, neighbours = "topology", "gridctl topology", "node", _SET_UP
-    none = "No nodes yet: gridctl enroll NAME adds one."
+    none = "No nodes yet: `gridctl enroll NAME` adds one."
     key = attrgetter("node")
     shown = (
         column("node", 14),

@@ -29,7 +29,6 @@ PANELS = {
     "spares": "None: run `gridagent park`.",
     "maintenance": "None known. Plan one with :planner",
 }
-_ASCII = str.maketrans("■·▁▂▃▄▅▆▇█", "#.____####")
 _BOTTOM = ("incidents", "attention", "spares", "maintenance")
 _CHART_LINES, _WIDE_CELLS = 7, 110
 #: Beyond `_SMALL_NODES`, readings are summed only this often. A change of state is drawn at once.
@@ -189,11 +188,7 @@ class Dashboard(View):
             self._sheets[name].redraw()
 
     def _drawable(self, lines: list[Line]) -> list[Line]:
-        return (
-            [[(text.translate(_ASCII), style) for text, style in line] for line in lines]
-            if self.ascii
-            else lines
-        )
+        return items.in_ascii(lines) if self.ascii else lines
 
     def _select(self, panel: str, listed: list[Subject]) -> int:
         """Keep the cursor on its item while the list changes, and return its position."""

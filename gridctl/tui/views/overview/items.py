@@ -19,6 +19,12 @@ from gridctl.tui.widgets.text import fitted
 Items = dict[Subject, list[Line]]
 _NO_DOTS = "\u2800"  #: as wide as other braille, also where that comes from a fallback font
 _sparkline = lru_cache(maxsize=64)(sparkline)
+_ASCII = str.maketrans("■·▁▂▃▄▅▆▇█", "#.____####")
+
+
+def in_ascii(lines: list[Line]) -> list[Line]:
+    """Replace the blocks and dots of meters."""
+    return [[(text.translate(_ASCII), style) for text, style in line] for line in lines]
 
 
 def verdict_line(safety: Safety) -> Line:
@@ -86,7 +92,13 @@ def attention(picture: Picture, states: Mapping[str, str]) -> Items:
     order = list(MARKS)
     found = [pair for pair in states.items() if pair[1] not in ("training", "spare", "idle")]
     return {
-        Subject("node", name): [[MARKS[state], (f" {name} {state} ", ""), (picture.nodes[name].why, "dim")]]
+        Subject("node", name): [
+            [
+                MARKS[state],
+                (f" {name} {state} ", ""),
+                (picture.nodes[name].why.removeprefix(f"{state}: "), "dim"),
+            ]
+        ]
         for name, state in sorted(found, key=lambda pair: order.index(pair[1]))
     }
 
