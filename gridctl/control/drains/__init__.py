@@ -1,0 +1,1 @@
+"""Turn the drains of others into live swaps, and hold their evictions back until then."""

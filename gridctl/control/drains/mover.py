@@ -1,0 +1,104 @@
+"""Keep a swap proposed for each job on a drained node, and apply it where `auto` is armed."""
+
+import contextlib
+import time
+from functools import partial
+
+from gridctl.control.drains import records
+from gridctl.control.drains.guard import Guard
+from gridctl.control.drains.situations import jobs_by_node
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.manager import RunManager
+from gridctl.control.scheduler.manager import Schedulers
+from gridctl.errors import GridctlError, Refused
+from gridctl.model.drains import Drain
+from gridctl.model.fleet import Job
+from gridctl.model.plans import PROPOSER, Plan, Request
+from gridctl.runbook.drains.proposals import why_not_again, why_outdated
+from gridctl.runbook.engine.gates import check_no_other_run
+
+#: Planning polls the job's nodes, so a refusal is not retried at every tick.
+_RETRY_S = 10.0
+
+
+class Mover:
+    """Serves the oldest drain first. A job has one run at a time, so its nodes take turns."""
+
+    def __init__(
+        self, fleet: FleetState, runs: RunManager, autopilot: Autopilot, schedulers: Schedulers, guard: Guard
+    ) -> None:
+        self._fleet, self._runs, self._autopilot = fleet, runs, autopilot
+        self._schedulers, self._guard = schedulers, guard
+        self._retry_s: dict[tuple[str, str], float] = {}  #: by incident and job
+
+    async def tick(self) -> None:
+        state = self._fleet.state
+        self._retry_s = {key: at_s for key, at_s in self._retry_s.items() if at_s > time.monotonic()}
+        drains = dict(state.waiting_drains.by_node)
+        for node, jobs in jobs_by_node(self._fleet, drains).items():
+            drain = drains[node]
+            for job in jobs:
+                if not self._is_due(drain) or (drain.incident, job.name) in self._retry_s:
+                    continue
+                try:
+                    await self._move(drain, job)
+                except GridctlError as error:
+                    code = error.code if isinstance(error, Refused) else type(error).__name__
+                    if code != "busy":
+                        self._retry_s[drain.incident, job.name] = time.monotonic() + _RETRY_S
+                    text = f"{job.name} cannot leave {node} yet: {error}"
+                    records.note_once(state, drain, f"{job.name} {code}", text)
+
+    def _is_due(self, drain: Drain) -> bool:
+        """Return whether the drain still waits, and no operator has closed its incident."""
+        state = self._fleet.state
+        incident = state.incidents.get(drain.incident)
+        waits = state.waiting_drains.by_node.get(drain.node) == drain and not drain.expired
+        return waits and self._fleet.policy.drains.enabled and bool(incident and incident.state == "open")
+
+    async def _move(self, drain: Drain, job: Job) -> None:
+        state = self._fleet.state
+        unfinished = list(map(state.run, state.unfinished_runs()))
+        if any(run.node == drain.node for run in unfinished):
+            return
+        check_no_other_run(drain.node, job.name, unfinished)
+        if job.state != "training":  # a recovery has its own incident and rules
+            raise Refused("not-now", f"it is {job.state}")
+        plan = await self._proposal(drain, job.name)
+        if not self._is_due(drain):
+            if plan.incident == drain.incident and drain.node not in state.waiting_drains.by_node:
+                records.withdraw(state, plan, "the drain has ended")
+        elif plan.who == PROPOSER and not plan.standing:
+            runs = (run for run, (applied, _) in state.runs.items() if state.plans[applied].job == job.name)
+            ended = [(run, state.plans[run.plan]) for run in map(state.run, runs)]
+            await self._autopilot.apply_if_armed(
+                plan, drain.title, why_not_again(drain, job.name, ended), partial(self._prepare, drain, plan)
+            )
+
+    async def _proposal(self, drain: Drain, job: str) -> Plan:
+        """Return the newest plan that still holds, or make one.
+
+        The swap of a faulty node belongs to the fault's incident, so that the node is cordoned.
+        """
+        fleet, state = self._fleet, self._fleet.state
+        known = state.incidents.open_for(drain.node, job)
+        incident = known.id if known else drain.incident
+        for plan in reversed(state.claims(time.time()).plans):
+            if (plan.incident, plan.job) != (incident, job) or not plan.has_cutover:
+                continue
+            if not (why := why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):
+                return plan
+            if plan.who == PROPOSER:
+                records.withdraw(state, plan, why)
+        return await self._runs.plan(Request(node=drain.node, job=job, incident=incident, who=PROPOSER))
+
+    async def _prepare(self, drain: Drain, plan: Plan) -> None:
+        """Guard the spare, and ask the scheduler once more. Raises if the swap is no longer wanted."""
+        with contextlib.suppress(GridctlError):  # without a guard, the swap is all the more urgent
+            await self._guard.sync()
+        view = await self._schedulers.poll_now()
+        if drain.node not in view.drained_by_others() or not self._is_due(drain):
+            raise Refused("stale-plan", "the drain has ended")
+        if why := why_outdated(plan, self._fleet.nodes, view, time.time()):
+            raise Refused("stale-plan", why)

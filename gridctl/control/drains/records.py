@@ -1,0 +1,34 @@
+"""Journal a drain's course. Each function raises `Refused`, and may be called again after a crash."""
+
+import time
+
+from gridctl.journal.state import POLICY, JournalState, close_incident
+from gridctl.model.drains import DRAIN_WAIT, NODE_DRAINED, Drain
+from gridctl.model.plans import Plan
+
+
+def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
+    """Record a new state. The audit record comes last, since it is what makes the change final."""
+    if state == "begun" and drain.incident and journal.incidents.get(drain.incident) is None:
+        opening = {"state": "open", "kind": NODE_DRAINED, "node": drain.node, "title": drain.title}
+        journal.append("incident", {"incident": drain.incident, "job": "", **opening})
+    if state in ("lifted", "vacated") and drain.incident:
+        for plan in journal.claims(time.time()).plans:
+            if plan.incident == drain.incident:
+                withdraw(journal, plan, text)
+        close_incident(journal, drain.incident, f"{'the drain' if state == 'lifted' else drain.node} is {state}")
+    about = {"node": drain.node, "scheduler": drain.scheduler, "incident": drain.incident}
+    record = {"what": DRAIN_WAIT, "who": POLICY, "state": state, "reason": drain.title, "text": text}
+    journal.append("audit", record | about)
+
+
+def withdraw(journal: JournalState, plan: Plan, why: str) -> None:
+    """Make a plan impossible to apply, which frees its spare."""
+    text = f"plan {plan.id} is withdrawn: {why}"
+    journal.append("note", {"incident": plan.incident, "withdrawn_plan": plan.id, "text": text})
+
+
+def note_once(journal: JournalState, drain: Drain, about: str, text: str) -> None:
+    key = [DRAIN_WAIT, drain.incident, about]
+    if tuple(key) not in journal.journaled_keys:
+        journal.append("note", {"incident": drain.incident, "text": text, "key": key})

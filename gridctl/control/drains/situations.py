@@ -1,0 +1,48 @@
+"""Gather what is known about the nodes that are or were being drained."""
+
+from collections.abc import Collection
+
+from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.control.fleet.state import FleetState
+from gridctl.model.fleet import Job, JobIndex, jobs_on
+from gridctl.model.scheduler import KUBERNETES, SLURM
+from gridctl.runbook.drains.course import Situation, draining, has_reported, holds_rank
+
+
+def situations(fleet: FleetState, guarded: Collection[str]) -> dict[str, Situation]:
+    """`guarded` are the nodes with a guarded pod: only that tells of ranks on one that never answered."""
+    view, state = fleet.scheduling, fleet.state
+    drained = {entry.name for entry in view.entries if entry.draining} & fleet.nodes.keys()
+    names = sorted(drained | state.waiting_drains.by_node.keys())
+    configured = {SLURM: fleet.config.slurm, KUBERNETES: fleet.config.kubernetes}
+    unread = {name for name, access in configured.items() if access} - {e.scheduler for e in view.entries}
+    runs = {run: state.plans[state.runs[run][0]] for run in state.unfinished_runs()} if names else {}
+    jobs, found = jobs_by_node(fleet, names), {}
+    for name in names:
+        here = {
+            run
+            for run, plan in runs.items()
+            if not is_rehearsal(plan.job) and any(name in (m.origin, m.target.node) for m in plan.moves)
+        }
+        occupied: bool | None = bool(here or jobs.get(name))
+        node = fleet.nodes.get(name)
+        # A silent node whose last known ranks all run elsewhere now is empty.
+        if not occupied and node and not has_reported(node) and (node.reachable or not jobs_on(node)):
+            occupied = name in guarded or None
+        found[name] = Situation(
+            entry=draining(view.of(name)),
+            stale=unread | view.unknown.keys(),
+            occupied=occupied,
+            moving=not here.isdisjoint(state.driven),
+        )
+    return found
+
+
+def jobs_by_node(fleet: FleetState, names: Collection[str]) -> dict[str, list[Job]]:
+    """Return the jobs that have a rank on each of these nodes. A node without any may be left out."""
+    nodes = [node for name in names if (node := fleet.nodes.get(name)) and jobs_on(node)]
+    index = JobIndex(fleet.nodes.values() if nodes else ())
+    return {
+        node.name: [job for job in index.on(node) if holds_rank(node.name, job) and not is_rehearsal(job.name)]
+        for node in nodes
+    }
