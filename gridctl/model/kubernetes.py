@@ -69,6 +69,8 @@ class KubeNode(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""  #: its resourceVersion
     ready: bool | None = None  #: None: its kubelet does not report
     cordon: Cordon | None = None
+    cordon_annotated: bool = False  #: it has our annotations, which outlive `kubectl uncordon`
+    tracked: bool = True  #: it has managedFields
     taints: list[Taint] = []
     conditions: dict[str, Condition] = {}  #: by type
     labels: dict[str, str] = {}

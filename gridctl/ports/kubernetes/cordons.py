@@ -1,6 +1,7 @@
 """Cordon and uncordon nodes. A write names the version that was judged, so it cannot undo another's."""
 
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -8,9 +9,17 @@ from gridctl.errors import Refused
 from gridctl.model.kubernetes import Cordon, KubeNode
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
-from gridctl.ports.kubernetes.shapes import OWNER_ANNOTATION, REASON_ANNOTATION, node_of
+from gridctl.ports.kubernetes.shapes import MANAGER, OWNER_ANNOTATION, REASON_ANNOTATION, node_of
 
 _TRIES = 8
+#: The server records who sets a field only on objects whose managedFields are not empty.
+_FIRST_ENTRY = {
+    "manager": MANAGER,
+    "operation": "Update",
+    "apiVersion": "v1",
+    "fieldsType": "FieldsV1",
+    "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
+}
 #: Called with the node before each write; raises to prevent it.
 Check = Callable[[KubeNode], None]
 
@@ -34,7 +43,6 @@ async def uncordon(kube: Kube, name: str, check: Check | None = None) -> KubeNod
 
 
 async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None) -> KubeNode:
-    annotations = {OWNER_ANNOTATION: wanted and wanted.owner, REASON_ANNOTATION: wanted and wanted.reason}
     for _ in range(_TRIES):
         if (node := await kube.node(name)) is None:
             raise KubeRefused(404, f"Kubernetes has no node {name!a}")
@@ -44,14 +52,19 @@ async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None
             return node
         if check:
             check(node)
-        patch = {
+        # Writing the same value again would not make a left-over annotation ours, so it is removed first.
+        step = None if node.cordon is None and node.cordon_annotated else wanted
+        annotations = {OWNER_ANNOTATION: step and step.owner, REASON_ANNOTATION: step and step.reason}
+        patch: dict[str, Any] = {
             "metadata": {"resourceVersion": node.version, "annotations": annotations},
-            "spec": {"unschedulable": True if wanted else None},
+            "spec": {"unschedulable": True if step else None},
         }
+        if step and not node.tracked:
+            patch["metadata"]["managedFields"] = [_FIRST_ENTRY]
         try:
-            return node_of(
-                await kube.call("patch", "nodes", name, body=patch, shape=msgspec.Raw), kube.access
-            )
+            reply = await kube.call("patch", "nodes", name, body=patch, shape=msgspec.Raw)
+            if step == wanted:
+                return node_of(reply, kube.access)
         except KubeRefused as error:
             if error.status != 409:
                 raise

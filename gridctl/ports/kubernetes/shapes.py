@@ -130,6 +130,8 @@ def node_of(data: bytes | msgspec.Raw, access: KubernetesAccess) -> KubeNode:
         version=meta.resource_version,
         ready={"True": True, "False": False}.get(ready),
         cordon=_cordon(meta) if spec.unschedulable else None,
+        cordon_annotated=OWNER_ANNOTATION in meta.annotations or REASON_ANNOTATION in meta.annotations,
+        tracked=bytes(meta.managed_fields) != b"[]",
         taints=spec.taints,
         conditions=conditions,
         labels=meta.labels,
