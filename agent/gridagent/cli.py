@@ -81,10 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     park.add_argument(
         "--gpu", default="", help="index or UUID of its GPU (default: a free one of those it sees)"
     )
-    join = add("join", _join, "Enroll this node with a one-time token.")
-    join.add_argument(
-        "token", metavar="TOKEN", help="the output of `gridctl enroll NODE`; - reads it from stdin"
-    )
+    _join_arguments(add("join", _join, "Enroll this node. Repeating it is harmless."))
     hook = add(
         "hook", _hook, "Run as Slurm's Prolog, Epilog or HealthCheckProgram; queries only the local agent."
     )
@@ -230,8 +227,26 @@ def _agent_is_listening(home: Home) -> bool:
     return True
 
 
+def _join_arguments(join: argparse.ArgumentParser) -> None:
+    proof = join.add_mutually_exclusive_group(required=True)
+    proof.add_argument(
+        "token", nargs="?", metavar="TOKEN", help="the output of `gridctl enroll`; - reads it from stdin"
+    )
+    proof.add_argument(
+        "--kubernetes", metavar="DIR", help="join as a pod, with the files token, ca.crt and url in DIR"
+    )
+    join.add_argument("--node", default="", help="this node's name (default: its host name, short or full)")
+    join.add_argument(
+        "--address", default="", help="serve at HOST[:PORT] (default: the address that reaches the controller)"
+    )
+    join.add_argument("--port", type=int, default=0, help="serve at this port (default: 7443)")
+    join.add_argument(
+        "--wait", type=int, metavar="SECONDS", help="wait for a controller (default: 60; as a pod: 300)"
+    )
+
+
 def _join(arguments: argparse.Namespace) -> int:
-    from gridagent.enrolment import join_command
+    from gridagent.joining.command import join_command
 
     return join_command(arguments)
 

@@ -4,7 +4,6 @@ The token that `gridctl enroll` prints carries the controller's join address, a 
 SHA-256 of the fleet's root certificate, so the node authenticates the controller before sending the secret.
 """
 
-import argparse
 import base64
 import binascii
 import fcntl
@@ -15,13 +14,12 @@ import os
 import re
 import shutil
 import ssl
-import sys
 import urllib.parse
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -33,10 +31,16 @@ from gridagent import identity
 from gridagent.fsync import sync_folder
 from gridagent.identity import IdentityError, Peer, write_file
 
+T = TypeVar("T")
+
 _PREFIX = "gridjoin1."
-_URL_FILE = "controller.url"
-_TIMEOUT_S = 15.0
+URL_FILE = "controller.url"
+TIMEOUT_S = 15.0
 _RESPONSE_BYTES_MAX = 4 << 20
+
+
+class NotNow(IdentityError):
+    """No controller has decided on the request, so it may be repeated."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +48,7 @@ class JoinToken:
     """The token that `gridctl enroll` prints and `gridagent join` takes."""
 
     url: str  #: https URL of the controller's join endpoint; others may follow as `#URL,URL`
-    node: str
+    node: str  #: "": one of a list of nodes, which the controller keeps
     listen: str  #: host:port where the node's agent will serve
     ca_sha256: str  #: hexadecimal, of the DER form of ca.crt
     secret: str
@@ -65,7 +69,7 @@ class JoinToken:
             all_strings = all(isinstance(value, str) for value in asdict(token).values())
             if not (
                 all_strings
-                and identity.NAME.fullmatch(token.node)
+                and (identity.NAME.fullmatch(token.node) or token.node == token.listen == "")
                 and re.fullmatch("[0-9a-f]{64}", token.ca_sha256)
             ):
                 raise ValueError("wrong field")
@@ -76,14 +80,6 @@ class JoinToken:
         return token
 
 
-def join_command(arguments: argparse.Namespace) -> int:
-    """Run `gridagent join`. Raises `IdentityError`."""
-    text = sys.stdin.readline() if arguments.token == "-" else arguments.token
-    peer = join(text, Path(arguments.home))
-    print(f"joined as {peer}", file=sys.stderr)
-    return 0
-
-
 def join(token_text: str, home: Path) -> Peer:
     """Enroll this node. Afterwards `home/trust` is complete or, on any error, still absent.
 
@@ -92,7 +88,7 @@ def join(token_text: str, home: Path) -> Peer:
     token = JoinToken.decode(token_text)
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     trust, folder = home / "trust", home / "trust.joining"
-    with _join_lock(home / "join.lock"):
+    with join_lock(home / "join.lock"):
         if trust.exists() and any(trust.iterdir()):
             raise IdentityError(
                 f"{trust} is not empty: this node is already enrolled; move the folder away to re-enrol"
@@ -100,8 +96,8 @@ def join(token_text: str, home: Path) -> Peer:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(mode=0o700)
         try:
-            write_file(folder / _URL_FILE, token.url.encode() + b"\n", 0o644)
-            peer = _at_any(token.url, lambda url: _join_into(folder, replace(token, url=url)))
+            write_file(folder / URL_FILE, token.url.encode() + b"\n", 0o644)
+            peer = at_any(token.url, lambda url: _join_into(folder, replace(token, url=url)))
             _write_config(home / "agent.toml", token)
             os.rename(folder, trust)
             sync_folder(home)
@@ -121,10 +117,10 @@ def renew(home: Path, url: str = "") -> Peer:
     trust = home / "trust"
     own = identity.own_identity(trust)
     try:
-        url = url or (trust / _URL_FILE).read_text().strip()
+        url = url or (trust / URL_FILE).read_text().strip()
     except OSError as error:
         raise IdentityError(f"renewal URL unknown ({error}): re-enrol this node") from None
-    return _at_any(url, lambda one: _renew_at(one, trust, own))
+    return at_any(url, lambda one: _renew_at(one, trust, own))
 
 
 def keep_controllers(trust: Path, urls: list[str]) -> None:
@@ -132,9 +128,9 @@ def keep_controllers(trust: Path, urls: list[str]) -> None:
     if not urls or not all(re.fullmatch(r"https://[][A-Za-z0-9.:-]{1,260}:[0-9]{1,5}", url) for url in urls):
         raise IdentityError("expected a list of URLs like https://HOST:PORT")
     try:
-        write_file(trust / _URL_FILE, f"{one_url(urls)}\n".encode(), 0o644)
+        write_file(trust / URL_FILE, f"{one_url(urls)}\n".encode(), 0o644)
     except OSError as error:
-        raise IdentityError(f"cannot write {trust / _URL_FILE}: {error.strerror}") from None
+        raise IdentityError(f"cannot write {trust / URL_FILE}: {error.strerror}") from None
 
 
 def one_url(urls: list[str]) -> str:
@@ -142,15 +138,16 @@ def one_url(urls: list[str]) -> str:
     return ",".join(urls).replace(",", "#", 1)
 
 
-def _at_any(urls: str, attempt: Callable[[str], Peer]) -> Peer:
+def at_any(urls: str, attempt: Callable[[str], T]) -> T:
     """Try each controller in turn: only the leader issues certificates."""
     errors = []
     for url in re.split("[#,]", urls):
         try:
             return attempt(url)
         except IdentityError as error:
-            errors.append(str(error))
-    raise IdentityError("; ".join(errors))
+            errors.append(error)
+    decided = [error for error in errors if not isinstance(error, NotNow)]
+    raise (IdentityError if decided else NotNow)("; ".join(map(str, decided or errors)))
 
 
 def _renew_at(url: str, trust: Path, own: Peer) -> Peer:
@@ -159,13 +156,13 @@ def _renew_at(url: str, trust: Path, own: Peer) -> Peer:
         controller = identity.peer_of(connection.sock, trust)
         if controller.role != "operator":
             raise IdentityError(f"expected the controller at {url}, but {controller} answered")
-        answer = _request_json(connection, "POST", "/v1/renew", {"csr": csr})
+        answer = request_json(connection, "POST", "/v1/renew", {"csr": csr})
     ca = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
-    chain, crl, peer = _verify_response(answer, ca, key, own.name)
+    chain, crl, peer = verify_response(answer, ca, key, own.name)
     try:
         with suppress(IdentityError):  # the installed revocation list is newer
             identity.install_crl(trust, crl)
-        identity.replace_pair(trust, "node", chain, _key_pem(key))
+        identity.replace_pair(trust, "node", chain, key_pem(key))
     except OSError as error:
         raise IdentityError(f"cannot write the new certificate into {trust}: {error}") from None
     return peer
@@ -173,24 +170,32 @@ def _renew_at(url: str, trust: Path, own: Peer) -> Peer:
 
 def _join_into(folder: Path, token: JoinToken) -> Peer:
     key, csr = new_request(token.node)
-    write_file(folder / "node.key", _key_pem(key), 0o600)  # before the token is spent: the disk may be full
+    write_file(folder / "node.key", key_pem(key), 0o600)  # before the token is spent: the disk may be full
     ca = pinned_ca(token)
-    ca_pem = ca.public_bytes(serialization.Encoding.PEM)
-    write_file(folder / "ca.crt", ca_pem, 0o644)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.verify_flags |= ssl.VERIFY_X509_STRICT
-    context.load_verify_locations(cadata=ca_pem.decode())
-    with connect(token.url, context) as connection:
-        der = connection.sock.getpeercert(True) if isinstance(connection.sock, ssl.SSLSocket) else None
-        controller = identity.read_peer(x509.load_der_x509_certificate(der or b""))
-        if controller.role != "operator":
-            raise IdentityError(f"expected the controller at {token.url}, but {controller} answered")
-        answer = _request_json(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
-    chain, crl, peer = _verify_response(answer, ca, key, token.node)
+    write_file(folder / "ca.crt", ca.public_bytes(serialization.Encoding.PEM), 0o644)
+    with verified_controller(token.url, ca) as connection:
+        answer = request_json(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
+    chain, crl, peer = verify_response(answer, ca, key, token.node)
     write_file(folder / "node.crt", chain, 0o644)
     write_file(folder / "crl.pem", crl, 0o644)
     return peer
+
+
+@contextmanager
+def verified_controller(
+    url: str, ca: x509.Certificate, timeout_s: float = TIMEOUT_S
+) -> Iterator[http.client.HTTPSConnection]:
+    """Connect, without a certificate, to a controller that `ca` certifies. Only then may a secret be sent."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.load_verify_locations(cadata=ca.public_bytes(serialization.Encoding.DER))
+    with connect(url, context, timeout_s) as connection:
+        der = connection.sock.getpeercert(True) if isinstance(connection.sock, ssl.SSLSocket) else None
+        controller = identity.read_peer(x509.load_der_x509_certificate(der or b""))
+        if controller.role != "operator":
+            raise IdentityError(f"expected the controller at {url}, but {controller} answered")
+        yield connection
 
 
 def pinned_ca(token: JoinToken) -> x509.Certificate:
@@ -200,7 +205,7 @@ def pinned_ca(token: JoinToken) -> x509.Certificate:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     with connect(token.url, context) as connection:
-        answer = _request_json(connection, "GET", "/v1/ca", None)
+        answer = request_json(connection, "GET", "/v1/ca", None)
     try:
         ca = x509.load_pem_x509_certificate(str(answer["ca"]).encode())
     except (KeyError, ValueError):
@@ -214,7 +219,7 @@ def pinned_ca(token: JoinToken) -> x509.Certificate:
     return ca
 
 
-def _verify_response(
+def verify_response(
     answer: dict[str, Any], ca: x509.Certificate, key: ec.EllipticCurvePrivateKey, node: str
 ) -> tuple[bytes, bytes, Peer]:
     """Verify the controller's response and return its chain, revocation lists and identity."""
@@ -234,15 +239,16 @@ def _verify_response(
     return chain, crl, peer
 
 
-def new_request(node: str) -> tuple[ec.EllipticCurvePrivateKey, str]:
-    """Return a new key, and the request to certify it under this name."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def new_request(node: str, key: ec.EllipticCurvePrivateKey | None = None) -> tuple[ec.EllipticCurvePrivateKey, str]:
+    """Return a new key (or `key`), and the request to certify it under this name."""
+    key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
     csr = x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, hashes.SHA256())
     return key, csr.public_bytes(serialization.Encoding.PEM).decode()
 
 
-def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a key as unencrypted PKCS#8."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -260,12 +266,12 @@ def _write_config(path: Path, token: JoinToken) -> None:
 
 
 @contextmanager
-def connect(url: str, context: ssl.SSLContext) -> Iterator[http.client.HTTPSConnection]:
+def connect(url: str, context: ssl.SSLContext, timeout_s: float = TIMEOUT_S) -> Iterator[http.client.HTTPSConnection]:
     """Connect to a controller. Raises `IdentityError`, also if the connection fails later."""
     parts = urllib.parse.urlsplit(url)
     if parts.scheme != "https" or not parts.hostname:
         raise IdentityError(f"{url!a} is not an https URL")
-    connection = http.client.HTTPSConnection(parts.hostname, parts.port, context=context, timeout=_TIMEOUT_S)
+    connection = http.client.HTTPSConnection(parts.hostname, parts.port, context=context, timeout=timeout_s)
     try:
         connection.connect()
         yield connection
@@ -275,14 +281,15 @@ def connect(url: str, context: ssl.SSLContext) -> Iterator[http.client.HTTPSConn
             " has expired, compare this machine's clock with the controller's)"
         ) from None
     except (OSError, http.client.HTTPException) as error:
-        raise IdentityError(f"no response from {url}: {error!r}") from None
+        raise NotNow(f"no response from {url}: {error!r}") from None
     finally:
         connection.close()
 
 
-def _request_json(
-    connection: http.client.HTTPSConnection, method: str, path: str, body: dict[str, str] | None
+def request_json(
+    connection: http.client.HTTPSConnection, method: str, path: str, body: dict[str, Any] | None
 ) -> dict[str, Any]:
+    """Return the controller's answer. Raises `IdentityError` for a refusal."""
     payload = None if body is None else json.dumps(body)
     connection.request(method, path, payload, {"Content-Type": "application/json"})
     response = connection.getresponse()
@@ -295,12 +302,14 @@ def _request_json(
         raise IdentityError(f"{path} returned status {response.status} and no JSON")
     if response.status != 200:
         reason = "".join(filter(str.isprintable, str(answer.get("text", response.status))))  # untrusted
-        raise IdentityError(f"the controller refused: {reason[:500]}")
+        final = answer.get("code") in ("forbidden", "bad-request")
+        raise (IdentityError if final else NotNow)(f"the controller refused: {reason[:500]}")
     return answer
 
 
 @contextmanager
-def _join_lock(path: Path) -> Iterator[None]:
+def join_lock(path: Path) -> Iterator[None]:
+    """Keep a second join out of the home. Raises `IdentityError`."""
     with path.open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

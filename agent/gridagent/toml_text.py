@@ -77,6 +77,14 @@ class Document:
             keys = keys[:-1]
         return f"{self.path}, line {lines[keys]}" if keys else str(self.path)
 
+    def with_line(self, keys: Keys, line: str) -> str:
+        """Return the text with the line of a key or heading replaced, or removed if `line` is empty."""
+        if (number := _lines(self.text).get(keys)) is None:
+            raise TomlError(f"{self.where(*keys)}: cannot change {keys[-1]}: write it on a line of its own")
+        lines = self.text.split("\n")
+        lines[number - 1 : number] = [line] if line else []
+        return "\n".join(lines)
+
     def _advice(self, error: str) -> str:
         if "overwrite" in error or "twice" in error:
             return "; a key or [table] may appear only once, but a [[table]] many times"
