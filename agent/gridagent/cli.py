@@ -237,7 +237,9 @@ def _join_arguments(join: argparse.ArgumentParser) -> None:
     )
     join.add_argument("--node", default="", help="this node's name (default: its host name, short or full)")
     join.add_argument(
-        "--address", default="", help="serve at HOST[:PORT] (default: the address that reaches the controller)"
+        "--address",
+        default="",
+        help="serve at HOST[:PORT] (default: the address that reaches the controller)",
     )
     join.add_argument("--port", type=int, default=0, help="serve at this port (default: 7443)")
     join.add_argument(

@@ -239,7 +239,9 @@ def verify_response(
     return chain, crl, peer
 
 
-def new_request(node: str, key: ec.EllipticCurvePrivateKey | None = None) -> tuple[ec.EllipticCurvePrivateKey, str]:
+def new_request(
+    node: str, key: ec.EllipticCurvePrivateKey | None = None
+) -> tuple[ec.EllipticCurvePrivateKey, str]:
     """Return a new key (or `key`), and the request to certify it under this name."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
@@ -266,7 +268,9 @@ def _write_config(path: Path, token: JoinToken) -> None:
 
 
 @contextmanager
-def connect(url: str, context: ssl.SSLContext, timeout_s: float = TIMEOUT_S) -> Iterator[http.client.HTTPSConnection]:
+def connect(
+    url: str, context: ssl.SSLContext, timeout_s: float = TIMEOUT_S
+) -> Iterator[http.client.HTTPSConnection]:
     """Connect to a controller. Raises `IdentityError`, also if the connection fails later."""
     parts = urllib.parse.urlsplit(url)
     if parts.scheme != "https" or not parts.hostname:

@@ -47,16 +47,18 @@ class StopRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return f"{self.who} ({self.reason})" if self.reason else self.who
 
 
-class TrustRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """POST /v1/trust/{enroll,invite,revoke}"""
+class TrustRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """POST /v1/trust/{enroll,invite,revoke}. Defaults are left out, for older controllers."""
 
-    name: str  #: a node, a person, or what `gridctl revoke` takes
+    name: str  #: a node or a hostlist, a person, or what `gridctl revoke` takes
     gate: Gate = Gate(who="")
     role: str = VIEWER  #: invite
     address: str = ""  #: enroll: of the node's agent
     rack: str = ""  #: enroll
     url: str = ""  #: enroll, invite: of the controller; "": where it listens
     cause: str = "unspecified"  #: revoke
+    ttl_s: float = 3600.0  #: enroll
+    slurm: bool = False  #: enroll: Slurm's nodes; all of them if `name` is empty
 
 
 class TrustChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +69,8 @@ class TrustChange(msgspec.Struct, frozen=True, kw_only=True):
     url: str = ""  #: of an enrolled node
     serials: list[str] = []  #: newly revoked
     notice: str = ""
+    nodes: str = ""  #: the hostlist that a token is for; "": it is for one node
+    token_name: str = ""  #: what `gridctl revoke` calls that token
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -5,7 +5,7 @@ issuer.crt issuer.key     signs every leaf, so that the controller works with th
 operator.crt operator.key the local operator's identity
 crl.pem                   see `gridagent.identity`
 issued.jsonl              issued certificates: serial, role, name, addresses, expiry
-tokens/                   enrolment tokens (see `tokens`)
+tokens/                   enrolment tokens (see `tokens` and `list_tokens`)
 """
 
 import fcntl
@@ -30,7 +30,7 @@ from gridagent import identity
 from gridagent.enrolment import JoinToken
 from gridagent.identity import Peer, write_file
 from gridctl.model import team
-from gridctl.trust import certificates, people, rootkey, tokens
+from gridctl.trust import certificates, list_tokens, people, rootkey, tokens
 from gridctl.trust.errors import NotIssued, NotUsable, TrustError
 
 #: Revocation reasons, spelled as in RFC 5280, 5.3.1.
@@ -92,7 +92,7 @@ class Authority:
 
     @classmethod
     def _make(cls, trust_dir: Path, fleet: str, store_root_key: StoreRootKey) -> Self:
-        _check_name("fleet", fleet)
+        check_name("fleet", fleet)
         if trust_dir.exists() and any(trust_dir.iterdir()):
             raise TrustError(f"{trust_dir} is not empty: a fleet already exists; move the folder away first")
         folder = trust_dir.with_name(f"{trust_dir.name}.making")
@@ -136,6 +136,26 @@ class Authority:
         with self.locked():
             return self._issue(public_key, role, name, addresses, days)
 
+    def issue_locked(self, public_key: certificates.PublicKey, node: str, host: str) -> bytes:
+        """Return a node's chain, for a caller that holds `locked()`."""
+        return self._issue(public_key, "node", node, [host], certificates.LEAF_DAYS)
+
+    def standing(self, node: str) -> str:
+        """Return whether a node's newest certificate is "valid", "expired" or "revoked"; "": it has none."""
+        lines = (self.trust_dir / "issued.jsonl").read_text().splitlines()
+        for record in (json.loads(line) for line in reversed(lines) if f'"{node}"' in line):
+            if (record["role"], record["name"]) == ("node", node):
+                if record["serial"] in self._lists().revoked:
+                    return "revoked"
+                return "valid" if record["not_after_unix_s"] > time.time() else "expired"
+        return ""
+
+    def awaits(self, node: str) -> bool:
+        """Return whether any token would let this node join now."""
+        folder = self.trust_dir / "tokens"
+        ends = [token.terms.expires_unix_s for token in list_tokens.stored(folder) if node in token.unused]
+        return any(end > time.time() for end in (*ends, *tokens.unused(folder, node).values()))
+
     def renew(self, peer: Peer, public_key: certificates.PublicKey, invited_as: str = "") -> bytes:
         """Return a new chain for the holder of a valid certificate, with its role, name and addresses."""
         with self.locked():
@@ -167,22 +187,34 @@ class Authority:
             identity.replace_pair(trust_dir, file_name, chain, certificates.key_pem(key))
         return f"{x509.load_pem_x509_certificate(chain).serial_number:x}"
 
-    def enroll(self, node: str, address: str = "", url: str = "") -> JoinToken:
-        """Return a one-time token for `gridagent join`, valid for an hour; print its `encode()`.
+    def enroll(self, node: str, address: str = "", url: str = "", ttl_s: float = tokens.TTL_S) -> JoinToken:
+        """Return a one-time token for `gridagent join`; print its `encode()`.
 
         `address` is "HOST" or "HOST:PORT" where the node's agent will listen (default: the node's name,
         port 7443). `url` is the join endpoint (default: that of the fleet's running controller).
         Raises `TrustError`.
         """
-        _check_name("node", node)
-        host, port = _split(address or node)
+        check_name("node", node)
+        host, port = split_address(address or node)
         _check_request("node", node, [host], certificates.LEAF_DAYS)
         return JoinToken(
             url=url or self._join_url(),
             node=node,
             listen=f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
             ca_sha256=self.ca.fingerprint(hashes.SHA256()).hex(),
-            secret=tokens.create(self.trust_dir / "tokens", node, host, time.time()),
+            secret=tokens.create(self.trust_dir / "tokens", node, host, time.time(), ttl_s),
+        )
+
+    def enroll_list(self, terms: list_tokens.Terms, url: str = "") -> JoinToken:
+        """Return a token with which each of several nodes can join once. Raises `TrustError`."""
+        for node in terms.racks:
+            check_name("node", node)
+        return JoinToken(
+            url=url or self._join_url(),
+            node="",
+            listen="",
+            ca_sha256=self.ca.fingerprint(hashes.SHA256()).hex(),
+            secret=list_tokens.create(self.trust_dir / "tokens", terms, time.time()),
         )
 
     def invite(self, name: str, role: str, url: str = "") -> people.Invitation:
@@ -296,7 +328,7 @@ class Authority:
         """Revoke all unexpired certificates and unused tokens of `target`; the caller sends out `crl_pem()`.
 
         Args:
-            target: A node's name, a person as "ROLE/NAME", or one serial in hexadecimal.
+            target: A node's name, a person as "ROLE/NAME", "token/ID", or one serial in hexadecimal.
             reason: One of `REASONS`.
 
         Returns:
@@ -310,6 +342,7 @@ class Authority:
         with self.locked():
             lists, now = self._lists(), time.time()
             withdrawn = tokens.withdraw(self.trust_dir / "tokens", target)
+            withdrawn |= list_tokens.withdraw(self.trust_dir / "tokens", target)
             try:
                 serials = self._serials_of(target, now)
             except NotIssued:
@@ -412,7 +445,8 @@ def _bundle(
     return certificates.pem(issuer) + certificates.pem(by_issuer) + certificates.pem(by_root)
 
 
-def _check_name(what: str, name: str) -> None:
+def check_name(what: str, name: str) -> None:
+    """Raise `NotUsable` unless the name fits into a certificate."""
     if not identity.NAME.fullmatch(name):
         raise NotUsable(
             f"invalid {what} name {name!a}: use 1 to 63 letters, digits, dots, dashes or underscores"
@@ -421,7 +455,7 @@ def _check_name(what: str, name: str) -> None:
 
 def check_person(name: str) -> None:
     """Raise `NotUsable` unless a person may have this name."""
-    _check_name("person's", name)
+    check_name("person's", name)
     if name.lower() in people.RESERVED:
         raise NotUsable(f"the journal uses the name {name} for gridctl's own actions: choose another")
 
@@ -429,7 +463,7 @@ def check_person(name: str) -> None:
 def _check_request(role: str, name: str, addresses: Sequence[str], days: float) -> None:
     if role not in identity.ROLES:
         raise NotUsable(f"unknown role {role!a}: use one of {', '.join(identity.ROLES)}")
-    _check_name(role, name)
+    check_name(role, name)
     low, high = OPERATOR_DAYS_RANGE
     if role != "node" and not low <= days <= high:
         raise NotUsable(f"{role} certificates must be valid for {low:.0f} to {high:.0f} days, not {days:g}")
@@ -437,16 +471,16 @@ def _check_request(role: str, name: str, addresses: Sequence[str], days: float) 
         raise NotUsable(f"node {name} needs the address (DNS name or IP) where its agent listens")
 
 
-def _split(address: str) -> tuple[str, int]:
+def split_address(address: str, port: int = AGENT_PORT) -> tuple[str, int]:
     """Split "HOST", "HOST:PORT", an IPv6 address or "[IPV6]:PORT" into host and port."""
     try:
-        return str(ipaddress.ip_address(address)), AGENT_PORT  # the colons of IPv6 do not mark a port
+        return str(ipaddress.ip_address(address)), port  # the colons of IPv6 do not mark a port
     except ValueError:
         pass
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+)(?::([0-9]{1,5}))?", address)
     if match is None or not 0 <= int(match[2] or 0) < 65536:
         raise NotUsable(f"invalid address {address!a}; expected HOST or HOST:PORT")
-    return match[1].strip("[]"), int(match[2] or AGENT_PORT)
+    return match[1].strip("[]"), int(match[2] or port)
 
 
 def _local_user() -> str:

@@ -1,7 +1,8 @@
 """The controller's endpoint where nodes and people join and renew. Needs only the issuer's key.
 
-GET  /v1/ca     -> {ca}                  unauthenticated; the caller checks the fingerprint
+GET  /v1/ca     -> {ca, crl}             unauthenticated; the caller checks the fingerprint
 POST /v1/join   {secret, csr} -> {chain, ca, crl}   needs an unused token
+                with `kind` (see `applicants`), the answer also has the node's name and address
 POST /v1/renew  {csr} -> {chain, ca, crl}           needs a node's or an invited person's certificate
 """
 
@@ -11,8 +12,9 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 from cryptography import x509
@@ -27,6 +29,7 @@ from gridagent.nesting import shallow
 from gridagent.wire import Refusal
 from gridctl.errors import GridctlError
 from gridctl.trust import certificates, people, refusals, tokens
+from gridctl.trust.applicants import Admitted, Applicant, Review
 from gridctl.trust.authority import Authority
 from gridctl.trust.errors import TrustError
 
@@ -42,6 +45,8 @@ PATHS = ("/v1/ca", "/v1/join", "/v1/renew")
 JOIN_URL_FILE = "join.url"
 BODY_BYTES_MAX = 64 << 10
 _REFRESH_S = 60.0
+#: A whole fleet may join at once.
+_BACKLOG = 4096
 
 
 log = server_log("gridctl.trust.join")
@@ -51,6 +56,11 @@ class _Request(msgspec.Struct):
     csr: str
     secret: str = ""
     role: str = ""  #: of an invited person
+    kind: Literal["", "list", "pod"] = ""  #: this and the rest: as in `Applicant`
+    names: list[str] = []
+    address: str = ""
+    port: int = 0
+    source: str = ""
 
 
 class _Refused(Exception):
@@ -65,12 +75,14 @@ async def serve_join(
     port: int,
     audit: Audit = lambda _: None,
     app: "web.Application | None" = None,
+    review: Review | None = None,
 ) -> tuple[str, Callable[[], Awaitable[None]]]:
     """Start serving and return (url, stop); serves until `stop()` is awaited. Port 0 picks a free port.
 
     `host` is the address that nodes connect to, and goes into the certificate. Raises `TrustError` if it is
     a wildcard, `OSError` if it cannot be bound. While serving, `trust/join.url` holds the address for
     `Authority.enroll`. The routes are added to `app`, which must check its callers' certificates itself.
+    Without `review`, only tokens for one node or person are accepted.
     """
     from aiohttp import web
 
@@ -79,14 +91,14 @@ async def serve_join(
             raise TrustError(f"{host} is a wildcard: use the address at which nodes reach this machine")
     listener = _Listener(authority, host)
     app = web.Application() if app is None else app
-    endpoint = _Endpoint(authority, audit)
+    endpoint = _Endpoint(authority, audit, review)
     app.router.add_get("/v1/ca", endpoint.ca)
     app.router.add_post("/v1/join", endpoint.join)
     app.router.add_post("/v1/renew", endpoint.renew)
     runner = web.AppRunner(app, access_log=None, auto_decompress=False, shutdown_timeout=1.0, logger=log)
     await runner.setup()
     try:
-        await web.TCPSite(runner, host, port, ssl_context=listener.context).start()
+        await web.TCPSite(runner, host, port, ssl_context=listener.context, backlog=_BACKLOG).start()
     except BaseException:
         await runner.cleanup()
         raise
@@ -153,7 +165,10 @@ class _Listener:
 class _Endpoint:
     """The handlers."""
 
-    def __init__(self, authority: Authority, audit: Audit) -> None:
+    def __init__(self, authority: Authority, audit: Audit, review: Review | None) -> None:
+        self._review = review
+        # Waiting for the authority's lock instead would take every thread that the controller has.
+        self._turn = asyncio.Lock()
         self._authority = authority
         self._audit = audit
         self._refusals = refusals.Refusals()
@@ -171,7 +186,13 @@ class _Endpoint:
     async def ca(self, request: "web.Request") -> "web.Response":
         from aiohttp import web
 
-        return web.json_response({"ca": certificates.pem(self._authority.ca).decode()})
+        return web.json_response(self._public())
+
+    def _public(self) -> dict[str, str]:
+        return {
+            "ca": certificates.pem(self._authority.ca).decode(),
+            "crl": self._authority.crl_pem().decode(),
+        }
 
     async def join(self, request: "web.Request") -> "web.Response":
         return await self._respond("join", request, self._join)
@@ -180,7 +201,7 @@ class _Endpoint:
         return await self._respond("renew", request, self._renew)
 
     async def _respond(
-        self, what: str, request: "web.Request", handler: Callable[[_Request, Any], bytes]
+        self, what: str, request: "web.Request", handler: Callable[[_Request, Any], Admitted]
     ) -> "web.Response":
         from aiohttp import web
 
@@ -189,15 +210,33 @@ class _Endpoint:
             body = await _read_request(request)
             transport = request.transport
             peer_tls = transport.get_extra_info("ssl_object") if transport is not None else None
-            chain = await asyncio.to_thread(handler, body, peer_tls)
+            if what == "join" and body.kind:
+                step = await self._reviewed(body)
+            else:
+                step = partial(handler, body, peer_tls)
+            async with self._turn:
+                admitted = await asyncio.to_thread(step)
         except _Refused as refused:
             return await self._refuse(event, refused)
         except (TrustError, IdentityError) as error:
             return await self._refuse(event, _Refused(403, "forbidden", str(error)))
-        leaf = identity.read_peer(x509.load_pem_x509_certificate(chain))
+        except GridctlError as error:  # fleet.toml or Kubernetes; the node tries again
+            return await self._refuse(event, _Refused(503, "not-now", str(error)))
+        leaf = identity.read_peer(x509.load_pem_x509_certificate(admitted.chain))
+        answer = {"chain": admitted.chain.decode(), **self._public()}
+        if admitted.listen:
+            answer |= {"node": leaf.name, "listen": admitted.listen}
+            event["text"] = f"{leaf.name} at {admitted.listen}, by {admitted.proof}"
         self._audit(event | {"node" if leaf.role == "node" else "who": leaf.name, "serial": leaf.serial})
-        ca, crl = certificates.pem(self._authority.ca), self._authority.crl_pem()
-        return web.json_response({"chain": chain.decode(), "ca": ca.decode(), "crl": crl.decode()})
+        return web.json_response(answer)
+
+    async def _reviewed(self, body: _Request) -> Callable[[], Admitted]:
+        if self._review is None:
+            raise _Refused(403, "forbidden", "this endpoint accepts only a token for one node")
+        name, key = _read_csr(body.csr)
+        return await self._review(
+            Applicant(body.kind, body.secret, key, body.names or [name], body.address, body.port, body.source)
+        )
 
     async def _refuse(self, event: dict[str, Any], refused: _Refused) -> "web.Response":
         from aiohttp import web
@@ -212,15 +251,15 @@ class _Endpoint:
         body = msgspec.json.encode(Refusal(code=refused.code, text=text))
         return web.Response(status=status, body=body, content_type="application/json")
 
-    def _join(self, body: _Request, _: Any) -> bytes:
+    def _join(self, body: _Request, _: Any) -> Admitted:
         name, key = _read_csr(body.csr)
         if body.role:
-            return self._authority.admit(key, name, body.role, body.secret)
+            return Admitted(self._authority.admit(key, name, body.role, body.secret))
         folder = self._authority.trust_dir / "tokens"
         host = tokens.claim(folder, body.secret, name, time.time())
-        return self._authority.issue(key, "node", name, [host])
+        return Admitted(self._authority.issue(key, "node", name, [host]))
 
-    def _renew(self, body: _Request, peer_tls: "ssl.SSLObject | None") -> bytes:
+    def _renew(self, body: _Request, peer_tls: "ssl.SSLObject | None") -> Admitted:
         peer = identity.peer_of(peer_tls, self._authority.trust_dir)
         name, key = _read_csr(body.csr)
         if (
@@ -228,10 +267,10 @@ class _Endpoint:
             and peer.name == name
             and (role := people.invited_role(peer_tls.getpeercert(True) or b""))
         ):
-            return self._authority.renew(peer, key, role)
+            return Admitted(self._authority.renew(peer, key, role))
         if (peer.role, peer.name) != ("node", name):
             raise _Refused(403, "forbidden", f"{peer} may not request a certificate for node {name!a}")
-        return self._authority.renew(peer, key)
+        return Admitted(self._authority.renew(peer, key))
 
 
 async def _read_request(request: "web.Request") -> _Request:

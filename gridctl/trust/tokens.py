@@ -1,4 +1,4 @@
-"""One-time enrolment tokens: stored hashed, each valid for one node and one hour.
+"""One-time enrolment tokens: stored hashed, each valid for one node.
 
 A person's invitation is stored as a token for the node "ROLE/NAME", which no node can be called.
 
@@ -16,25 +16,30 @@ from gridagent.identity import write_file
 from gridctl.trust.errors import TokenRefused
 
 TTL_S = 3600.0
-#: Spent and expired tokens are kept this long, so that a late claim gets a precise error.
-_KEEP_S = 7 * 86400.0
+#: The longest lifetime. Every token is kept this long, so that a late claim gets a precise error.
+KEEP_S = 7 * 86400.0
 
 
-def create(folder: Path, node: str, host: str, now_unix_s: float) -> str:
-    """Return a new secret (256 random bits) that enrols `node`, serving at `host`, once, within `TTL_S`."""
+def new_secret(folder: Path, now_unix_s: float) -> str:
+    """Forget old tokens, and return 256 random bits."""
     folder.mkdir(mode=0o700, exist_ok=True)
     for path in folder.iterdir():
-        if now_unix_s - path.stat().st_mtime > _KEEP_S:
+        if now_unix_s - path.stat().st_mtime > KEEP_S:
             path.unlink(missing_ok=True)
-    secret = secrets.token_urlsafe(32)
-    record = {"node": node, "host": host, "expires_unix_s": now_unix_s + TTL_S}
-    write_file(folder / _digest(secret), json.dumps(record).encode(), 0o600)
+    return secrets.token_urlsafe(32)
+
+
+def create(folder: Path, node: str, host: str, now_unix_s: float, ttl_s: float = TTL_S) -> str:
+    """Return a new secret that enrols `node`, serving at `host`, once, within `ttl_s`."""
+    secret = new_secret(folder, now_unix_s)
+    record = {"node": node, "host": host, "expires_unix_s": now_unix_s + ttl_s}
+    write_file(folder / digest(secret), json.dumps(record).encode(), 0o600)
     return secret
 
 
 def claim(folder: Path, secret: str, node: str, now_unix_s: float) -> str:
     """Spend a token for `node` and return the host where the node will serve. Raises `TokenRefused`."""
-    path = folder / _digest(secret)
+    path = folder / digest(secret)
     advice = f"create a new one with `gridctl {'team invite' if '/' in node else 'enroll'}`"
     used = path.with_suffix(".used")
     try:
@@ -55,14 +60,18 @@ def claim(folder: Path, secret: str, node: str, now_unix_s: float) -> str:
 
 def withdraw(folder: Path, node: str) -> bool:
     """Invalidate all unused tokens of a node, and return whether there were any."""
-    found = False
-    for path in folder.iterdir() if folder.is_dir() else ():
-        if not path.suffix and json.loads(path.read_bytes())["node"] == node:
-            path.unlink(missing_ok=True)
-            found = True
-    return found
+    found = unused(folder, node)
+    for path in found:
+        path.unlink(missing_ok=True)
+    return bool(found)
 
 
-def _digest(secret: str) -> str:
-    # A plain hash is enough: a secret of 256 random bits cannot be guessed from it.
+def unused(folder: Path, node: str) -> dict[Path, float]:
+    """Return the files of a node's unused tokens, and when each expires."""
+    records = {path: json.loads(path.read_bytes()) for path in folder.glob("*") if not path.suffix}
+    return {path: record["expires_unix_s"] for path, record in records.items() if record["node"] == node}
+
+
+def digest(secret: str) -> str:
+    """Return a token's file name. A plain hash is enough: 256 random bits cannot be guessed from it."""
     return hashlib.sha256(secret.encode()).hexdigest()

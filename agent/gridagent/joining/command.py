@@ -97,7 +97,9 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
                 f"no controller has published its ca.crt and url in {folder}: see the controller's log"
             ) from None
         own, listen = _valid_identity(home), str(config_of(home).table.get("listen", ""))
-        if own and not (root_of(home) == ca and own.name in wish.names and _serves_as_wished(own, listen, wish)):
+        if own and not (
+            root_of(home) == ca and own.name in wish.names and _serves_as_wished(own, listen, wish)
+        ):
             own = None
         proof, timeout_s = {"secret": secret, "kind": "pod"}, _OPTIONAL_S if own else enrolment.TIMEOUT_S
         try:

@@ -4,8 +4,10 @@ import getpass
 import os
 import stat
 import sys
+import time
 import unicodedata
 from collections.abc import Callable
+from contextlib import suppress
 from enum import StrEnum
 from operator import itemgetter
 from pathlib import Path
@@ -20,8 +22,9 @@ from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
-from gridctl.errors import GridctlError
+from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
+from gridctl.model import hostlist
 from gridctl.model.team import TrustChange, TrustRequest
 
 ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
@@ -69,6 +72,9 @@ def init(
         bool, typer.Option("--renew-issuer", help="Replace the fleet's issuer before its 90 days expire.")
     ] = False,
     passphrase_file: PassphraseFile = "",
+    listen: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Set where the controller will accept nodes and people.")
+    ] = "",
 ) -> None:
     """Create a fleet: a private CA and your certificate.
 
@@ -81,6 +87,8 @@ def init(
     console.require_local("create a fleet or renew its issuer")
     console.require_writable("create a fleet")
     home = console.home
+    if listen:
+        _check_listen(listen, renew_issuer=renew_issuer)
     get_passphrase = (
         passphrase_from_file(passphrase_file)
         if passphrase_file
@@ -110,38 +118,68 @@ def init(
         admissions.record(home, "init", made.fleet, who(), serials=made.serials())
     admissions.create_fleet_file(home, made.fleet)
     print_notice(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}")
-    print_notice("Next: `gridctl controller start --listen HOST:PORT`, then `gridctl enroll NODE`")
+    if listen:
+        home.make_state()
+        home.listen_file.write_text(listen, encoding="utf-8")
+        print_notice("Next: `gridctl controller start`, then `gridctl enroll NODES`")
+    else:
+        print_notice("Next: `gridctl controller start --listen HOST:PORT`, then `gridctl enroll NODES`")
+
+
+def _check_listen(listen: str, *, renew_issuer: bool) -> None:
+    from gridctl.trust import NotUsable
+    from gridctl.trust.applicants import listen_address
+
+    if renew_issuer:
+        raise UsageError("--listen is for a new fleet; use `gridctl controller start --listen HOST:PORT`")
+    with suppress(NotUsable):
+        if listen_address(listen) == listen:
+            return
+    raise UsageError(f"--listen {listen!a}: expected the HOST:PORT at which nodes reach this machine")
 
 
 def enroll(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="Name the node.")],
-    address: Annotated[
-        str, typer.Option(help="Set the agent's HOST or HOST:PORT (default: NODE:7443).")
+    node: Annotated[
+        str, typer.Argument(help="Name a node, or a hostlist such as 'gpu-[001-256]'.", show_default=False)
     ] = "",
-    rack: Annotated[str, typer.Option(help="Set the node's rack.")] = "",
+    address: Annotated[
+        str,
+        typer.Option(
+            help="Set the agent's HOST or HOST:PORT (default: NODE:7443). For a list: :PORT, or a pattern such"
+            " as {node}-ib (default: each node finds its address)."
+        ),
+    ] = "",
+    rack: Annotated[str, typer.Option(help="Set the rack (default: each node's leaf switch).")] = "",
     controller: ControllerUrl = "",
     output: Output = Format.table,
+    slurm: Annotated[bool, typer.Option("--slurm", help="Take the nodes and their topology from Slurm.")] = False,
+    ttl: Annotated[str, typer.Option(metavar="TIME", help="Set the token's lifetime, up to 7d.")] = "1h",
 ) -> None:
-    """Add a node and print a one-time token for `gridagent join`.
+    """Print one token for `gridagent join`, with which each of these nodes can join once.
 
-    The node is added to fleet.toml. The token is valid for one hour.
+    A single node is added to fleet.toml now; the nodes of a list are added as they join.
     """
-    console = Console.of(context)
+    console, ttl_s = Console.of(context), seconds(ttl)
+    if not (node or slurm):
+        raise UsageError("name a node or a hostlist such as 'gpu-[001-256]', or use --slurm")
     console.require_writable("enrol a node")
-    made = change_trust(
-        console, "enroll", TrustRequest(name=node, address=address, rack=rack, url=controller)
-    )
+    request = TrustRequest(name=node, address=address, rack=rack, url=controller, slurm=slurm, ttl_s=ttl_s)
+    made = change_trust(console, "enroll", request)
     if made.notice:
         print_notice(made.notice)
-    found = {"node": node, "url": made.url, "token": made.token}
+    found = {"node": made.nodes or node, "url": made.url, "token": made.token}
     if output is Format.table:
         emit(found["token"] + "\n")
     else:
         present(Page(data=found, columns=ENROLLED, items=[found]), output)
+    where = plural(hostlist.count(made.nodes), "node") if made.nodes else node
     print_notice(
-        f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour."
+        f"On {where}: gridagent join TOKEN, then gridagent serve. The token is valid once"
+        f"{' for each' * bool(made.nodes)}, until {local_time(time.time() + ttl_s)}."
     )
+    if made.token_name:
+        print_notice(f"To withdraw it: `gridctl revoke {made.token_name}`.")
 
 
 def grant(
@@ -211,7 +249,7 @@ def revoke(
     target: Annotated[
         str,
         typer.Argument(
-            help="Specify a node, a person as ROLE/NAME, or a serial.", autocompletion=complete.nodes
+            help="Specify a node, a person as ROLE/NAME, token/ID, or a serial.", autocompletion=complete.nodes
         ),
     ],
     cause: Annotated[
@@ -225,6 +263,9 @@ def revoke(
     console.require_writable("revoke a certificate")
     confirmation = consent(target, yes=yes, reason=reason)
     done = change_trust(console, "revoke", TrustRequest(name=target, cause=cause, gate=to_gate(confirmation)))
+    if target.startswith("token/"):
+        print_notice(f"{target} is withdrawn; the nodes that joined with it stay enrolled")
+        return
     print_notice(
         f"{plural(len(done.serials), 'certificate')} newly revoked by {done.who}: {confirmation.reason}"
     )

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -15,6 +16,7 @@ from gridctl.client.spawn import BACKGROUND, LISTEN_OFF, check_not_stopped, spli
 from gridctl.control.api.routes import Route, caller, json_response, read_body
 from gridctl.control.api.server import Service
 from gridctl.control.controller import Controller
+from gridctl.control.fleet import joins
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.team import ADMIN
 from gridctl.trust import Authority, serve_join
@@ -34,6 +36,7 @@ async def listening(controller: Controller, stop: asyncio.Event, listen: str) ->
     runner = web.AppRunner(
         service.application(), access_log=None, shutdown_timeout=1.0, logger=server_log("gridctl.http")
     )
+    publishing = asyncio.create_task(joins.keep_published(controller.fleet, lambda: service.url))
     try:
         await (port.open(listen) if listen else port.reopen())
         await runner.setup()
@@ -46,6 +49,7 @@ async def listening(controller: Controller, stop: asyncio.Event, listen: str) ->
         log.info("controller %s listening on %s", os.getpid(), home.socket)
         yield service.url
     finally:
+        publishing.cancel()
         home.socket.unlink(missing_ok=True)
         await asyncio.gather(port.close(), runner.cleanup())
 
@@ -61,9 +65,10 @@ class _Port:
             await self.close()
         elif self._service.url != f"https://{listen}":
             app = self._service.application(remote=True)
+            review = partial(joins.review, self._controller.fleet)
             try:
                 url, close = await serve_join(
-                    Authority(self._home.trust), *split_listen(listen), self._audit, app
+                    Authority(self._home.trust), *split_listen(listen), self._audit, app, review
                 )
             except OSError as error:
                 raise ConfigError(f"--listen {listen}: {error.strerror or error}") from None
