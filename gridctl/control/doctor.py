@@ -11,11 +11,13 @@ from gridctl.control import connect
 from gridctl.control.hosted.checks import Check, check_files, guarded
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.home import Home
+from gridctl.model import hostlist
 from gridctl.model.fleet import Node, unmonitored
 from gridctl.model.lag import lag_warning
 from gridctl.model.rollout import RolloutStatus
 
-EXPIRY_WARN_S = 14 * 86400.0
+#: An agent renews with ten days left; until then nothing is wrong.
+EXPIRY_WARN_S = 9 * 86400.0
 
 
 def checks(home: Home) -> list[Check]:
@@ -45,6 +47,9 @@ def _live(home: Home) -> Iterator[Check]:
             yield Check(what="controller lag", state="warn", text=warning)
         with contextlib.suppress(Refused):  # an older controller has no rollout
             yield from _rollout(controller.rollout())
+        with contextlib.suppress(Refused):  # an older controller knows no Kubernetes
+            for state, text in controller.kube_checks():
+                yield Check(what="kubernetes", state=state, text=text)
         notices = controller.notify()
         if notices.read_only:
             text = f"NOBODY IS NOTIFIED of incidents by this controller: {notices.read_only}"
@@ -53,8 +58,27 @@ def _live(home: Home) -> Iterator[Check]:
             attempts = plural(late.attempts, "attempt")
             text = f"{late.receiver} not notified of {late.thread} after {attempts}: {late.why}"
             yield Check(what="people", state="warn", text=text)
-        for node in controller.view("nodes", Node):
+        nodes = controller.view("nodes", Node)
+        yield from version_skew(health["version"], nodes)
+        for node in nodes:
             yield from _node(node)
+
+
+def version_skew(controller: str, nodes: list[Node]) -> Iterator[Check]:
+    """Yield one check for each version of the agent, with the hostlist of the nodes that need an upgrade."""
+    by_version: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.reachable and node.status:  # the others are reported as unknown, one by one
+            by_version.setdefault(node.status.version, []).append(node.name)
+    for version, names in sorted(by_version.items()):
+        text = f"gridagent {version} on {len(names)} of {plural(len(nodes), 'node')}"
+        if version == controller:
+            yield Check(what="versions", state="ok", text=f"{text}, like the controller")
+        else:
+            advice = f"install the same version and restart the agent on {hostlist.compress(names)}"
+            yield Check(
+                what="versions", state="warn", text=f"{text}, but the controller is {controller}: {advice}"
+            )
 
 
 def _rollout(status: RolloutStatus) -> Iterator[Check]:
@@ -66,7 +90,7 @@ def _rollout(status: RolloutStatus) -> Iterator[Check]:
 
 
 def _node(node: Node) -> Iterator[Check]:
-    from gridctl.trust import skew_warning, version_warnings
+    from gridctl.trust import skew_warning
 
     what = f"node {node.name}"
     if not node.reachable or node.status is None:
@@ -74,7 +98,7 @@ def _node(node: Node) -> Iterator[Check]:
         return
     now = time.time()
     status = node.status
-    warnings = version_warnings(gridctl.__version__, {node.name: status.version})
+    warnings = []
     if skew := skew_warning(now, now + node.skew_s):
         warnings.append(skew)
     left_s = status.cert_not_after_unix_s - now

@@ -8,6 +8,7 @@ POST /v1/renew  {csr} -> {chain, ca, crl}           needs a node's or an invited
 
 import asyncio
 import ipaddress
+import os
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -82,6 +83,7 @@ async def serve_join(
     `host` is the address that nodes connect to, and goes into the certificate. Raises `TrustError` if it is
     a wildcard, `OSError` if it cannot be bound. While serving, `trust/join.url` holds the address for
     `Authority.enroll`. The routes are added to `app`, which must check its callers' certificates itself.
+    $GRIDCTL_BIND is bound in place of `host`, which may then be a load balancer's name.
     Without `review`, only tokens for one node or person are accepted.
     """
     from aiohttp import web
@@ -97,8 +99,9 @@ async def serve_join(
     app.router.add_post("/v1/renew", endpoint.renew)
     runner = web.AppRunner(app, access_log=None, auto_decompress=False, shutdown_timeout=1.0, logger=log)
     await runner.setup()
+    bind = os.environ.get("GRIDCTL_BIND") or host
     try:
-        await web.TCPSite(runner, host, port, ssl_context=listener.context, backlog=_BACKLOG).start()
+        await web.TCPSite(runner, bind, port, ssl_context=listener.context, backlog=_BACKLOG).start()
     except BaseException:
         await runner.cleanup()
         raise

@@ -2,6 +2,7 @@
 
 import argparse
 import random
+import re
 import socket
 import sys
 import time
@@ -17,7 +18,7 @@ from gridagent import enrolment, identity
 from gridagent.enrolment import JoinToken, NotNow
 from gridagent.home import Home
 from gridagent.identity import IdentityError, Peer
-from gridagent.joining.request import Wish, certify, config_of, root_of
+from gridagent.joining.request import Wish, certify, config_of, configure, listen_of, root_of
 
 WAIT_S = 60
 POD_WAIT_S = 300
@@ -65,14 +66,15 @@ def join_with_token(token: JoinToken, home: Home, wish: Wish, wait_s: float = WA
     home.root.mkdir(mode=0o700, parents=True, exist_ok=True)
     with enrolment.join_lock(home.root / "join.lock"):
         config = config_of(home).table
-        listen = str(config.get("listen", ""))
         if root and (own := _valid_identity(home)) and not _is_revoked(own, token.url, root):
             if wish.names not in ([], [own.name]):
                 raise IdentityError(f"this node is already enrolled as {own.name}: {move_away}")
-            if _serves_as_wished(own, listen, wish):
+            if _serves_as_wished(own, listen_of(home), wish):
+                configure(home, own.name, listen_of(home))
+                _learn_controllers(home, token.url)
                 return own
         names = wish.names or ([str(config["node"])] if config.get("node") else host_names())
-        wish = replace(wish, names=names, address=wish.address or listen)
+        wish = replace(wish, names=names, address=wish.address or str(config.get("listen", "")))
 
         def attempt(url: str) -> Peer:
             ca = enrolment.pinned_ca(replace(token, url=url))
@@ -96,7 +98,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
             raise NotNow(
                 f"no controller has published its ca.crt and url in {folder}: see the controller's log"
             ) from None
-        own, listen = _valid_identity(home), str(config_of(home).table.get("listen", ""))
+        own, listen = _valid_identity(home), listen_of(home)
         if own and not (
             root_of(home) == ca and own.name in wish.names and _serves_as_wished(own, listen, wish)
         ):
@@ -111,6 +113,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
             if own is None:
                 raise
             _say(f"keeping the present certificate: {error}")
+            configure(home, own.name, listen)
             return own
 
     home.root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -122,6 +125,14 @@ def host_names() -> list[str]:
     """Return this machine's host name and, if that is short, its full name."""
     name, full = socket.gethostname(), socket.getfqdn()
     return [name, full] if full.lower().startswith(f"{name.lower()}.") else [name]
+
+
+def _learn_controllers(home: Home, urls: str) -> None:
+    """Add a token's controllers to those at which the node renews: the controller may have moved."""
+    path = home.trust / enrolment.URL_FILE
+    known = re.split("[#,]", path.read_text().strip()) if path.exists() else []
+    if new := [url for url in re.split("[#,]", urls) if url not in known]:
+        identity.write_file(path, f"{enrolment.one_url([*new, *known])}\n".encode(), 0o644)
 
 
 def _serves_as_wished(own: Peer, listen: str, wish: Wish) -> bool:

@@ -47,7 +47,8 @@ def certify(
         body = {**proof, **vars(wish), "csr": csr, "source": connection.sock.getsockname()[0]}
         answer = enrolment.request_json(connection, "POST", "/v1/join", body)
     chain, crl, peer = enrolment.verify_response(answer, ca, key, answer.get("node", wish.names[0]))
-    _configure(home, {"listen": answer.get("listen", wish.address), "node": peer.name})
+    listen = answer.get("listen", wish.address)
+    configure(home, peer.name, listen)
     in_place = root_of(home) == ca  # running ranks read the folder
     folder = home.trust if in_place else home.root / "trust.joining"
     if not in_place:
@@ -55,6 +56,7 @@ def certify(
         folder.mkdir(mode=0o700)
         write_file(folder / "ca.crt", ca.public_bytes(serialization.Encoding.PEM), 0o644)
     _install_lists(folder, crl, ca)
+    write_file(folder / "listen", listen.encode(), 0o644)
     _remember(folder / enrolment.URL_FILE, renew_at)
     identity.replace_pair(folder, "node", chain, enrolment.key_pem(key))
     if not in_place:
@@ -78,9 +80,16 @@ def config_of(home: Home) -> Document:
     return Document(home.config_file, None if home.config_file.exists() else "")
 
 
-def _configure(home: Home, values: dict[str, str]) -> None:
+def listen_of(home: Home) -> str:
+    """Return where the agent serves, also after a site's template has replaced agent.toml; or ""."""
+    granted = home.trust / "listen"
+    return str(config_of(home).table.get("listen") or (granted.read_text() if granted.exists() else ""))
+
+
+def configure(home: Home, node: str, listen: str) -> None:
+    """Set these two keys of agent.toml, and keep the rest."""
     file = before = config_of(home)
-    for key, value in values.items():
+    for key, value in (("listen", listen), ("node", node)):
         if file.table.get(key) != value:
             line = f"{key} = {json.dumps(value)}"
             text = file.with_line((key,), line) if key in file.table else f"{line}\n{file.text}"

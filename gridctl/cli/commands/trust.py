@@ -146,14 +146,16 @@ def enroll(
     address: Annotated[
         str,
         typer.Option(
-            help="Set the agent's HOST or HOST:PORT (default: NODE:7443). For a list: :PORT, or a pattern such"
-            " as {node}-ib (default: each node finds its address)."
+            help="Set the agent's HOST or HOST:PORT (default: NODE:7443). For a list: :PORT, or a pattern"
+            " such as {node}-ib (default: each node finds its address)."
         ),
     ] = "",
     rack: Annotated[str, typer.Option(help="Set the rack (default: each node's leaf switch).")] = "",
     controller: ControllerUrl = "",
     output: Output = Format.table,
-    slurm: Annotated[bool, typer.Option("--slurm", help="Take the nodes and their topology from Slurm.")] = False,
+    slurm: Annotated[
+        bool, typer.Option("--slurm", help="Take the nodes and their topology from Slurm.")
+    ] = False,
     ttl: Annotated[str, typer.Option(metavar="TIME", help="Set the token's lifetime, up to 7d.")] = "1h",
 ) -> None:
     """Print one token for `gridagent join`, with which each of these nodes can join once.
@@ -249,7 +251,8 @@ def revoke(
     target: Annotated[
         str,
         typer.Argument(
-            help="Specify a node, a person as ROLE/NAME, token/ID, or a serial.", autocompletion=complete.nodes
+            help="Specify a node, a person as ROLE/NAME, token/ID, or a serial.",
+            autocompletion=complete.nodes,
         ),
     ],
     cause: Annotated[

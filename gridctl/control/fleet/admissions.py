@@ -74,7 +74,9 @@ def _enroll_list(home: Home, request: TrustRequest) -> TrustChange:
     racks, notices = _racks(fleet, request)
     url = request.url
     if not url and not (home.trust / JOIN_URL_FILE).exists() and home.listen_file.exists():
-        url = f"https://{home.listen_file.read_text('utf-8', 'replace').strip()}"  # its service may be starting
+        url = (
+            f"https://{home.listen_file.read_text('utf-8', 'replace').strip()}"  # its service may be starting
+        )
         notices.append(f"No controller listens at {url} yet: nodes can join once it runs.")
     if len(racks) > 1 and NODE not in address and not re.fullmatch("(:[0-9]+)?", address):
         raise UsageError(

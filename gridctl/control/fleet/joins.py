@@ -44,7 +44,8 @@ async def review(fleet: FleetState, applicant: Applicant) -> Callable[[], Admitt
         raise TokenRefused(f"pod {pod.name} has the address {' and '.join(pod.addresses)}, not {host}")
     entry = FleetNode(name=pod.node, url=f"https://{listen}")
     # A cloud gives the address of a deleted node to a new one.
-    others = [node.name for node in fleet.config.node if node.url == entry.url and node.name != pod.node]
+    listed = (await asyncio.to_thread(load_fleet, fleet.home)).node
+    others = [node.name for node in listed if node.url == entry.url and node.name != pod.node]
     gone = [name for name in others if host not in await enrolment.node_addresses(kube, name)]
     return partial(_admit_pod, fleet.home, applicant, entry, f"pod {pod.name}", gone)
 

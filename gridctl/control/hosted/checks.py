@@ -31,6 +31,7 @@ def check_files(home: Home, racks: dict[str, str]) -> list[Check]:
         "home": _home(home),
         "config": _config(home, racks),
         "trust": _trust(home),
+        "enrolment": _enrolment(home),
         "journal": _journal(home),
         "backup": _backup(home),
         "ha": _ha(home),
@@ -88,6 +89,26 @@ def _trust(home: Home) -> Iterator[Check]:
         yield Check(what="trust", state=state, text=line)
     if not expired and not readable:
         yield Check(what="trust", state="ok", text=f"fleet {fleet}, certificates and keys in {folder}")
+
+
+def _enrolment(home: Home) -> Iterator[Check]:
+    """Name the nodes that were to join and have not: no other view knows of them."""
+    from gridctl.config import load_fleet
+    from gridctl.model import hostlist
+    from gridctl.trust import list_tokens
+
+    found = sorted(list_tokens.stored(home.trust / "tokens"), key=lambda token: -token.terms.expires_unix_s)
+    seen = {node.name for node in load_fleet(home).node} if found else set()
+    for token in found:
+        if missing := set(token.unused) - seen:
+            seen |= missing
+            left_s = token.terms.expires_unix_s - time.time()
+            lasts = f"is valid for {left_s / 3600:.1f} h more" if left_s > 0 else "has expired"
+            text = (
+                f"not joined, so not monitored: {hostlist.compress(missing)}; their token {lasts};"
+                f" if they are not to join, run `gridctl revoke {token.name}`"
+            )
+            yield Check(what="enrolment", state="warn", text=text)
 
 
 def _journal(home: Home) -> Iterator[Check]:

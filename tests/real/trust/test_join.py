@@ -21,7 +21,7 @@ import pytest
 from gridagent import enrolment, identity
 from gridagent.enrolment import JoinToken, join, renew
 from gridagent.identity import IdentityError
-from gridctl.trust import Authority, TrustError, client_context, refusals, serve_join, tokens
+from gridctl.trust import Authority, TrustError, client_context, refusals, serve_join
 from support.services.trust_parties import HOST, Loop, ask, connected, forge, node_server
 
 
@@ -124,9 +124,9 @@ def test_a_token_works_once(controller: Controller, tmp_path: Path) -> None:
     assert [("refused" in event) for event in controller.events] == [False, True]
 
 
-def test_a_token_expires(controller: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens, "TTL_S", -1.0)
-    assert "has expired" in refused(controller, controller.token(), tmp_path / "n1")
+def test_a_token_expires(controller: Controller, tmp_path: Path) -> None:
+    token = controller.authority.enroll("n1", HOST, ttl_s=-1)
+    assert "has expired" in refused(controller, token, tmp_path / "n1")
 
 
 def test_a_token_is_for_one_node(controller: Controller, tmp_path: Path) -> None:
