@@ -12,6 +12,7 @@ from gridctl.control.archive.signer import JournalSigner
 from gridctl.control.archive.taps import Taps
 from gridctl.control.archive.telemetry import TelemetryArchiver
 from gridctl.control.checkpoints.manager import CheckpointManager
+from gridctl.control.drains.manager import DrainManager
 from gridctl.control.fleet.cursors import CursorFile, load_cursors
 from gridctl.control.fleet.freezes import relay_missed
 from gridctl.control.fleet.inventory import journal_facts
@@ -110,6 +111,7 @@ class Controller:
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
         self.schedulers = Schedulers(fleet)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
+        self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers)
         self.rehearsals = RehearsalManager(fleet, planner, self.runs, self.schedulers)
 
         plans, quarantine = MaintenancePlans(fleet, self.schedulers), QuarantineRecords(fleet)
@@ -154,6 +156,7 @@ class Controller:
             ("managing checkpoints", self.checkpoint_manager.tick),
             ("mirroring cordons to the scheduler", self.schedulers.tick),
             ("reporting findings to Kubernetes", self.node_reporter.tick),
+            ("following the drains of others", self.drain_manager.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
@@ -197,6 +200,7 @@ class Controller:
 
     async def _close_actors(self) -> None:
         await self.maintenance_manager.close()  # before the runs, which it would resume
+        await self.drain_manager.close()
         await self.quarantine_manager.close()
         await self.rehearsals.close()
         await self.runs.close()

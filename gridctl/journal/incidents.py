@@ -12,6 +12,7 @@ from gridctl.detect.fleet.grouping import Index
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL
 from gridctl.model.actions import RECOVER
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, TimelineEntry
@@ -63,7 +64,8 @@ class Incidents:
     def open_for(self, node: str, job: str) -> Incident | None:
         """Return the open incident to which a plan that moves `job` off `node` belongs."""
         found = (i for i in self._open() if i.kind not in (JOB_DIED, DISK_FULL))  # no move cures these
-        return _most_pressing([i for i in found if i.node == node and i.job in ("", job)])
+        drains = [i for i in self.open() if job and (i.kind, i.node) == (NODE_DRAINED, node)]
+        return _most_pressing(drains + [i for i in found if i.node == node and i.job in ("", job)])
 
     def abandoned(self, now_unix_s: float, plans: Mapping[str, Plan]) -> list[Incident]:
         """Return the open manual incidents whose plans all expired without being applied."""

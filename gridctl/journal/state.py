@@ -32,6 +32,7 @@ from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.mirrored_drains import MirroredDrains
 from gridctl.journal.rollout import RolloutRecords
+from gridctl.journal.waiting_drains import WaitingDrains
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
 from gridctl.model.rehearsals import Rehearsal
@@ -79,6 +80,7 @@ class JournalState:
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
         self.marks = Marks()
+        self.waiting_drains = WaitingDrains()
         self.rehearsals: dict[str, Rehearsal] = {}  #: by id, oldest first
         self.maintenance = MaintenanceRecords()
         self.operator_runs: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
@@ -194,8 +196,8 @@ class JournalState:
         return [self.run(run) for run in self.runs]
 
     def open_plan(self, incident: str, now_unix_s: float) -> Plan | None:
-        """Return the incident's newest handover plan that is neither applied nor expired."""
-        used = {plan for plan, _ in self.runs.values()}
+        """Return the incident's newest handover plan that is not applied, withdrawn or expired."""
+        used = {plan for plan, _ in self.runs.values()} | self.waiting_drains.withdrawn.keys()
         for plan in reversed(self.plans.values()):
             fits = plan.incident == incident and plan.has_cutover
             if fits and plan.id not in used and plan.expires_unix_s > now_unix_s:
@@ -204,7 +206,7 @@ class JournalState:
 
     def claims(self, now_unix_s: float) -> Claims:
         """Return the claims of unfinished runs and open plans on spares."""
-        used = {plan for plan, _ in self.runs.values()}
+        used = {plan for plan, _ in self.runs.values()} | self.waiting_drains.withdrawn.keys()
         return Claims(
             {run: self.plans[self.runs[run][0]] for run in self.unfinished_runs()},
             [p for p in self.plans.values() if p.id not in used and p.expires_unix_s > now_unix_s],
@@ -253,6 +255,7 @@ class JournalState:
         self.notifications.apply(record.kind, data, record.t_unix_s)
         self.rollout.take(record.kind, data, record.t_unix_s)
         self.continuity.take(record.kind, data, record.t_unix_s)
+        self.waiting_drains.take(record.kind, data, record.t_unix_s)
         self.marks.take(record.kind, data)
         self.job_ends.take(record.kind, data, record.t_unix_s)
         self.incidents.take(record)

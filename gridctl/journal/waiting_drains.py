@@ -1,6 +1,7 @@
 """Fold the journal into the drains that wait for ranks to leave. Pure.
 
-audit  {"what": "drain-wait", "state": begun|expired|vacated|lifted, "node", "scheduler", "incident", "reason"}
+audit  {"what": "drain-wait", "state": begun|expired|vacated|lifted, "node", "scheduler", "incident",
+       "reason", "text"}
 note   {"incident", "withdrawn_plan", "text"}
 """
 
@@ -13,6 +14,8 @@ from gridctl.model.drains import DRAIN_WAIT, Drain
 
 
 class WaitingDrains:
+    """The drains that have not ended, oldest first."""
+
     def __init__(self) -> None:
         self.by_node: dict[str, Drain] = {}
         self.withdrawn: dict[str, str] = {}  #: plan -> the refusal to apply it

@@ -11,7 +11,7 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     scheduler: str
-    #: "": the cordon is gridctl's own. `kubectl drain` leaves no trace on such a node, so it has a deadline too.
+    #: "": the cordon is gridctl's own. `kubectl drain` leaves no trace there, so it gets a deadline too.
     incident: str
     title: str
     since_unix_s: float

@@ -79,6 +79,14 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     repair_h: Annotated[float, Meta(gt=0, le=24 * 365)] = 72.0
 
 
+class Drains(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What happens when somebody else drains a node that holds ranks, `[drains]`."""
+
+    enabled: bool = True
+    #: how long the drain may have to wait; by default, longer than an hourly cap lasts
+    deadline_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] = 7200.0
+
+
 class Rollout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where `auto` acts, and the rollback criteria that disarm it, `[rollout]`."""
 
@@ -123,3 +131,4 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     history: Retention = Retention()
     slo: Slo = Slo()
     quarantine: Quarantine = Quarantine()
+    drains: Drains = Drains()

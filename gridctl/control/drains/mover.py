@@ -84,14 +84,17 @@ class Mover:
         fleet, state = self._fleet, self._fleet.state
         known = state.incidents.open_for(drain.node, job)
         incident = known.id if known else drain.incident
-        for plan in reversed(state.claims(time.time()).plans):
-            if (plan.incident, plan.job) != (incident, job) or not plan.has_cutover:
+        newest = None
+        for plan in state.claims(time.time()).plans:
+            if plan.incident not in (incident, drain.incident) or plan.job != job or not plan.has_cutover:
                 continue
-            if not (why := why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):
-                return plan
-            if plan.who == PROPOSER:
+            fault = "" if plan.incident == incident else f"{drain.node} has a fault, incident {incident}"
+            if not (why := fault or why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):
+                newest = plan
+            elif plan.who == PROPOSER:
                 records.withdraw(state, plan, why)
-        return await self._runs.plan(Request(node=drain.node, job=job, incident=incident, who=PROPOSER))
+        request = Request(node=drain.node, job=job, incident=incident, who=PROPOSER)
+        return newest or await self._runs.plan(request)
 
     async def _prepare(self, drain: Drain, plan: Plan) -> None:
         """Guard the spare, and ask the scheduler once more. Raises if the swap is no longer wanted."""

@@ -16,7 +16,9 @@ def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
         for plan in journal.claims(time.time()).plans:
             if plan.incident == drain.incident:
                 withdraw(journal, plan, text)
-        close_incident(journal, drain.incident, f"{'the drain' if state == 'lifted' else drain.node} is {state}")
+        close_incident(
+            journal, drain.incident, f"{'the drain' if state == 'lifted' else drain.node} is {state}"
+        )
     about = {"node": drain.node, "scheduler": drain.scheduler, "incident": drain.incident}
     record = {"what": DRAIN_WAIT, "who": POLICY, "state": state, "reason": drain.title, "text": text}
     journal.append("audit", record | about)
@@ -29,6 +31,7 @@ def withdraw(journal: JournalState, plan: Plan, why: str) -> None:
 
 
 def note_once(journal: JournalState, drain: Drain, about: str, text: str) -> None:
+    """Add a line to the drain's incident, unless it has one `about` this."""
     key = [DRAIN_WAIT, drain.incident, about]
     if tuple(key) not in journal.journaled_keys:
         journal.append("note", {"incident": drain.incident, "text": text, "key": key})

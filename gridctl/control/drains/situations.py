@@ -43,6 +43,8 @@ def jobs_by_node(fleet: FleetState, names: Collection[str]) -> dict[str, list[Jo
     nodes = [node for name in names if (node := fleet.nodes.get(name)) and jobs_on(node)]
     index = JobIndex(fleet.nodes.values() if nodes else ())
     return {
-        node.name: [job for job in index.on(node) if holds_rank(node.name, job) and not is_rehearsal(job.name)]
+        node.name: [
+            job for job in index.on(node) if holds_rank(node.name, job) and not is_rehearsal(job.name)
+        ]
         for node in nodes
     }

@@ -18,6 +18,7 @@ from gridctl.errors import Refused
 from gridctl.ha_settings import Settings
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import jobs
 
 #: How long a new leader waits for the nodes of stalled jobs: one of them is probably dead.
@@ -117,6 +118,8 @@ class FailoverController(Controller):
         with suppress(TimeoutError):
             await asyncio.wait_for(fleet.poll_now(stalled), _FRESH_S)
         for incident in state.incidents.open():  # the last leader may have ended between two records
+            if incident.kind == NODE_DRAINED:
+                continue
             last = incident.timeline[-1]
             if last.kind == "run" and incident.runs and state.run(incident.runs[-1]).state == "done":
                 close_incident(state, incident.id, f"run {incident.runs[-1]} is done")

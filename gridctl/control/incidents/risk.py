@@ -89,6 +89,11 @@ class Assessor:
         """Return the choice for an incident's node, journaling it if it changed."""
         return self._update_choice(_FleetView(self._fleet, self._monitor, time.time()), incident)
 
+    def restraints(self, node: str, job: str) -> list[str]:
+        """Return the holds and caps that forbid an automatic swap of the job off the node."""
+        caps = _FleetView(self._fleet, self._monitor, time.time()).exceeded_caps(node, job)
+        return list(filter(None, [_hold_reason(self._fleet.nodes[node], job), *caps]))
+
     def _update_choice(self, view: "_FleetView", incident: Incident) -> Choice:
         found = self._node_risk(view, incident.node, incident.job)
         choice = msgspec.to_builtins(found.choice)
@@ -194,7 +199,6 @@ class _FleetView:
         chosen = self._spares(node, ranks, device_ranks)
         refusals = [blocker.text for blocker in chosen.blockers] if self._with_spares else []
         recovery_h = policy.recovery_h or self._base.known.priors.recovery.hours
-        own = self._act(self.now_unix_s, name, job.name if job else "")
         case = Case(
             node=name,
             verdict=self.verdict(name),
@@ -214,7 +218,7 @@ class _FleetView:
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
             run=self._run_on(stalled) if stalled else "",
             held=_hold_reason(node, job.name if job else ""),
-            caps=exceeded_limits(policy.caps, self._acts, own, len(self._nodes)),
+            caps=self.exceeded_caps(name, job.name if job else ""),
             armed=policy.auto and not self._fleet.read_only,
             person=self._operator_reason(name, job),
         )
@@ -222,6 +226,10 @@ class _FleetView:
         if job is None or stalled or decisive(case):
             return case
         return msgspec.structs.replace(case, blocked=self._job_blocker(job))
+
+    def exceeded_caps(self, node: str, job: str) -> list[str]:
+        own = self._act(self.now_unix_s, node, job)
+        return exceeded_limits(self._fleet.policy.caps, self._acts, own, len(self._nodes))
 
     def _typical(self, node: Node) -> Forecast:
         """Return the forecast of a node of this size about which nothing is known."""

@@ -6,6 +6,7 @@ Otherwise journal a note that an operator must act.
 import asyncio
 import contextlib
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -86,6 +87,37 @@ class Autopilot:
             return False
         return True
 
+    async def apply_if_armed(
+        self, plan: Plan, reason: str, objections: list[str], prepare: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Apply a swap that no fault calls for, within the same caps and rollout. Raises `GridctlError`.
+
+        `prepare` runs only for a swap that is about to start, and outside the lock: a recovery must not wait.
+        """
+        if self._may_apply(plan, objections):
+            await prepare()
+            async with self._applying:
+                if self._may_apply(plan, objections):
+                    await self._runs.apply(
+                        plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
+                    )
+
+    def _may_apply(self, plan: Plan, objections: list[str]) -> bool:
+        """Journal the reason if not."""
+        fleet = self._fleet
+        if not fleet.policy.auto:
+            text = f"plan {plan.id} waits for confirmation. {_how_to_apply(plan)}"
+            self._journal_once({"incident": plan.incident, "text": text, "key": ["proposed", plan.id]})
+            return False
+        fleet.check_may_start(plan.job)
+        journal_rollout(fleet)
+        why = [*objections, *for_a_person(plan), *self._assessor.restraints(plan.node, plan.job)]
+        if unarmed := fleet.state.rollout.why_plan_waits(fleet.policy, plan):
+            self._leave_to_operator(plan, [unarmed, *why])
+        elif why:
+            self._request_operator(plan, why, plan.id)
+        return not (unarmed or why)
+
     async def _take_over(self, incident: Incident, decision: Decision) -> bool | None:
         """Let hot standbys take over; adding them is what arms this. Returns None if they do not apply."""
         fleet = self._fleet
@@ -127,14 +159,14 @@ class Autopilot:
             with contextlib.suppress(Refused):
                 self._fleet.state.append("note", {"incident": incident.id, "code": error.code, "text": text})
 
-    def _request_operator(self, plan: Plan, why: list[str]) -> None:
+    def _request_operator(self, plan: Plan, why: list[str], *occasion: str) -> None:
         """Journal once that an operator must apply the plan. Raises `Refused`."""
         text = (
             f"operator needed: plan {plan.id} is not applied automatically, although `auto` is armed:"
             f" {'; '.join(why)}. {_how_to_apply(plan)}"
         )
         blockers = sorted(blocker.code for blocker in plan.blockers)
-        key = ["person", plan.incident, plan.job, plan.node, plan.epoch_from, *blockers]
+        key = ["person", plan.incident, plan.job, plan.node, plan.epoch_from, *blockers, *occasion]
         self._journal_once({"incident": plan.incident, "text": text, "key": key})
 
     def _leave_to_operator(self, plan: Plan, why: list[str]) -> None:

@@ -17,6 +17,7 @@ from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
 from gridctl.journal.state import close_incident
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import ENDS, Run
@@ -100,6 +101,8 @@ class RunManager:
                 raise Refused("not-now", f"plan {plan_id} {text}")
             if used := [run for run, (applied, _) in self._journal_state.runs.items() if applied == plan_id]:
                 raise Refused("used-plan", f"plan {plan_id} was applied as run {used[0]}: make a new plan")
+            if withdrawn := self._journal_state.waiting_drains.withdrawn.get(plan_id):
+                raise Refused("stale-plan", f"{withdrawn}. See `gridctl incident show {plan.incident}`")
             gates.check_confirmation(plan, gate)
             gates.check_no_other_run(plan.node, plan.job, self._journal_state.all_runs())
             gates.check_nodes(plan, self._journal_state.claims(time.time()))
@@ -218,14 +221,16 @@ class RunManager:
                 text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
                 self._journal_state.append("note", {"incident": plan.incident, "run": run, "text": text})
         ended = self._journal_state.runs.get(run)
-        if ended and (ended[1].state == "done" or (ended[1].ended and self._is_manual(plan.incident))):
+        if ended and self._closes(plan.incident, ended[1].state):
             with contextlib.suppress(Refused):
                 close_incident(self._journal_state, plan.incident, f"run {run} is {ended[1].state}")
         await self._fleet.lease.drop(run)
 
-    def _is_manual(self, incident: str) -> bool:
+    def _closes(self, incident: str, run_state: str) -> bool:
         found = self._journal_state.incidents.get(incident)
-        return found is not None and found.kind == "manual"
+        if found is None or found.kind == NODE_DRAINED:  # other jobs may still be on its node
+            return False
+        return run_state == "done" or (run_state in ENDS and found.kind == "manual")
 
     def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""

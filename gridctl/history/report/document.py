@@ -8,6 +8,7 @@ import msgspec
 from gridagent.plural import plural
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_STORED
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import StepRun
 
@@ -198,7 +199,7 @@ def _short(text: str) -> str:
 def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
     if not report.evidence:
         by = "maintenance or quarantine" if report.incident.kind in TICKETS else "an operator"
-        by = "a rollback criterion" if report.incident.kind == "auto_disarmed" else by
+        by = {"auto_disarmed": "a rollback criterion", NODE_DRAINED: "a drain"}.get(report.incident.kind, by)
         yield Text(f"No findings: the incident was opened by {by}.")
     for found in report.evidence:
         by = ", ".join(filter(None, (found.layer, found.rule)))

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
 
@@ -17,7 +18,7 @@ def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record
         for step in run.steps:
             problems = [str(v["problem"]) for v in step.values if isinstance(v, dict) and v.get("problem")]
             yield from (FollowUp(what=f"after run {run.id}: {problem}") for problem in problems)
-    if not incident.verdict and not incident.merged_into:
+    if not (incident.verdict or incident.merged_into or incident.kind == NODE_DRAINED):
         verdict = f"gridctl incident close {incident.id} --verdict true-fault|false-alarm|unknown"
         yield FollowUp(what="the incident has no verdict yet", command=verdict)
 
@@ -67,7 +68,7 @@ def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
 
 
 def _evidence(incident: Incident) -> Iterator[FollowUp]:
-    if incident.members or newest(incident) is not None:
+    if incident.members or incident.kind == NODE_DRAINED or newest(incident) is not None:
         return
     actions = (str(found.get("action")) for found in (incident.decision, *incident.findings))
     losing = next((action for action in actions if action in DESTROYED_BY), "")

@@ -35,7 +35,10 @@ class Budgets:
         metadata = {
             "name": _name(budget.job, budget.job_uid),
             "labels": {_LABEL: self._mark},
-            "annotations": {"kubernetes.io/description": _WHY, "gridctl/job": f"{budget.job}/{budget.job_uid}"},
+            "annotations": {
+                "kubernetes.io/description": _WHY,
+                "gridctl/job": f"{budget.job}/{budget.job_uid}",
+            },
             "ownerReferences": [owner],
         }
         body = {"metadata": metadata, "spec": _spec(budget.job_uid, budget.indexes)}

@@ -31,6 +31,9 @@ NEEDED = (
     Permission("batch", "jobs", READ, "jobs", "read the failure policies of Jobs"),
     Permission("", "pods", ("list",), "cluster", "see whether a node is empty"),
     Permission("", "pods/eviction", ("create",), "jobs", "empty a node for maintenance"),
+    Permission(
+        "policy", "poddisruptionbudgets", ("list", "create", "patch", "delete"), "jobs", "guard ranks"
+    ),
     Permission("authentication.k8s.io", "tokenreviews", ("create",), "cluster", _ENROL),
     Permission("", "pods", ("get",), "agents", _ENROL),
     Permission("", "configmaps", ("patch",), "agents", _ENROL, "{}-join"),

@@ -33,10 +33,12 @@ def has_reported(node: Node) -> bool:
 
 
 def holds_rank(node: str, job: Job) -> bool:
+    """Return whether a rank of the job runs on the node, or may still run there."""
     return any(rank.node == node and rank.state in (*ACTIVE_STATES, "unknown") for rank in job.ranks)
 
 
 def is_overdue(waited_s: float, deadline_s: float, *, moving: bool) -> bool:
+    """Return whether the guard must end."""
     return waited_s >= deadline_s + GRACE_S * moving
 
 
@@ -57,6 +59,7 @@ def next_state(drain: Drain | None, now: Situation, now_unix_s: float, deadline_
 
 
 def title_of(entry: SchedulerNode) -> str:
+    """Return the title of the drain's incident."""
     by = f" ({entry.reason_by})" if entry.reason_by not in entry.reason else ""
     return f"{entry.name} is being drained in {entry.scheduler}: {entry.reason[:200] or 'no reason'}{by}"
 
@@ -70,7 +73,9 @@ def describe(drain: Drain, state: str, deadline_s: float) -> str:
         return f"the drain of {node} was lifted: no swap is needed"
     if state == "expired":
         fate = "its pods may now be evicted" if evicts else "it drains at job end"
-        return f"the deadline has passed with ranks on {node}: {fate}. To move them: `gridctl swap plan {node}`"
+        return (
+            f"the deadline has passed with ranks on {node}: {fate}. To move them: `gridctl swap plan {node}`"
+        )
     if evicts:
         return f"no rank is left on {node}: its pods may be evicted"
     return f"no rank is left on {node}; if a job still has it, `gridctl slurm shrink {node}` frees it"

@@ -1,8 +1,8 @@
 -- title: Unnecessary preemptions
 -- subject: handovers at started_unix_s
 -- meaning: How many nodes were evacuated although they were not at fault.
--- computed: Over committed handovers of running jobs that began with a finding (excluding manual incidents
---   and stalled jobs). A preemption is false if its incident was closed with the verdict false_alarm, or if
+-- computed: Over committed handovers of running jobs that began with a finding (excluding manual incidents,
+--   drains and stalled jobs). A preemption is false if its incident was closed with the verdict false_alarm, or if
 --   it has no verdict and the node was uncordoned with the same boot, chassis, devices and driver and no
 --   reset in between. The share is false over false plus true_fault.
 -- unknown: Unmarked handovers are excluded from the share: they have no verdict, and the node was not
@@ -26,7 +26,8 @@ WITH became AS MATERIALIZED (
     SELECT s.scope, s.run, s.node, s.started_unix_s, i.verdict
     FROM subject s
     JOIN incident_states i USING (incident)
-    WHERE s.outcome = 'commit' AND NOT coalesce(s.standing, false) AND i.kind IS DISTINCT FROM 'manual'
+    WHERE s.outcome = 'commit' AND NOT coalesce(s.standing, false)
+      AND coalesce(i.kind, '') NOT IN ('manual', 'node_drained')
 ), opened AS (
     SELECT m.run, m.node, m.started_unix_s, min(a.t_unix_s) AS opened_unix_s
     FROM moved m

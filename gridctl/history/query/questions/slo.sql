@@ -34,7 +34,7 @@ WITH scopes AS (
     SELECT DISTINCT incident FROM decisions WHERE decision = 'swap_now'
 ), moved AS (
     SELECT scope, h.incident, h.state, h.ended_unix_s, h.outcome, h.pause_ms, s.verdict,
-           NOT coalesce(h.standing, false) AND s.kind IS DISTINCT FROM 'manual' AS preempted
+           NOT coalesce(h.standing, false) AND coalesce(s.kind, '') NOT IN ('manual', 'node_drained') AS preempted
     FROM subject s
     JOIN handovers h ON h.incident = s.incident
 ), done AS (
