@@ -241,3 +241,30 @@ def test_down_only_drains_unless_the_job_that_it_would_end_is_named(cluster: Clu
     assert (state(cluster, "n2").split()[0], cluster("squeue", "-ho", "%T")) == ("draining", "RUNNING")
     site.do("slurm", "down", "n2", "--end-job", number)
     wait_for("it has ended", lambda: "JobState=NODE_FAIL" in cluster("scontrol", "show", "job", number))
+
+
+@pytest.mark.matrix
+def test_somebody_elses_drains_become_swaps_and_stay_theirs(cluster: Cluster, site: Site) -> None:
+    """Two nodes are drained at once. With one spare, the second waits until the first is resumed."""
+
+    def history() -> list[tuple[str, str]]:
+        return [(act["node"], act["state"]) for act in site.data("audit", "show", "--what", "drain-wait")]
+
+    site.home.policy_file.write_text("auto = true")
+    job = Training(cluster, site, 4, "--spares 1")
+    wait_for("the spare is parked", lambda: parked(site) == ["n4"])
+    cluster("scontrol", "update", "NodeName=n[2-3]", "State=DRAIN", "Reason=new firmware")
+    wait_for("the first is vacated", lambda: ("n2", "vacated") in history())
+    site.kill_controller()
+    (waiting,) = site.data("incidents")
+    assert waiting["title"].startswith("n3 is being drained in Slurm: new firmware")
+    assert state(cluster, "n2") == "draining new firmware"
+    cluster("scontrol", "update", "NodeName=n2", "State=RESUME")
+    wait_for("the second is vacated", lambda: ("n3", "vacated") in history())
+    assert history() == [("n2", "begun"), ("n3", "begun"), ("n2", "vacated"), ("n3", "vacated")]
+    runs = sorted((run["node"], run["targets"], run["state"]) for run in site.data("run", "list"))
+    assert runs == [("n2", ["n4"], "done"), ("n3", ["n2"], "done")]
+    assert site.data("incidents") == site.data("audit", "show", "--what", "slurm-drain") == []
+    site.do("slurm", "shrink", "n3")
+    wait_for("it is drained", lambda: state(cluster, "n3") == "drained new firmware")
+    job.finish()

@@ -155,7 +155,8 @@ def test_an_eviction_waits_for_the_swap_or_for_the_deadline(site: Site) -> None:
     site.guards("d2")
     assert site.history() == ["begun", "vacated", "begun", "expired"]
     assert site.cordoned() == (["d0"], [])
-    assert (steps := site.steps(1)) == list(range(len(steps)))
+    steps = site.steps(1)
+    assert steps == list(range(len(steps)))
 
 
 @pytest.mark.matrix
@@ -182,8 +183,7 @@ def test_a_proposal_follows_the_drains_and_is_no_fault(site: Site) -> None:
     site.guards("d0", other)
     site.says("d1", "incident closed", 1)
     assert (site.cordoned(), site.incidents(chosen)) == ((["d1", chosen], []), [])
-    assert "opened by a drain" in (report := gridctl(site.root, "report", incident.id).stdout)
-    print(report)
+    assert "opened by a drain" in gridctl(site.root, "report", incident.id).stdout
     assert not data(site.root, "query", "FROM faults")
     assert not data(site.root, "ask", "false-preemptions")
     (site.out / "stop").touch()
