@@ -4,7 +4,8 @@
 TASKS = {
     "Set up": {
         "init": ("trust:init", "Create a fleet: a private CA and your certificate."),
-        "enroll": ("trust:enroll", "Add a node and print its one-time join token."),
+        "enroll": ("trust:enroll", "Print one join token for a node or a list of nodes."),
+        "deploy": ("deploy:app", "Write systemd units, and alert rules for Prometheus."),
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
         "watch": ("watch:watch", "Run the controller in this terminal."),

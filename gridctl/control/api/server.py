@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import devices, hosted, kubernetes, team
+from gridctl.control.api import devices, hosted, kubernetes, metrics, team
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.live import LIVE_S, PictureBuilder
@@ -55,7 +55,7 @@ from gridctl.model.team import ADMIN, OPERATOR, VIEWER, StopRequest
 RECORDS_S = 1.0
 SLURM_S = 5.0
 BODY_BYTES_MAX = 1 << 20
-_ABOUT_THIS_PROCESS = ("/v1/health", "/v1/stop", "/v1/listen", "/v1/ca")
+_ABOUT_THIS_PROCESS = ("/v1/health", "/v1/stop", "/v1/listen", "/v1/ca", "/metrics")
 
 log = logging.getLogger("gridctl.control")
 
@@ -90,6 +90,7 @@ class Service:
             *self._approvals.routes(),
             *devices.routes(controller),
             *kubernetes.routes(controller.fleet),
+            *metrics.routes(controller, self._since_unix_s),
             *team.routes(controller),
             *hosted.routes(controller),
         ]

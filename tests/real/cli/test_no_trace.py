@@ -59,6 +59,8 @@ VALUES = {
 #: Commands that need other words than those.
 WORDS = {
     "init": "other",
+    "deploy systemd": "{scratch}/units --nodes n[8-9]",
+    "deploy prometheus": "{scratch}/rules",
     "help man": "{scratch}/man",
     "reset plan": "n4 --reboot",
     "degrade shares": f"{JOB} --rank 1",

@@ -111,6 +111,7 @@ REFUSED = """
 HOST_ONLY = {
     "init other": "creates the CA",
     "grant eve eve-trust !": "writes a key that nodes accept",
+    **dict.fromkeys(("deploy systemd", "deploy prometheus"), "describes the host's own set-up"),
     "watch": "is the controller",
     "controller start": "starts a process on the host",
     "history import all.duckdb": "needs a home in which no controller has run",

@@ -1,0 +1,1 @@
+"""What installs gridctl on a cluster."""
