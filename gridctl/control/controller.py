@@ -116,7 +116,15 @@ class Controller:
 
         plans, quarantine = MaintenancePlans(fleet, self.schedulers), QuarantineRecords(fleet)
         node_maintenance = partial(
-            NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.streams
+            NodeMaintenance,
+            fleet,
+            plans,
+            quarantine,
+            self.runs,
+            self.schedulers,
+            self.scheduler,
+            self.monitor,
+            self.streams,
         )
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)

@@ -81,6 +81,7 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     hardware: Hardware = {}
     parks: list[list[int]] = []  #: the GPUs of each spare that its agent must park again
     allocations: list[str] = []  #: Slurm jobs that had ranks or spares on the node
+    pods: list[str] = []  #: the UIDs of its training pods
     pooled: bool = False  #: its spares ran in a dedicated Slurm job
 
     @property

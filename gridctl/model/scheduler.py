@@ -13,19 +13,20 @@ class SchedulerNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     scheduler: str
     out: bool = False  #: it takes no new work
+    closed: bool = False  #: it stays out until somebody returns it
     draining: bool = False  #: out because somebody asked for it, not merely down
     ours: bool = False  #: gridctl took it out, and nobody has changed that since
     reason: str = ""  #: "" unless it is out
+    own_reason: str = ""  #: of gridctl's drain, even if someone's taint keeps the node out as well
     reason_by: str = ""  #: Slurm's account, or Kubernetes's field manager
     busy: bool = False  #: it is allocated to a job; in Kubernetes, a pod has some of its GPUs
     why_not_drain: str = ""
     why_not_resume: str = ""
     why_not_work: str = ""  #: why a maintenance must leave it alone
-    version: str = ""  #: for a change that fails if the node has changed since; Slurm has none
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """What holds or awaits nodes: a Slurm job, or a pod that a drain would evict."""
+    """What uses nodes: a running or pending Slurm job, or a pod that a drain would evict."""
 
     scheduler: str
     id: str  #: the job's number, or the pod's UID
@@ -33,5 +34,6 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[str]
     priority: int = 0
     end_unix_s: int | None = None
+    ending: bool = False  #: it was told to stop
     pool: bool = False  #: gridctl submitted it to hold spares
     needs: dict[str, str] = {}  #: node -> why the workload's job would not survive without it

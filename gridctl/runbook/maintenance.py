@@ -22,7 +22,8 @@ from gridctl.model.live import Saved
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.model.scheduler import SLURM, Workload
+from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
+from gridctl.runbook.kubernetes_nodes import pods_of
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.reset import GPU_RESET_ACTIONS, REBOOT
 from gridctl.runbook.scheduling import SchedulerView
@@ -58,7 +59,8 @@ class FleetView:
 
     @cached_property
     def ours(self) -> set[str]:
-        return allocations_in(self.nodes.values())
+        pods = (pods_of(node.status) for node in self.nodes.values() if node.status)
+        return allocations_in(self.nodes.values()).union(*pods)
 
 
 def skip_reason(fleet: FleetView, visit: MaintenanceEntry) -> str:
@@ -111,11 +113,12 @@ def _late_job_reasons(fleet: FleetView, visit: MaintenanceEntry, until_unix_s: f
 def blocking_jobs(fleet: FleetView, visit: MaintenanceEntry) -> Iterator[tuple[Workload, str]]:
     """Yield the jobs and pods that the work must wait for, with the reason."""
     for job in fleet.jobs_on[visit.node]:
-        if job.pool or visit.work == "evict":
+        if job.pool or job.ending or visit.work == "evict":
             continue
-        if job.id not in fleet.ours and job.id not in visit.allocations:
-            yield job, "which cannot be moved"
-        elif visit.work in POWERS_OFF and (why := job.needs.get(visit.node)):
+        is_pod = job.scheduler == KUBERNETES  # it leaves the node for any work
+        if job.id not in fleet.ours and job.id not in (*visit.allocations, *visit.pods):
+            yield job, "which gridctl does not evict: move it yourself" if is_pod else "which cannot be moved"
+        elif (is_pod or visit.work in POWERS_OFF) and (why := job.needs.get(visit.node)):
             yield job, why
 
 
@@ -268,7 +271,10 @@ def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: in
     seats = [p.seat for p in ranks] + [p.seat for p in (status.spares if status else [])]
     freed = visit.work in POWERS_OFF or all(job.pool for job in jobs)
     parks = (
-        not seat.managed or (seat.slot_of and visit.work not in POWERS_OFF) or (freed and fleet.holds)
+        not seat.managed
+        or seat.pod
+        or (seat.slot_of and visit.work not in POWERS_OFF)
+        or (freed and fleet.holds)
         for seat in seats
     )
     return DueNode(
@@ -303,6 +309,9 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"
         if fleet.holds:
             yield "if that job is still training, the node is then a spare until `gridctl spares release`"
+    emptied = (v.node for v in maintenance.visits if v.at_unix_s and v.work != "evict")
+    if any(job.scheduler == KUBERNETES for name in emptied for job in fleet.jobs_on[name]):
+        yield "training pods are evicted once their ranks have moved; their successors park as spares"
     if maintenance.terms.deferred:
         yield "nodes that the watchdog defers before the window opens are included: rebooted or quarantined"
     if not maintenance.terms.soak_s:

@@ -22,6 +22,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.runbook.engine.scope import Scope
+from gridctl.runbook.kubernetes_nodes import view_of
 from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.trust import IdentityError
@@ -69,6 +70,7 @@ class FleetState:
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.slurm = SlurmView()  #: what Slurm reported last
+        self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
         self._files = _mtimes(home)
         self._checked = ""  #: the home's `config_stamp` at the last check
@@ -105,7 +107,13 @@ class FleetState:
     @property
     def scheduling(self) -> SchedulerView:
         """What the schedulers reported last."""
-        return self.slurm
+        if self.config.kubernetes is None:
+            return self.slurm
+        cluster = self.kubernetes  # changed in place; comparing copies is far quicker than a new view
+        sources = (self.slurm, dict(cluster.nodes), dict(cluster.pods), cluster.nodes_stale)
+        if self._joined is None or self._joined[0] != sources:
+            self._joined = sources, SchedulerView.joined([self.slurm, view_of(cluster)])
+        return self._joined[1]
 
     async def poll_now(self, names: set[str]) -> Mapping[str, Node]:
         """Poll these nodes now and return them."""

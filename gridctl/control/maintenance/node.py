@@ -27,6 +27,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate_with_lease
+from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import close_incident
@@ -34,11 +35,12 @@ from gridctl.model.fleet import active_ranks, jobs
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import ENDS, IncidentAction, Run
-from gridctl.model.scheduler import SLURM
+from gridctl.model.scheduler import KUBERNETES, SLURM
 from gridctl.model.slurm import SlurmRequest
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.kubernetes_nodes import pods_of
 from gridctl.runbook.maintenance import (
     POWERS_OFF,
     FleetView,
@@ -80,7 +82,8 @@ class NodeMaintenance:
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
         runs: RunManager,
-        scheduler: SlurmManager,
+        schedulers: Schedulers,
+        slurm: SlurmManager,
         monitor: IncidentMonitor,
         streams: NodeStreams,
         maintenance: str,
@@ -88,7 +91,8 @@ class NodeMaintenance:
     ) -> None:
         self._fleet, self._id, self._name = fleet, maintenance, node
         self._plans, self._quarantine, self._manager = plans, quarantine, runs
-        self._scheduler, self._monitor, self._streams = scheduler, monitor, streams
+        self._schedulers, self._slurm_manager = schedulers, slurm
+        self._monitor, self._streams = monitor, streams
         self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
 
     async def advance(self) -> None:
@@ -190,12 +194,17 @@ class NodeMaintenance:
         if visit.work == "evict":
             return "quarantined", f"{fleet.state.incident(visit.incident).title} ({visit.incident})"
         self._check_may_continue(scene, self._maintenance.terms.soak_s)
-        for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.out):
+        for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.closed):
             raise _not_yet(
                 f"{where} does not show it as drained; a manual resume in {where} is not overridden"
             )
         for job, why in blocking_jobs(scene, visit):
             raise _not_yet(f"it drains at job end: {job.title}, {why}")
+        if pods := [job for job in scene.jobs_on[self._name] if job.scheduler == KUBERNETES]:
+            await self._schedulers.evict_idle(
+                self._name, [pod.id for pod in pods], self._gate, visit.incident
+            )
+            raise _not_yet(f"{pods[0].title} has not ended yet")
         for spare in status.spares:
             await self._operate("spare.end", {"session": spare.session})
         if any(job.pool for job in scene.jobs_on[self._name]):
@@ -393,6 +402,7 @@ class NodeMaintenance:
             hardware=self._quarantine.hardware(self._name),
             parks=[gpus for seat, gpus in seated if not seat.managed],
             allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
+            pods=sorted(pods_of(status_of(node))),
             pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )
 
@@ -417,11 +427,11 @@ class NodeMaintenance:
 
     async def _slurm(self, verb: str) -> None:
         request = SlurmRequest(target=self._name, count=1, incident=self._entry.incident, gate=self._gate)
-        await self._scheduler.handle(verb, request)
+        await self._slurm_manager.handle(verb, request)
 
     async def _scene(self) -> FleetView:
         await self._fleet.poll_now({self._name})
-        return await self._plans.scene()
+        return await self._plans.scene(self._name)
 
     async def _status(self) -> NodeStatus:
         node = (await self._fleet.poll_now({self._name})).get(self._name)

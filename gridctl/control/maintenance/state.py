@@ -27,10 +27,10 @@ class MaintenancePlans:
     def __init__(self, fleet: FleetState, schedulers: Schedulers) -> None:
         self._fleet, self._schedulers, self._all = fleet, schedulers, fleet.state.maintenance.maintenances
 
-    async def scene(self) -> FleetView:
+    async def scene(self, about: str = "") -> FleetView:
         """Return the fleet with the schedulers' state. Without it, other users of a node are unknown."""
         fleet, access = self._fleet, self._fleet.config.slurm
-        seen, jobs = await self._schedulers.survey()
+        seen, jobs = await self._schedulers.survey(about)
         state, holds = fleet.state, bool(access and access.spare_job)
         return FleetView(
             time.time(),
@@ -45,7 +45,7 @@ class MaintenancePlans:
 
     async def plan_test(self, name: str, soak_s: float) -> Maintenance:
         """Plan a maintenance with only the acceptance test, for a node that can run it now."""
-        scene, hours = await self.scene(), int(soak_s / 3600) + 2
+        scene, hours = await self.scene(name), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
         test = self.plan(terms, scene)
         if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else test.visits[0].why:

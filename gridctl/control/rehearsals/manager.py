@@ -35,6 +35,7 @@ from gridctl.model.rehearsals import (
 )
 from gridctl.runbook.engine import gates
 from gridctl.runbook.rehearsal import call, dry_calls, has_unchecked_gpus, outline, why_busy
+from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.swap.preflight import fatal, node_blockers
 from gridctl.runbook.swap.selection import refuse_if_fatal, status_of
 
@@ -75,11 +76,15 @@ class RehearsalManager:
             raise Refused("bad-request", f"{text}. On one machine, use --local")
         if request.steps < (needed := STEPS_BEFORE_WATCH + fleet.policy.watch_steps):
             raise Refused("bad-request", f"with watch_steps of policy.toml, --steps must be {needed} or more")
-        await self._schedulers.poll_now()
+        scheduling = await self._schedulers.poll_now()
         nodes = list((await fleet.poll_now(set(request.nodes))).values())
         refuse_if_fatal([blocker for node in nodes for blocker in node_blockers(node, "", fleet.policy)])
         refuse_if_fatal(
-            [fatal("not-idle", f"{n.name} is not idle: {why}") for n in nodes for why in self._why_busy(n)]
+            [
+                fatal("not-idle", f"{n.name} is not idle: {why}")
+                for n in nodes
+                for why in self._why_busy(n, scheduling)
+            ]
         )
         gpus = {node.name: status_of(node).gpus for node in nodes}
         if any(gpus.values()) and (without := [name for name, count in gpus.items() if not count]):
@@ -98,9 +103,9 @@ class RehearsalManager:
             raise Refused("version-skew", f"{error.text}: upgrade it") from None
         return Preview(rehearsal, dry_calls(rehearsal, fleet.urls))
 
-    def _why_busy(self, node: Node) -> Iterator[str]:
+    def _why_busy(self, node: Node, scheduling: SchedulerView) -> Iterator[str]:
         fleet, now_unix_s = self._fleet, time.time()
-        yield from why_busy(node, fleet.devices.samples_for(node.name), fleet.scheduling, now_unix_s)
+        yield from why_busy(node, fleet.devices.samples_for(node.name), scheduling, now_unix_s)
         for run, plan in fleet.state.claims(now_unix_s).runs.items():
             if node.name in (plan.node, *plan.nodes):
                 yield f"run {run} has not ended"

@@ -8,7 +8,7 @@ from gridctl.runbook.scheduling import SchedulerView
 
 
 class Scheduler(Protocol):
-    """Every call asks the scheduler itself, never a cache.
+    """Every call asks the scheduler itself, never a cache. `about` a node, it may leave out the others.
 
     Raises:
         NoResponse: its state is unknown, and a change may have been made.
@@ -18,16 +18,16 @@ class Scheduler(Protocol):
     name: str
     away_code: str  #: the refusal that stands for its `NoResponse`
 
-    async def view(self) -> SchedulerView:
+    async def view(self, about: str = "") -> SchedulerView:
         """Return all nodes."""
 
     async def node(self, name: str) -> SchedulerNode | None:
-        """Return one node, or None if the scheduler has none of that name."""
+        """Read a node in order to change it; None if there is none. `busy` need not be set."""
 
-    async def workloads(self) -> list[Workload]:
+    async def workloads(self, about: str = "") -> list[Workload]:
         """Return what holds or awaits nodes."""
 
-    async def drain(self, node: SchedulerNode, reason: str) -> None:
+    async def drain(self, node: SchedulerNode, who: str, reason: str) -> None:
         """Keep new work off a node that was just read, unless someone else took it out. Its work goes on."""
 
     async def resume(self, node: SchedulerNode) -> None:
@@ -35,5 +35,6 @@ class Scheduler(Protocol):
 
 
 def refuse_if(objection: str) -> None:
+    """Raise `Refused` unless the objection is ""."""
     if objection:
         raise Refused("not-now", f"{objection}; nothing was changed")

@@ -7,12 +7,15 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.scheduler.evictions import evict_idle
 from gridctl.control.scheduler.interface import Scheduler
+from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.control.scheduler.mirror import is_due, mirror
 from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.model.hostlist import compress
-from gridctl.model.scheduler import SLURM, Workload
+from gridctl.model.plans import Gate
+from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.scheduling import SchedulerView
 
@@ -45,25 +48,30 @@ class Schedulers:
         """Read all nodes now. Raises as a `Scheduler` does."""
         return SchedulerView.joined([await self._read(scheduler) for scheduler in self._configured()])
 
-    async def survey(self) -> tuple[SchedulerView, list[Workload]]:
-        """Read all nodes and workloads now. Raises `Refused` or `ConfigError`."""
+    async def survey(self, about: str = "") -> tuple[SchedulerView, list[Workload]]:
+        """Read nodes and workloads now, all or `about` one node. Raises `Refused` or `ConfigError`."""
         views, workloads = [], []
         for scheduler in self._configured():
             try:  # nodes first: nothing starts on a node that was seen drained
-                views.append(await self._read(scheduler))
-                workloads += await scheduler.workloads()
+                views.append(await self._read(scheduler, about))
+                workloads += await scheduler.workloads(about)
             except NoResponse as error:
                 raise Refused(scheduler.away_code, str(error)) from None
         return SchedulerView.joined(views), workloads
 
+    async def evict_idle(self, node: str, uids: list[str], gate: Gate, incident: str) -> None:
+        """Evict pods for one node at a time, since a Job's limit of failures holds for all of them."""
+        async with self.locks[KUBERNETES]:
+            await evict_idle(self._fleet, node, uids, gate, incident)
+
     async def tick(self) -> None:
         fleet = self._fleet
         for scheduler in self._configured():
-            sync = self._syncs[scheduler.name]
+            sync, view = self._syncs[scheduler.name], fleet.scheduling
             if sync.task and not sync.task.done():
                 continue
             due: dict[str, object] = {
-                name: (node.status.cordon_owner, [seen.out for seen in fleet.scheduling.of(name)])
+                name: (node.status.cordon_owner, [seen.closed for seen in view.of(name)])
                 for name, node in fleet.nodes.items()
                 if node.status and is_due(fleet, scheduler.name, name) and not fleet.read_only
             }
@@ -78,12 +86,15 @@ class Schedulers:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _configured(self) -> list[Scheduler]:
-        access = self._fleet.config.slurm
-        return [SlurmScheduler(Slurm(access))] if access else []
+        fleet = self._fleet
+        found: list[Scheduler] = [SlurmScheduler(Slurm(fleet.config.slurm))] if fleet.config.slurm else []
+        if fleet.config.kubernetes:
+            found.append(KubernetesScheduler(fleet.kubernetes, fleet.role.check_leads))
+        return found
 
-    async def _read(self, scheduler: Scheduler) -> SchedulerView:
+    async def _read(self, scheduler: Scheduler, about: str = "") -> SchedulerView:
         if not isinstance(scheduler, SlurmScheduler):  # a watch keeps the fleet's copy current
-            return await scheduler.view()
+            return await scheduler.view(about)
         try:
             self._fleet.slurm = await scheduler.view()
         except GridctlError as error:

@@ -38,18 +38,18 @@ async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, w
     reason, begun = reason_of(who, gate.reason, incident), fleet.state.drains.get(scheduler.name, node.name)
     what, text = ACTIONS[scheduler.name][0], f"{node.name}: no new jobs"
     about = {"node": node.name, "incident": incident, "drain": reason}
-    if node.ours and node.reason in (reason, begun and begun["drain"]):  # made, but not recorded as done
+    if node.own_reason in (reason, begun and begun["drain"]):  # made, but not recorded as done
         record = {"what": what, "who": who, "reason": gate.reason, "state": "done", "text": text}
-        fleet.state.append("audit", {**record, **about, "drain": node.reason})
-    elif not (node.why_not_drain or node.ours):
-        await apply(fleet, what, (text, partial(scheduler.drain, node, reason)), gate, about)
+        fleet.state.append("audit", {**record, **about, "drain": node.own_reason})
+    elif not (node.why_not_drain or node.own_reason):
+        await apply(fleet, what, (text, partial(scheduler.drain, node, who, reason)), gate, about)
 
 
 async def _resume(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode) -> None:
     drain, what = fleet.state.drains.get(scheduler.name, node.name), ACTIONS[scheduler.name][1]
     assert drain is not None
     about = {"node": node.name, "incident": drain["incident"], "drain": ""}
-    other = "" if node.reason == drain["drain"] else f"the drain reason of {node.name} has changed"
+    other = "" if node.own_reason == drain["drain"] else f"the drain reason of {node.name} has changed"
     if why := node.why_not_resume or other:
         fleet.state.append("audit", {"what": what, "who": POLICY, "state": "left", "text": why, **about})
     else:

@@ -15,16 +15,16 @@ class SlurmScheduler:
     def __init__(self, slurm: Slurm) -> None:
         self._slurm = slurm
 
-    async def view(self) -> SlurmView:
+    async def view(self, about: str = "") -> SlurmView:
         return SlurmView(await self._slurm.nodes(), await self._slurm.reservations())
 
     async def node(self, name: str) -> SchedulerNode | None:
         return next((scheduler_node(node) for node in await self._slurm.nodes() if node.name == name), None)
 
-    async def workloads(self) -> list[Workload]:
+    async def workloads(self, about: str = "") -> list[Workload]:
         return [workload(job) for job in await self._slurm.jobs() if job.live]
 
-    async def drain(self, node: SchedulerNode, reason: str) -> None:
+    async def drain(self, node: SchedulerNode, who: str, reason: str) -> None:
         refuse_if(node.why_not_drain)
         await self._slurm.drain([node.name], reason)
 

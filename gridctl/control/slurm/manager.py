@@ -38,6 +38,13 @@ class SlurmManager:
 
     async def handle(self, verb: str, request: SlurmRequest) -> tuple[Any, str]:
         """Return a list or a change, and `Slurm.fallback_reason`. Raises `Refused` or `ConfigError`."""
+        config = self._fleet.config
+        if verb in ("hold", "release") and config.kubernetes and not config.slurm:
+            raise Refused(
+                "not-possible",
+                "on Kubernetes a Job holds its own spares until it ends: submit it with more pods and"
+                " `gridagent pod --spares` (docs/launchers.md)",
+            )
         slurm = self.slurm()
         try:
             if verb in LISTS:
