@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
 from gridctl.model.rollout import AUTO_DISARMED
 
@@ -21,7 +22,7 @@ TRANSITIONS = {
     "cancel": (("scheduled", "running", "paused"), "ending"),
 }
 #: Kinds of incident that need a person. No finding or plan is attached to them.
-TICKETS = ("quarantine", "quarantine_overdue", "maintenance", AUTO_DISARMED)
+TICKETS = ("quarantine", "quarantine_overdue", "maintenance", AUTO_DISARMED, NODE_DRAINED)
 
 SECONDS_MAX = 366 * 86400
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
