@@ -33,6 +33,7 @@ from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby
+from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap import preflight
@@ -150,6 +151,7 @@ class Planner:
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
             warnings=[*self._monitor.warnings(job), *pod_notes],
         )
+        plan = adapt_to_drain(plan, self._fleet.state.incidents.get(incident))
         statuses = filter(None, (nodes[name].status for name in sorted(plan.nodes)))
         used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]
         notes = [] if is_rehearsal(job) else plan_notes(used, self._fleet.state.rehearsals.values())
