@@ -2,8 +2,8 @@
 
 import hashlib
 import ipaddress
+import re
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -14,6 +14,7 @@ from gridctl.trust.errors import NotUsable
 
 #: Stands for each node's name in the address of a list of nodes.
 NODE = "{node}"
+_HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9-]{1,63}\.)*(?![0-9]+$)[A-Za-z0-9-]{1,63}")
 
 
 class Applicant(NamedTuple):
@@ -49,9 +50,12 @@ def listen_address(*choices: str) -> str:
     parts = [_parts(choice) for choice in choices if choice]
     host = next((host for host, _ in parts if host), "")
     port = next((port for _, port in parts if port), AGENT_PORT)
-    with suppress(ValueError):
-        if ipaddress.ip_address(host or "::").is_unspecified:
-            raise NotUsable(f"{host!a} is not a node's own address: give that with --address")
+    try:
+        usable = not ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        usable = bool(_HOST_NAME.fullmatch(host))
+    if not usable:
+        raise NotUsable(f"{host[:70]!a} is not a node's own address: give that with --address")
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

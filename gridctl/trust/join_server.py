@@ -218,6 +218,8 @@ class _Endpoint:
             else:
                 step = partial(handler, body, peer_tls)
             async with self._turn:
+                if request.transport is None:  # it gave up waiting, and must not hold up its own retry
+                    return web.Response(status=408)
                 admitted = await asyncio.to_thread(step)
         except _Refused as refused:
             return await self._refuse(event, refused)

@@ -67,10 +67,12 @@ def admit_listed(home: Home, applicant: Applicant) -> Admitted:
     with authority.locked():
         token = list_tokens.find(home.trust / "tokens", applicant.secret, time.time())
         name = token.admits(applicant.names, applicant.key_digest)
+        if (standing := authority.standing(name)) == "revoked" and name not in token.unused:
+            raise TokenRefused(f"{name} is revoked: create a new token with `gridctl enroll`")
         url = next((node.url for node in load_fleet(home).node if node.name == name), "")
         listed = url.partition("://")[2].rstrip("/")
         # Whoever has the token must not be able to redirect a node that is in service.
-        fixed = (token.terms.address.replace(NODE, name), listed * (authority.standing(name) == "valid"))
+        fixed = (token.terms.address.replace(NODE, name), listed * (standing == "valid"))
         wished = (f":{applicant.port}", applicant.address)
         listen = listen_address(*fixed, *wished, listed, applicant.source)
         if (asked := listen_address(*wished, listen)) != listen:

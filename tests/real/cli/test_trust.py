@@ -20,7 +20,7 @@ from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.trust import Authority, own_identity
 from gridctl.trust.action_log import FILE, read_acts
-from support.fleets.agents import wait_for
+from support.fleets.agents import free_port, wait_for
 from support.fleets.command_line import OnTerminal, data, gridctl
 
 PASSPHRASE = "correct horse battery"
@@ -198,6 +198,14 @@ def test_the_doctor_exits_with_7_if_something_needs_fixing(home: Path) -> None:
     (home / "trust/operator.key").chmod(0o644)
     done = gridctl(home, "doctor", expect=Exit.NOT_VERIFIED)
     assert "chmod 600" in done.stdout
+
+
+def test_init_sets_where_the_controller_will_listen(home: Path) -> None:
+    init, listen = ["init", "--passphrase-file", "-", "--listen"], f"127.0.0.1:{free_port()}"
+    gridctl(home, *init, "0.0.0.0:7000", types=PASSPHRASE, expect=Exit.USAGE)
+    gridctl(home, *init, listen, types=PASSPHRASE)
+    gridctl(home, "controller", "start")
+    assert (home / "trust/join.url").read_text() == f"https://{listen}"
 
 
 def test_a_node_joins_is_seen_and_is_revoked(home: Path) -> None:

@@ -21,9 +21,9 @@ class Site:
         self.authority = Authority.ephemeral(self.home.trust, "lab")
         self.home.fleet_file.write_text(f'[fleet]\nname = "lab"\n{config}')
 
-    def watch(self) -> Process:
-        """Start the controller, each time at another port."""
-        listen, url = f"127.0.0.1:{free_port()}", self.home.trust / "join.url"
+    def watch(self, listen: str = "") -> Process:
+        """Start the controller, by default at a new port."""
+        listen, url = listen or f"127.0.0.1:{free_port()}", self.home.trust / "join.url"
         process = self._start("gridctl", ["watch", "--listen", listen], self.home.log)
         wait_for("it listens", lambda: url.read_text().endswith(listen) and self.home.socket.exists())
         return process
