@@ -22,7 +22,7 @@ from gridagent.identity import IdentityError
 from gridctl import trust
 from gridctl.trust import Authority, TokenRefused, TrustError, certificates, tokens
 from gridctl.trust.action_log import FILE, TrustAction, note, read_acts
-from gridctl.trust.authority import _split
+from gridctl.trust.authority import split_address
 
 DAY_S = 86400.0
 NOW = 1_800_000_000.0
@@ -271,13 +271,13 @@ def test_of_many_claims_at_once_one_wins(authority: Authority) -> None:
     ],
 )
 def test_addresses(address: str, expected: tuple[str, int]) -> None:
-    assert _split(address) == expected
+    assert split_address(address) == expected
 
 
 @pytest.mark.parametrize("address", ["n1:", "n1:99999", "n 1", "https://n1", "n1/x", "[fe80::1", "ü", ":5"])
 def test_invalid_addresses(address: str) -> None:
     with pytest.raises(TrustError, match="expected HOST"):
-        _split(address)
+        split_address(address)
 
 
 # --------------------------------------------------------------------------------------------------
