@@ -1,0 +1,1 @@
+"""The container image and the Helm chart (docs/kubernetes.md)."""
