@@ -195,9 +195,8 @@ class NodeMaintenance:
             return "quarantined", f"{fleet.state.incident(visit.incident).title} ({visit.incident})"
         self._check_may_continue(scene, self._maintenance.terms.soak_s)
         for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.closed):
-            raise _not_yet(
-                f"{where} does not show it as drained; a manual resume in {where} is not overridden"
-            )
+            why = self._schedulers.problem(where) or f"a manual resume in {where} is not overridden"
+            raise _not_yet(f"{where} does not show it as drained; {why}")
         for job, why in blocking_jobs(scene, visit):
             raise _not_yet(f"it drains at job end: {job.title}, {why}")
         if pods := [job for job in scene.jobs_on[self._name] if job.scheduler == KUBERNETES]:

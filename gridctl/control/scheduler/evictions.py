@@ -23,13 +23,14 @@ async def evict_idle(fleet: FleetState, node: str, uids: Collection[str], gate: 
             continue
         title = f"{pod.namespace}/{pod.name}"
         await evict(kube, pod, dry_run=True)  # waiting for a budget must not fill the journal
-        if why := await _why_job_fails(kube, pod) or why_pod_in_use(await fleet.survey({node}), pod):
+        if why := await why_job_fails(kube, pod) or why_pod_in_use(await fleet.survey({node}), pod):
             raise Refused("not-idle", f"pod {title} is not evicted: {why}")
         change = f"{node}: pod {title} evicted", partial(evict, kube, pod)
         await apply(fleet, "kube-evict", change, gate, {"id": title, "node": node, "incident": incident})
 
 
-async def _why_job_fails(kube: Kube, pod: KubePod) -> str:
+async def why_job_fails(kube: Kube, pod: KubePod) -> str:
+    """Return why evicting the pod now may fail its Job, or ""."""
     # The pods come first: one that is gone by then is in the Job's count, and one that is ending may not be.
     others = map(pod_of, await list_all(kube, "pods", pod.namespace))
     ending = [other for other in others if other.deleting and other.owner == pod.owner]

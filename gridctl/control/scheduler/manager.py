@@ -64,6 +64,10 @@ class Schedulers:
         async with self.locks[KUBERNETES]:
             await evict_idle(self._fleet, node, uids, gate, incident)
 
+    def problem(self, scheduler: str) -> str:
+        """Return why the last attempt to mirror cordons failed, or ""."""
+        return self._syncs[scheduler].error
+
     async def tick(self) -> None:
         fleet = self._fleet
         for scheduler in self._configured():
@@ -103,7 +107,7 @@ class Schedulers:
         return self._fleet.slurm
 
     async def _sync(self, scheduler: Scheduler, sync: _Sync) -> None:
-        before, sync.error = sync.error, ""
+        problem = ""
         try:
             view = await self._read(scheduler) if scheduler.name == SLURM else self._fleet.scheduling
             for name in sorted(filter(view.of, sync.due)):
@@ -111,9 +115,10 @@ class Schedulers:
                     async with self.locks[scheduler.name]:
                         await mirror(self._fleet, scheduler, name)
                 except Refused as error:  # perhaps only for this node
-                    sync.error = str(error)
+                    problem = str(error)
         except Exception as error:
-            sync.error = str(error)
-        if sync.error not in ("", before):
+            problem = str(error)
+        if problem not in ("", sync.error):
             cordons = compress(sync.due) or "none"
-            log.warning("cannot sync with %s (cordons: %s): %s", scheduler.name, cordons, sync.error)
+            log.warning("cannot sync with %s (cordons: %s): %s", scheduler.name, cordons, problem)
+        sync.error = problem
