@@ -17,7 +17,7 @@ def conditions_of(
     fleet: str, node: Node | None, verdict: str, findings: Iterable[Finding]
 ) -> list[Condition]:
     """Return both conditions. They hold no count, reading or time, so they change only with the findings."""
-    gap = _gap(node, verdict)
+    gap = "" if verdict == "faulty" else _gap(node, verdict)  # a missed poll must not repeat the fault
     otherwise = "Unknown" if gap else "False"
     bad = verdict in ("faulty", "suspect")
     reason = verdict.capitalize() if bad else "Unmonitored" if gap else "Healthy"

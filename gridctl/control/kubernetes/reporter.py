@@ -42,7 +42,9 @@ class NodeReporter:
         """Start a round unless one is running. Raises the error of the last one."""
         if self._round and self._round.done():
             self._round, self._error = None, self._round.exception()
-        if self._round is None and self._fleet.config.kubernetes:
+        if self._fleet.config.kubernetes is None:
+            return
+        if self._round is None:
             self._round = asyncio.create_task(self.report())
         if self._error:
             raise self._error.with_traceback(None)
@@ -64,8 +66,9 @@ class NodeReporter:
                 refusal, self._written_s[name] = error, time.monotonic()
         for _ in range(min(len(self._unsent), _WRITES_MAX)):
             self._fleet.check_may_act()
-            await reports.post_event(self._fleet.kubernetes.client, self._unsent[0])
-            self._unsent.popleft()
+            self._unsent.rotate(-1)  # one that is always rejected must not hold up the others
+            await reports.post_event(self._fleet.kubernetes.client, self._unsent[-1])
+            self._unsent.pop()
         if refusal:
             raise refusal
 

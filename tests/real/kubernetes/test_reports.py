@@ -131,7 +131,7 @@ def test_doctor_names_missing_permissions_and_the_rest_keeps_working(site):
     site.configure("create events", "list jobs")
     with pytest.raises(Refused, match=r"permission to list jobs\.batch"):
         client.kube_jobs()
-    checks = json.loads(gridctl(site.fleet.root, "doctor", "-o", "json", expect=Exit.ERROR).stdout)
+    checks = json.loads(gridctl(site.fleet.root, "doctor", "-o", "json", expect=Exit.NOT_VERIFIED).stdout)
     events, jobs = (c["text"] for c in checks if (c["what"], c["state"]) == ("kubernetes", "fail"))
     assert "create events in namespace default" in events
     assert "list jobs.batch" in jobs
