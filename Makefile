@@ -9,9 +9,11 @@ BIN := .venv/bin
 WORKERS ?= 3
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
-# iproute2, for network partitions; Slurm; PostgreSQL.
+# iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes.
 TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
-	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql
+	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server openssl
+# From conda-forge: Debian has no API server.
+KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
@@ -27,10 +29,10 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
 # Of the tests with real processes, only those marked `quick` run; `make test WHOLE=1`, as in CI, runs them all.
-test: .venv/ready .venv/test-packages .venv/duckdb-1
+test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
-matrix: .venv/with-torchtitan .venv/ready
+matrix: .venv/with-torchtitan .venv/ready .venv/kubernetes
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
@@ -101,10 +103,16 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 		|| echo "skipping the test that an older DuckDB reads an export. To run it: rm -rf $@; make $@" >&2
 	@mkdir -p $@ && touch $@
 
+.venv/kubernetes: | .venv/pyvenv.cfg
+	@if command -v kube-apiserver >/dev/null; then :; \
+	elif command -v micromamba >/dev/null \
+		&& micromamba create -q -y -p "$(CURDIR)/$@" --override-channels -c conda-forge $(KUBERNETES) >/dev/null; then :; \
+	else rm -rf $@; echo "skipping the tests with Kubernetes. To run them: install micromamba, or put kube-apiserver, kubectl and helm on the PATH" >&2; fi
+
 # Tests whose packages are missing skip themselves and say so.
 .venv/test-packages: .venv/ready
 	@if command -v dpkg >/dev/null && dpkg -s $(TEST_PACKAGES) >/dev/null 2>&1; then :; \
 	elif command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ] \
 		&& { apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(TEST_PACKAGES) >/dev/null; }; then :; \
-	else echo "skipping the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, PostgreSQL, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
+	else echo "skipping the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, PostgreSQL, Kubernetes, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
 	@touch $@

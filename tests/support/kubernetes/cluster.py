@@ -165,7 +165,7 @@ def with_this_python(pod: dict[str, Any]) -> dict[str, Any]:
     return pod
 
 
-def _skip_unless_possible() -> None:
+def skip_unless_possible() -> None:
     for name in "kubelet kube-apiserver kubectl etcd containerd ctr runc busybox buildah ip".split():
         program(name)
     if not (node.CNI / "bridge").exists():
@@ -178,7 +178,7 @@ def _skip_unless_possible() -> None:
 
 @contextmanager
 def running_cluster(nodes: int = 3) -> Iterator[Cluster]:
-    _skip_unless_possible()
+    skip_unless_possible()
     # A node has its own /run and /var/lib, and the path of a socket must be short.
     with (
         tempfile.TemporaryDirectory(prefix="kube-", dir="/tmp") as root,

@@ -18,11 +18,11 @@ class Release:
     """`values` are added to the chart's. The nodes must have the image."""
 
     def __init__(self, cluster: Cluster, **values: Any) -> None:
-        self.cluster, self.namespace, self.jobs = cluster, cluster.namespace(), cluster.namespace()
+        self.cluster, self.namespace = cluster, cluster.namespace()
         self.values = {
             "image": images.GRIDCTL,
             "imagePullPolicy": "Never",
-            "namespaces": [self.jobs],
+            "namespaces": ["default"],
             # The devices and the kernel log are this machine's, not a node's.
             "agent": {"privileged": False, "env": [{"name": "GRIDAGENT_DISCOVER", "value": "0"}]},
             **values,
