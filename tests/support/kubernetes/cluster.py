@@ -85,9 +85,12 @@ class Cluster(ApiServer):
 
     def load(self, archive: Path) -> None:
         """Give every node an image."""
-        for name in self.nodes:
+
+        def into(name: str) -> None:
             address = self.root / name / "containerd.sock"
             output(self.run("ctr", "--address", address, "-n", "k8s.io", "images", "import", archive))
+
+        list(self._threads.map(into, self.nodes))
 
     def link(self, name: str, *, up: bool) -> None:
         """Cut a node off, or heal it. Its containers keep running."""

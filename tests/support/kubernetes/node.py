@@ -61,6 +61,8 @@ def make_cgroups(name: str) -> list[Path]:
             group = CGROUPS / hierarchy.removeprefix("name=") / own.lstrip("/") / name
             group.mkdir()
             made.append(group)
+            if (shares := group / "cpu.shares").exists():  # else a whole node weighs as much as one process
+                shares.write_text(str(4 * 1024))
             for file in ("cpuset.cpus", "cpuset.mems") if hierarchy == "cpuset" else ():
                 (group / file).write_text((group.parent / file).read_text())
     return made

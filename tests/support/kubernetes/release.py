@@ -19,6 +19,8 @@ class Release:
 
     def __init__(self, cluster: Cluster, **values: Any) -> None:
         self.cluster, self.namespace = cluster, cluster.namespace()
+        for name in cluster.nodes:  # each agent takes /dev/shm for its own node's
+            subprocess.run([*cluster.on(name), "mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], check=True)
         self.values = {
             "image": images.GRIDCTL,
             "imagePullPolicy": "Never",
