@@ -36,10 +36,9 @@ async def measure(stage: Stage, count: int) -> None:
         await read()
         cpu_s = time.process_time() - began_s
         tracemalloc.start()
-        assert len(kept := await read()) == count
-        print(
-            f"{read.__name__}: {cpu_s:.2f} s CPU, {tracemalloc.get_traced_memory()[0] / len(kept):.0f} B a pod"
-        )
+        kept = await read()
+        assert len(kept) == count
+        print(f"{read.__name__}: {cpu_s:.2f} s CPU, {tracemalloc.get_traced_memory()[0] / count:.0f} B a pod")
         tracemalloc.stop()
     for other in [client, *clusters[1:]]:
         await other.close()
