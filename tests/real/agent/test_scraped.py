@@ -1,22 +1,15 @@
 """A real agent's metrics: promtool checks them, and Prometheus scrapes them over mutual TLS."""
 
 import json
-import shutil
-import subprocess
-import urllib.parse
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from support.fleets.agents import Agent, Fleet, fleet, free_port, wait_for
+from support.fleets.agents import Agent, Fleet, fleet, wait_for
+from support.services.prometheus import ask, complaints, needs_prometheus, server, value
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("promtool") and shutil.which("prometheus")),
-    reason="promtool and prometheus are missing: apt-get install prometheus",
-)
+pytestmark = needs_prometheus
 #: DCGM's exporter calls a label "modelName" and a metric ..._COUNTER.
 DCGMS_OWN = ("label names should be written in 'snake_case' not 'camelCase'", "include type 'counter'")
 HEADER = {
@@ -63,13 +56,6 @@ def page(agent: Agent) -> str:
     return agent.client("viewer").request("GET", "/metrics").decode()
 
 
-def complaints(text: str) -> tuple[int, list[str]]:
-    checked = subprocess.run(
-        ["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False
-    )
-    return checked.returncode, (checked.stdout + checked.stderr).splitlines()
-
-
 @pytest.mark.quick
 def test_promtool_complains_only_about_dcgm_names(agent: Agent) -> None:
     text = page(agent)
@@ -79,21 +65,10 @@ def test_promtool_complains_only_about_dcgm_names(agent: Agent) -> None:
     assert all(line.startswith("DCGM_") and line.endswith(DCGMS_OWN) for line in problems), problems
 
 
-def ask(port: int, what: str, **query: str) -> Any:
-    url = f"http://127.0.0.1:{port}/api/v1/{what}?{urllib.parse.urlencode(query)}"
-    with urllib.request.urlopen(url, timeout=10) as answer:
-        return json.load(answer)["data"]
-
-
-def value(port: int, query: str) -> list[tuple[dict[str, str], float]]:
-    found = ask(port, "query", query=query)["result"]
-    return [(series["metric"], float(series["value"][1])) for series in found]
-
-
 @pytest.fixture
 def prometheus(agent: Agent, world: Fleet, tmp_path: Path) -> Iterator[int]:
     """The port of a real Prometheus that scrapes the agent as a viewer: it asks for OpenMetrics first."""
-    trust, port = world.trust_of("viewer"), free_port()
+    trust = world.trust_of("viewer")
     config = {
         "global": {"scrape_interval": "1s"},
         "scrape_configs": [
@@ -110,17 +85,8 @@ def prometheus(agent: Agent, world: Fleet, tmp_path: Path) -> Iterator[int]:
         ],
     }
     (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
-    command = [
-        "prometheus",
-        f"--config.file={tmp_path / 'prometheus.yml'}",
-        f"--storage.tsdb.path={tmp_path / 'data'}",
-        f"--web.listen-address=127.0.0.1:{port}",
-    ]
-    with (tmp_path / "log").open("w") as log, subprocess.Popen(command, stderr=log, stdout=log) as process:
-        try:
-            yield port
-        finally:
-            process.kill()
+    with server(tmp_path) as port:
+        yield port
 
 
 def test_a_server_scrapes_openmetrics_over_mutual_tls(prometheus: int) -> None:
