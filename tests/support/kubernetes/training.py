@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from support.fleets.agents import wait_for
+from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import GPUS, Cluster, with_this_python
 from support.kubernetes.programs import REPOSITORY
 
@@ -62,11 +62,14 @@ class Training:
         wait_for("the job trains", lambda: len(losses(self.out, 0)) >= goal or self.outcome())
         assert not self.outcome()
 
-    def finish(self) -> None:
-        """End training. The Job must complete, with each step once and the bits of an undisturbed run."""
+    def finish(self, lines_lost_max: int = 0) -> None:
+        """End training. The Job must complete, with each step once and the bits of an undisturbed run.
+
+        A process that dies between a step's vote and its log line loses that line, though not the step.
+        """
         (self.out / "stop").write_text(str(len(losses(self.out, 0)) + 50))
         assert wait_for("the Job ends", self.outcome) == "Complete"
-        assert_as_undisturbed(self.out, self.ranks, self.cluster.enter, 29500)
+        assert_as_undisturbed(self.out, self.ranks, self.cluster.enter, lines_lost_max)
 
 
 def script(out: Path) -> list[str]:
@@ -79,14 +82,17 @@ def losses(out: Path, rank: int) -> list[list[Any]]:
     return [json.loads(line)[:2] for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
-def assert_as_undisturbed(out: Path, ranks: int, enter: list[str], port: int) -> None:
+def assert_as_undisturbed(out: Path, ranks: int, enter: list[str], lines_lost_max: int) -> None:
     (plain := out / "undisturbed").mkdir()
     (plain / "stop").write_text((out / "stop").read_text())
-    shared = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    shared = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
     shared |= {"OMP_NUM_THREADS": "1", "PATH": os.environ["PATH"]}
     argv = [*enter, sys.executable, *script(plain)]
     processes = [subprocess.Popen(argv, env={**shared, "RANK": str(rank)}) for rank in range(ranks)]
     assert [process.wait() for process in processes] == [0] * ranks
     for rank in range(ranks):
-        assert losses(out, rank) == losses(plain, rank)
+        found, expected = losses(out, rank), losses(plain, rank)
+        steps = {step for step, _ in found}
+        assert found == [line for line in expected if line[0] in steps]
+        assert len(expected) - len(found) <= lines_lost_max
         assert (out / f"digests-{rank}.json").read_text() == (plain / f"digests-{rank}.json").read_text()
