@@ -15,12 +15,11 @@ from pathlib import Path
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
 from gridagent.launcher.notices import CONTACT
 from gridagent.redact import is_secret, redacted_text
-from gridagent.wire import PodRef, Seat
+from gridagent.wire import PodRef, Seat, exits
 
 #: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
 EXIT_REQUEUE = 75
-#: Exit status of a released process under a slot or supervisor, where 0 would mean the job has finished.
-EXIT_LEFT = 76
+EXIT_LEFT = exits.EXIT_LEFT
 _HOLD_S = 600.0
 #: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
 LAUNCHER_VARIABLES = (

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterator, Sequence
 
-from gridagent.environment import EXIT_LEFT
+from gridagent.wire.exits import EXIT_LEFT
 from gridctl.model.kubernetes import FailureRule, KubeJob, KubePod
 
 _IGNORE = "`{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}`"

@@ -51,7 +51,9 @@ def test_an_example_is_valid_and_draws_no_objection(api, name):
     job = stored(api, spec := example(name))
     assert (eviction_failure(job, [POD]), list(job_notes(job))) == ("", [])
     variables = spec["template"]["spec"]["containers"][0]["env"]
-    assert {v["name"]: v["valueFrom"]["fieldRef"]["fieldPath"] for v in variables if "valueFrom" in v} == FIELDS
+    assert {
+        v["name"]: v["valueFrom"]["fieldRef"]["fieldPath"] for v in variables if "valueFrom" in v
+    } == FIELDS
 
 
 @pytest.mark.parametrize(

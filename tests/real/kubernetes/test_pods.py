@@ -1,10 +1,8 @@
 """Ranks move between the pods of an Indexed Job, on real kubelets. The agents run on the nodes themselves."""
 
-import os
 import re
 import shlex
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,18 +11,15 @@ import pytest
 
 from gridagent.home import DEFAULT_HOME
 from gridagent.wire import Cadence
-from gridctl.client.api import Client, is_listening
+from gridctl.client.api import Client
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Spare
-from gridctl.model.plans import Gate, Plan, Request
-from gridctl.model.runs import Run
-from support.fleets.agents import Agent
-from support.fleets.swap_fleet import ended, swap_fleet, wait_for
+from gridctl.model.plans import Request
+from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import Cluster
-from support.kubernetes.training import Training, losses
+from support.kubernetes.node_agents import apply, in_state, node_agents, plan_when_possible, ready, spare_pod
+from support.kubernetes.training import Training
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
-YES = {"who": "ann", "reason": "a test", "yes": True}
 
 
 @pytest.fixture
@@ -35,67 +30,8 @@ def memory() -> Iterator[Path]:
 
 @pytest.fixture
 def client(cluster: Cluster, memory: Path) -> Iterator[Client]:
-    with swap_fleet() as fleet:
-        for name, address in cluster.nodes.items():
-            cluster.kubectl("uncordon", name)
-            config = f'serial = "{name}"\nsources = []\nsnapshot_memory = "{memory / name}"\n'
-            agent = fleet.agents[name] = Agent(fleet, name, address, config)
-            (memory / name).mkdir()
-            (agent.home / "pods").mkdir()
-            subprocess.run([*cluster.on(name), "ln", "-sfT", agent.home, DEFAULT_HOME], check=True)
-            agent.within = [*cluster.on(name), "setpriv", "--pdeathsig", "KILL"]
-            cluster.inside(agent.start, "--home", DEFAULT_HOME)
-        fleet.write_fleet_file(f'[kubernetes]\nkubeconfig = "{cluster.kubeconfig}"\n')
-        with fleet.home.log.open("ab") as log:
-            argv = [*cluster.enter, sys.executable, "-m", "gridctl", "watch"]
-            environment = {"PATH": os.environ["PATH"], "GRIDCTL_HOME": str(fleet.home.state)}
-            fleet.processes.append(subprocess.Popen(argv, env=environment, stdout=log, stderr=log))
-        try:
-            wait_for("the controller serves", lambda: is_listening(fleet.home))
-            wait_for("the nodes are ready", cluster.all_ready)
-            yield fleet.controller()
-        finally:
-            print(fleet.logs())
-            for agent in fleet.agents.values():  # the fleet cannot reach them from outside the cluster
-                agent.end()
-
-
-def spare_pod(client: Client, job: Training, index: int) -> str:
-    """Wait until the index's pod has parked all its spares; return its node."""
-
-    def poll() -> str:
-        uids = {pod["metadata"]["uid"] for pod in job.pods(index)}
-        found = [s for s in client.view("spares", Spare) if s.state == "parked" and s.seat.pod.uid in uids]
-        return found[0].node if len(found) == job.ranks // 2 else ""
-
-    return wait_for(f"pod {index} is a spare", poll)
-
-
-def ready(client: Client, job: Training) -> None:
-    job.trains()
-    spare_pod(client, job, 2)
-    in_state(client, "training")
-
-
-def in_state(client: Client, state: str) -> Job:
-    return wait_for(state, lambda: next((j for j in client.view("jobs", Job) if j.state == state), None))
-
-
-def apply(client: Client, plan: Plan) -> Run:
-    run = ended(client, client.apply(plan.id, Gate(digest=plan.digest, **YES)).id)
-    assert run.state == "done", run.text
-    return run
-
-
-def plan_when_possible(client: Client, request: Request) -> Plan:
-    def poll() -> Plan | None:
-        try:
-            return client.plan(request)
-        except Refused as error:
-            print(error)
-            return None
-
-    return wait_for(f"{request.runbook} can be planned", poll)
+    with node_agents(cluster, memory) as found:
+        yield found
 
 
 def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(cluster, client, tmp_path):
@@ -110,7 +46,9 @@ def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(clus
         assert not [note for note in plan.notes if "Job" in note]
         assert apply(client, plan).identity == "yes"
         cluster.kubectl("drain", node)
-        wait_for("its successor has no node", lambda: [p["status"]["phase"] for p in job.pods(0)] == ["Pending"])
+        wait_for(
+            "its successor has no node", lambda: [p["status"]["phase"] for p in job.pods(0)] == ["Pending"]
+        )
         job.trains()
         assert [job.place(1), job.place(2)] == others
         job.finish()
@@ -119,7 +57,9 @@ def test_the_ranks_of_index_0_move_and_the_job_completes_without_their_node(clus
 def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster, client, memory, tmp_path):
     with Training(cluster, tmp_path, "deleted") as job:
         ready(client, job)
-        apply(client, client.plan(Request(runbook="replicate", job=job.name, cadence=Cadence(memory_steps=50))))
+        apply(
+            client, client.plan(Request(runbook="replicate", job=job.name, cadence=Cadence(memory_steps=10)))
+        )
         wait_for("a snapshot has left its pod", lambda: any(memory.rglob("0-*.snapshot")))
         cluster.kubectl("delete", "pod", job.place(0)[0])
         in_state(client, "standing")
@@ -168,6 +108,6 @@ def test_a_refused_swap_names_a_fix_that_works(cluster, client, tmp_path):
         job.trains()
         # Only the moved rank fails, and only after its last step: it cannot write its digests.
         (tmp_path / "digests-1.json").mkdir()
-        (tmp_path / "stop").write_text(str(len(losses(tmp_path, 0)) + 50))
+        job.stop()
         assert wait_for("the Job ends", job.outcome) == "Failed"
         assert (tmp_path / "digests-0.json").exists()

@@ -62,12 +62,18 @@ class Training:
         wait_for("the job trains", lambda: len(losses(self.out, 0)) >= goal or self.outcome())
         assert not self.outcome()
 
+    def stop(self) -> None:
+        """Name a last step that is about five seconds away, so that all ranks read it in time."""
+        lines = [json.loads(line) for line in (self.out / "rank-0.jsonl").read_text().split("\n")[:-1]]
+        recent = sum(line[2] > lines[-1][2] - 5 for line in lines)
+        (self.out / "stop").write_text(str(lines[-1][0] + recent + 10))
+
     def finish(self, lines_lost_max: int = 0) -> None:
         """End training. The Job must complete, with each step once and the bits of an undisturbed run.
 
         A process that dies between a step's vote and its log line loses that line, though not the step.
         """
-        (self.out / "stop").write_text(str(len(losses(self.out, 0)) + 50))
+        self.stop()
         assert wait_for("the Job ends", self.outcome) == "Complete"
         assert_as_undisturbed(self.out, self.ranks, self.cluster.enter, lines_lost_max)
 
