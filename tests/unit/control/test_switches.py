@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from gridctl.config import load_fleet
 from gridctl.control.fleet.switches import leaf_switches
 from gridctl.home import Home
+from gridctl.model.kubernetes import ClusterView
 
 
 def test_fleet_toml_outranks_slurm_and_an_edit_takes_effect(tmp_path):
@@ -18,7 +19,7 @@ def test_fleet_toml_outranks_slurm_and_an_edit_takes_effect(tmp_path):
             f'[fleet]\nname = "f"\n[[switch]]\nname = "a"\nnodes = {nodes}\n'
             '[[switch]]\nname = "b"\nnodes = "n2"\n'
         )
-        return leaf_switches(SimpleNamespace(config=load_fleet(home), slurm=slurm))
+        return leaf_switches(SimpleNamespace(config=load_fleet(home), kubernetes=ClusterView(), slurm=slurm))
 
     assert switches('"n[1-2]"') == {"n1": ("a",), "n2": ("a", "b"), "n3": ("leaf9",)}
     assert switches('["n3"]') == {"n1": ("leaf9",), "n2": ("b",), "n3": ("a",)}
