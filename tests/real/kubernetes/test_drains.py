@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 import yaml
 
+from gridagent.journal import read
 from gridctl.cli.exits import Exit
+from gridctl.journal.incidents import describe_record
 from gridctl.model.fleet import Node, state_of
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
@@ -114,6 +116,8 @@ class Site(SwapFleet):
         return [row["state"] for row in data(self.root, "audit", "show", "--what", "drain-wait")]
 
     def close(self) -> None:
+        for record in read(self.home.journal):  # pytest shows it of a test that has failed
+            print(record.kind, describe_record(record))
         print(self.logs())
         super().close()
         self.api.request("DELETE", f"{self.pods}?gracePeriodSeconds=0")
