@@ -59,7 +59,8 @@ class Site(SwapFleet):
         name, template = f"d{index}", job["spec"]["template"]
         (log := self.root / f"{name}.kern").touch()
         self.nodes(name, config=f'sources = ["log:{log}?as=kmsg"]')
-        self.api.call("POST", "/api/v1/nodes", {"metadata": {"name": name}})
+        labels = {"kubernetes.io/hostname": name}  # without any field, the server tracks no owners
+        self.api.call("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}})
         owner = {"apiVersion": "batch/v1", "kind": "Job", "name": "lm", "uid": job["metadata"]["uid"]}
         metadata = {
             "name": name,
@@ -74,6 +75,7 @@ class Site(SwapFleet):
 
     def _start(self, agent: Agent, what: str, command: list[str], environment: dict[str, str]) -> None:
         pod = {"POD_NAMESPACE": self.namespace, "POD_NAME": agent.name, "POD_UID": self.uids[agent.name]}
+        pod["GRIDAGENT_SLOT"] = "lm"  # as `gridagent pod` does, which needs the cluster's DNS
         super()._start(agent, what, command, environment | pod | {"JOB_COMPLETION_INDEX": agent.name[1:]})
 
     def evict(self, pod: str, query: str = "") -> str:
