@@ -11,6 +11,7 @@ from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.runs.placement import node_places
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import JobIndex, Node, jobs, ranks_of
+from gridctl.model.kubernetes import ClusterView
 from gridctl.model.topology import Switch, Zone
 from gridctl.runbook.slurm.drains import SlurmView
 from support.samples.runbook_world import node, rank, status
@@ -61,7 +62,13 @@ def test_the_place_of_a_node(seed: int) -> None:
     config = SimpleNamespace(switch=[Switch(name="s", nodes="n[0-4]")], zone=[Zone(name="z", capacity_w=9e3)])
     state = SimpleNamespace(maintenance=SimpleNamespace(cases={}))
     fleet = SimpleNamespace(
-        nodes=nodes, devices=devices, config=config, slurm=SlurmView(), scheduling=SlurmView(), state=state
+        nodes=nodes,
+        devices=devices,
+        config=config,
+        slurm=SlurmView(),
+        scheduling=SlurmView(),
+        kubernetes=ClusterView(),
+        state=state,
     )
     places = node_places(fleet)
     assert any(place.uplink_share for place in places)
