@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -24,6 +25,12 @@ for folder in /etc /tmp; do
     mount -t overlay -o lowerdir=$folder,upperdir=/run/upper$folder,workdir=/run/work$folder none $folder
 done
 chmod 1777 /tmp /var/tmp
+python={shlex.quote(sys.base_prefix)}
+case $python in /root/*)  # the container's users need Python, and nothing else from there
+    mount --mkdir --bind "$python" /run/python
+    mount -t tmpfs -o mode=755 none /root
+    mount --mkdir --bind /run/python "$python"
+esac
 mkdir /run/dev
 mount -t tmpfs -o mode=755 none /etc/systemd
 mkdir /etc/systemd/system
