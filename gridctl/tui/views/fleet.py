@@ -12,13 +12,12 @@ from gridctl.tui.views.overview.gpus import card
 from gridctl.tui.views.overview.items import in_ascii, padded
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.lines import Line, Lines
-from gridctl.tui.widgets.panel import Panel
 
 _MARKS = {"cordoned": "C", "quarantined": "Q"}
 _MARKS_LEGEND = " node: C cordoned, Q quarantined, S spare; then a cell for each GPU"
 _CARD_CELLS = 38
 #: The cards are shown if the map leaves this many lines free.
-_CARDS_MIN_LINES = 5
+_CARDS_MIN_LINES = 3
 
 
 class FleetView(View):
@@ -26,7 +25,7 @@ class FleetView(View):
 
     BLANK = True  # the heat map covers it
     name = "fleet"
-    DEFAULT_CSS = "FleetView > Lines { height: 2; } FleetView > Panel { display: none; }"
+    DEFAULT_CSS = "FleetView > Lines { height: 2; } FleetView > .cards { display: none; margin-top: 1; }"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("r", "rack", "open the node's rack", id="heat.rack")]
     hints = {**View.hints, "console.acts": "act", "heat.open": "open", "console.mode": "colours"}
 
@@ -36,15 +35,14 @@ class FleetView(View):
         self.heat = Heat()
         self._legend = ""
         self._key = Lines(lambda *_: [[(_MARKS_LEGEND, "dim")], [(f" GPU:  {self._legend}", "dim")]])
-        self._cards = Lines(self._draw_cards)
-        self._panel = Panel("GPU use and temperature", self._cards)
+        self._cards = Lines(self._draw_cards, "cards")
         self._marked = False
         self._placed = False  # the heat map's layout is up to date
 
     def compose(self) -> ComposeResult:
         yield self.heat
         yield self._key
-        yield self._panel
+        yield self._cards
 
     def cli_command(self) -> str:
         return "gridctl fleet"
@@ -110,10 +108,10 @@ class FleetView(View):
         self._show_cards()
 
     def _show_cards(self) -> None:
-        free_lines = self.size.height - self.heat.lines_used - 2
-        self._panel.display = free_lines >= _CARDS_MIN_LINES and bool(self.picture.nodes)
-        if self._panel.display:
-            self._panel.styles.height = free_lines
+        free_lines = self.size.height - self.heat.lines_used - 3  # the legend and the margin
+        self._cards.display = free_lines >= _CARDS_MIN_LINES and bool(self.picture.nodes)
+        if self._cards.display:
+            self._cards.styles.height = free_lines
             self._cards.redraw()
 
     def _draw_cards(self, width: int, height: int) -> list[Line]:
