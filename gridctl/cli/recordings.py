@@ -3,6 +3,7 @@
 import os
 import shutil
 import tempfile
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,16 +31,23 @@ def open_player(home: Home, what: str) -> "Player":
 def _incident_player(home: Home, incident: str) -> "Player":
     """Play an incident from a temporary file, kept until playback ends because rewinding rereads it."""
     from gridctl.control.hosted.reports import write_recording
+    from gridctl.ports.recording.reader import Recording
+    from gridctl.replay.player import is_telemetry
     from gridctl.tui.data.replay import Player
 
     folder = Path(tempfile.mkdtemp(prefix="gridctl-"))
     try:
-        write_recording(home, incident, folder / "incident.jsonl")
+        _, lacking = write_recording(home, incident, folder / "incident.jsonl")
+        with closing(Recording(folder / "incident.jsonl")) as recording:
+            if not any(map(is_telemetry, recording.records())):
+                raise ConfigError(f"nothing to replay: no telemetry of {incident} is stored; see its report")
         story = _story(home, folder / "incident.jsonl")
     except BaseException:
         shutil.rmtree(folder)
         raise
-    return Player(story, incident, done=lambda: shutil.rmtree(folder, ignore_errors=True))
+    gaps = [gap for gap in lacking if gap.endswith("stored for that period")]
+    note = "; ".join(["only the stored data of this incident's nodes is played", *gaps[:1]])
+    return Player(story, incident, note=note, done=lambda: shutil.rmtree(folder, ignore_errors=True))
 
 
 def _story(home: Home, path: Path) -> "SeekableReplay":

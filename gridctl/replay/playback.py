@@ -23,17 +23,25 @@ Line = dict[str, Any]
 
 
 class Playback:
-    """Feeds records to a `Watch`. Deterministic."""
+    """Feeds records to a `Watch`. Deterministic. `excerpt` is that of the recording's header."""
 
     def __init__(
-        self, policy: DetectPolicy, nodes: Iterable[WatchedNode], jobs: Mapping[str, set[str]]
+        self,
+        policy: DetectPolicy,
+        nodes: Iterable[WatchedNode],
+        jobs: Mapping[str, set[str]],
+        *,
+        excerpt: bool = False,
     ) -> None:
         nodes = list(nodes)
         self._spares = {node.name: node for node in nodes if node.spare}
         self.watch = Watch(policy, nodes, jobs)
         self.ingest = Ingest(policy, self.watch)
         self.incidents = ReplayIncidents(policy.thresholds.grouping, self.watch.facts, jobs)
-        self._clock = FleetClock(node.name for node in nodes)
+        self._excerpt = excerpt
+        self._clock: SortedClock | FleetClock = (SortedClock if excerpt else FleetClock)(
+            node.name for node in nodes
+        )
         self._ticked_s = 0.0
 
     @property
@@ -49,7 +57,8 @@ class Playback:
             yield from self.tick(before_s)
             self.watch.resume(self._clock.leapt, before_s, self.now_s)
             self._clock.leapt, self._ticked_s = [], self.now_s
-        yield from self.take(record, received_s)
+        if not (self._excerpt and record.kind == "beat"):  # they end with the spool, not with the node
+            yield from self.take(record, received_s)
         if self._clock.now_s >= self._ticked_s + TICK_S:
             self._ticked_s = self._clock.now_s
             yield from self.tick(self._ticked_s)
@@ -135,6 +144,22 @@ class FleetClock:
         reached = sorted((self._latest_s[node] for node in self._beyond), reverse=True)
         self.now_s = reached[needed - 1]
         self._beyond = {node for node in self._beyond if self._latest_s[node] > self.now_s}
+
+
+class SortedClock:
+    """The time of records that are sorted by it. Every gap is real, however few nodes have data."""
+
+    def __init__(self, nodes: Iterable[str]) -> None:
+        self.now_s = 0.0
+        self.leapt: list[str] = []  #: as in `FleetClock`
+        self._nodes = list(nodes)
+
+    def feed(self, _node: str, t_s: float) -> float:
+        """Consume a record's timestamp and return the time."""
+        if t_s - self.now_s > JUMP_S:
+            self.leapt = self._nodes
+        self.now_s = max(self.now_s, t_s)
+        return self.now_s
 
 
 def _incident_line(opened: Opened) -> Line:

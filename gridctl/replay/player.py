@@ -4,6 +4,7 @@ Playback only runs forwards; seeking back rereads the recording from its start. 
 read that far, and memory holds only the watchdog's state, not the recording.
 """
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -26,13 +27,14 @@ from gridctl.model.devices import NodeDevices
 from gridctl.model.findings import SEVERITIES, Finding, WatchedNode
 from gridctl.model.fleet import Node, jobs, spares
 from gridctl.model.live import Health, IncidentRow, Picture
-from gridctl.model.rows import incident_row, job_row, node_row
+from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.ports.recording.reader import Header, Recording, job_members
 from gridctl.replay.playback import JUMP_S, Playback
 from gridctl.rules.tables import DetectPolicy
 
-#: A node that is silent for longer than this is shown as unreachable.
+#: A node whose heartbeats were recorded, and that is silent for longer than this is shown as unreachable.
 SILENT_S = 30.0
+NO_DATA = "the recording has no data for this time"
 EVENTS_MAX = 10_000
 _CORDONS = {"drain": True, "maintenance_begin": True, "undrain": False, "maintenance_end": False}
 
@@ -64,7 +66,11 @@ class SeekableReplay:
         self.header: Header = self._recording.header
         self.start_unix_s = _unix_s(self.header.start)
         self._records = self._recording.records()
-        self._playback = Playback(self._policy, self.header.nodes, job_members(self.header.jobs))
+        self._playback = Playback(
+            self._policy, self.header.nodes, job_members(self.header.jobs), excerpt=self.header.excerpt
+        )
+        self._ahead: StreamRecord | None = None  # read, but not yet due
+        self._beating: set[str] = set()
         self._devices = DeviceLog()
         self._recent: dict[str, RecentDevices] = defaultdict(RecentDevices)
         self._known = {node.name: node for node in self.header.nodes}
@@ -86,7 +92,7 @@ class SeekableReplay:
         if t_s < self.t_s:
             self.close()
             self._begin()
-        while self._playback.now_s < t_s and self._read_next():
+        while (self.header.excerpt or self._playback.now_s < t_s) and self._read_next(t_s):
             self.t_s = min(t_s, self._playback.now_s)
             yield
         self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
@@ -111,14 +117,17 @@ class SeekableReplay:
         """Return the time of the previous event, or 0 if there is none."""
         return max((event.t_s for event in self.events if event.t_s < self.t_s - 1.0), default=0.0)
 
-    def _read_next(self) -> bool:
+    def _read_next(self, until_s: float = math.inf) -> bool:
         try:
-            record = next(self._records, None)
+            record, self._ahead = self._ahead or next(self._records, None), None
         except ConfigError as error:
             self._refusal = error
             raise
         if record is None:
             self.ended = True
+            return False
+        if self.header.excerpt and record.t_unix_s > until_s:
+            self._ahead = record
             return False
         for line in self._playback.feed(record):
             self._apply_line(line)
@@ -132,7 +141,10 @@ class SeekableReplay:
     def _take(self, record: StreamRecord) -> None:
         name, v = record.node, record.v
         self._known.setdefault(name, WatchedNode(name=name))
-        self._last_seen_s[name] = self._playback.now_s
+        if not self.header.excerpt or is_telemetry(record):
+            self._last_seen_s[name] = self._playback.now_s
+        if record.kind == "beat" and not self.header.excerpt:
+            self._beating.add(name)
         self._boots[name] = record.boot
         if record.kind == "note" and v.get("action") in _CORDONS:
             if _CORDONS[v["action"]]:
@@ -237,6 +249,8 @@ class SeekableReplay:
                 for name in ("silent_since_unix_s", "stale_since_unix_s")
                 if (value := getattr(row, name))
             }
+            if not node.polled and row.verdict in ("healthy", "blind"):
+                row = msgspec.structs.replace(row, verdict="unknown", why=NO_DATA, risk=None, p_24h=None)
             rows[node.name] = msgspec.structs.replace(row, **since) if since else row
         return Picture(
             t_unix_s=self.start_unix_s + self.t_s,
@@ -251,9 +265,9 @@ class SeekableReplay:
 
     def _node(self, name: str) -> Node:
         known, received_s = self._known[name], self._last_seen_s.get(name)
-        silent_s = self._playback.now_s - (0.0 if received_s is None else received_s)
         if received_s is None:
-            return Node(name=name, url="", rack=known.rack, error="no data yet")
+            return Node(name=name, url="", rack=known.rack)
+        silent_s, beats = max(self.t_s, self._playback.now_s) - received_s, name in self._beating
         seen = sum(device.startswith("gpu:") for device in self._devices.samples_for(name))
         ranks = [status for node, status in self._ranks.values() if node == name]
         parked = [SpareStatus(session=f"spare of {name}", pid=0, connected=True, state="parked")]
@@ -261,8 +275,8 @@ class SeekableReplay:
             name=name,
             url="",
             rack=known.rack,
-            reachable=silent_s <= SILENT_S,
-            error=f"no data for {silent_s:.0f} s" if silent_s > SILENT_S else "",
+            reachable=silent_s <= (SILENT_S if beats else STALE_S),
+            error=f"no data for {silent_s:.0f} s" if beats and silent_s > SILENT_S else "",
             seen_unix_s=received_s,
             status=NodeStatus(
                 node=name,
@@ -280,6 +294,11 @@ class SeekableReplay:
                 spares=parked if known.spare and not ranks else [],
             ),
         )
+
+
+def is_telemetry(record: StreamRecord) -> bool:
+    """Return whether an excerpt's record came from a node, rather than stands in for a finding."""
+    return record.kind != "note" and record.v.get("v") != {}
 
 
 def _unix_s(start: str) -> float:

@@ -143,12 +143,13 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         super()._follow(player)
         self.action_flow.disarm()
         self.go(HOME)
+        self.say(player.note if player else "")
 
     # Header, tabs and footer
 
     def show_age(self) -> None:
         """Update the header and the footer."""
-        self._show_header(self.action_flow.arming.left_s)
+        self._show_header(self.action_flow.arming.left_s, replayable=self.current_view.replayable)
         self.show_footer()
 
     def _show_tabs(self) -> None:
@@ -182,7 +183,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
 
     def _say_problems(self, problems: list[str]) -> None:
         if problems:
-            self.say(f"{plural(len(problems), 'problem')} in the configuration (see :policy): {problems[0]}")
+            self.say(f"{plural(len(problems), 'problem')} (see :policy): {problems[0]}")
 
     # Navigation
 
@@ -227,11 +228,12 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self.resume()
         if not self._line.display:
             self.current_view.take_focus()
-        self.show_footer()
+        self.show_age() if self.player else self.show_footer()
 
     def action_view(self, name: str) -> None:
         """Open a view. The help describes the view that it is opened from."""
         if name != HelpView.name:
+            self.views[name].asked_for()
             self.go(name)
         elif self.current_view.name != name:
             help_view = self.views[name]

@@ -39,6 +39,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         self.picture = Picture()  #: what the views show
         self.lost = ""  #: why updates have stopped
         self._withheld: Picture | None = None  #: the latest state, while the views are paused
+        self._opening: object = None  #: stands for the replay that was last asked for, until it is open
         self._updated_s = self._paused_at_s = 0.0
         self._listen, self._key_priority = listen, KeyPriority()
         self._feed = self._new_feed()
@@ -111,9 +112,11 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         """Return the seconds since the last update."""
         return self.clock() - self._updated_s
 
-    def _show_header(self, armed_s: float) -> None:
+    def _show_header(self, armed_s: float, *, replayable: bool) -> None:
         if self.picture.health is None:
             self._header.show_waiting(self.lost)
+        elif self.player and not replayable:
+            self._header.show_beside_replay(self.player.name)
         elif self.player:
             self._header.show_replay(self.player.status_text, self.player.name)
         else:
@@ -179,10 +182,22 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         if not what:
             raise UsageError("usage: :replay FILE or :replay INCIDENT")
         self.say(f"opening {what} ...")
-        in_thread(self, lambda: self.seat.play(what), self._follow, self._show_error)
+        token = self._opening = object()
+
+        def opened(answer: Player | GridctlError) -> None:
+            if self._opening is token:
+                self._opening = None
+                self._follow(answer) if isinstance(answer, Player) else self._show_error(answer)
+            elif isinstance(answer, Player):
+                answer.close()
+
+        in_thread(self, lambda: self.seat.play(what), opened, opened)
 
     def live(self) -> None:
-        """Return to the live fleet."""
+        """Return to the live fleet, and drop a replay that is still opening."""
+        if self._opening:
+            self._opening = None
+            self.say("replay cancelled")
         if self.player:
             self._follow(None)
 

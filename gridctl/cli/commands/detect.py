@@ -75,7 +75,7 @@ def _score_recording(file: Path) -> tuple[Any, list[Any]]:
     recording = Recording(file)
     try:
         header = recording.header
-        playback = Playback(builtin(), header.nodes, job_members(header.jobs))
+        playback = Playback(builtin(), header.nodes, job_members(header.jobs), excerpt=header.excerpt)
         judge, hindsight = Scorer(truth), ForecastScorer(tables(), header.nodes)
         end_s = 0.0
         for record in recording.records():

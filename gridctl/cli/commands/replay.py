@@ -65,7 +65,9 @@ def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:
     from gridctl.replay.playback import Playback
 
     header = recording.header
-    playback = Playback(detect_policy(config.policy(home)), header.nodes, job_members(header.jobs))
+    playback = Playback(
+        detect_policy(config.policy(home)), header.nodes, job_members(header.jobs), excerpt=header.excerpt
+    )
     for record in recording.records():
         yield from playback.feed(record)
     yield from playback.finish()

@@ -10,6 +10,7 @@ import datetime
 import heapq
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any
 
 import msgspec
@@ -51,11 +52,16 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
     begin, end = source.from_unix_s, min(source.to_unix_s, source.from_unix_s + EXCERPT_MAX_S + 2 * MARGIN_S)
     opened = next(record.data for record in source.records if record.kind == "incident")
     node, plan = str(opened.get("node", "")), _plan(source.records)
-    job, ranks = (plan.job, _ranks(plan)) if plan else ("", {})
+    _start(begin)  # before a query fails less clearly
+    job = plan.job if plan else str(opened.get("job") or "")
+    ranks = _ranks(plan) if plan else _stored_ranks(history, job, (begin, end))
     nodes = sorted({node, *ranks.values()} - {""})
     lacking = ["heartbeats, probes and node notes are not stored: silent nodes cannot be detected"]
     known = _span(spooled)
-    logged = [r for r in _log_records(source, node) if not known[0] <= r.t_unix_s <= known[1]]
+    before_spool_unix_s = max(begin, known[0] - 0.001) if spooled else end
+    logged = [
+        r for r in _log_records(source, node, before_spool_unix_s) if not known[0] <= r.t_unix_s <= known[1]
+    ]
     if unquoted := sum(record.kind == "note" for record in logged):
         lacking.append(f"no log line for {plural(unquoted, 'finding')}: included as notes")
     if kept := sum(record.kind == "log" for record in logged):
@@ -65,22 +71,26 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
         )
     if not spooled:
         lacking.append(f"no spool of {node or 'any node'}: no evidence archive is available")
+    records = heapq.merge(
+        logged,
+        [record for record in spooled if begin <= record.t_unix_s <= end],
+        _samples(history, nodes, (begin, end), {node: known}, lacking),
+        _steps(history, job, (begin, end), {node: known}, lacking),
+        key=lambda record: record.t_unix_s,
+    )
+    first = list(islice(records, 1))
+    start_unix_s = min(max(begin, first[0].t_unix_s), end) if first else begin
     return Excerpt(
         header=Header(
             recording=1,
             name=source.incident,
-            start=_start(begin),
+            start=_start(start_unix_s),
+            excerpt=True,
             nodes=[_watched_node(name, source.facts if name == node else {}) for name in nodes],
             jobs=[Job(id=job, ranks=ranks)] if ranks else [],
         ),
-        start_unix_s=begin,
-        records=heapq.merge(
-            logged,
-            [record for record in spooled if begin <= record.t_unix_s <= end],
-            _samples(history, nodes, (begin, end), {node: known}, lacking),
-            _steps(history, job, (begin, end), {node: known}, lacking),
-            key=lambda record: record.t_unix_s,
-        ),
+        start_unix_s=start_unix_s,
+        records=chain(first, records),
         lacking=lacking,
     )
 
@@ -111,6 +121,18 @@ def _ranks(plan: Plan) -> dict[str, str]:
     return {**members, **{str(move.rank): move.origin or move.source.node for move in plan.moves}}
 
 
+def _stored_ranks(history: History, job: str, window: tuple[float, float]) -> dict[str, str]:
+    """Return rank -> node, by each rank's first stored step."""
+    sql = (
+        f"SELECT rank, arg_min(node, t_unix_s) AS node FROM progress WHERE job = {quoted(job)}",
+        "GROUP BY rank ORDER BY rank",
+    )
+    found: dict[str, str] = {}
+    for row in chain.from_iterable(_chunks(history, sql, window, "progress", [])) if job else ():
+        found.setdefault(str(row["rank"]), row["node"])
+    return found
+
+
 def _watched_node(name: str, facts: dict[str, Any]) -> WatchedNode:
     gpus = facts.get("gpus")
     return WatchedNode(
@@ -129,7 +151,7 @@ def _span(records: Sequence[StreamRecord]) -> tuple[float, float]:
     return (min(times), max(times)) if times else (0.0, -1.0)
 
 
-def _log_records(source: Source, node: str) -> list[StreamRecord]:
+def _log_records(source: Source, node: str, mapped_by_unix_s: float) -> list[StreamRecord]:
     """Rebuild the log lines that findings quote, as the driver printed them; other findings become notes."""
     found = [r for r in (*source.records, *source.around) if r.data.get("type") in ("finding", "suppressed")]
     pcis = {_place(r, node): str(r.data["pci"]) for r in found if r.data.get("pci")}
@@ -149,8 +171,10 @@ def _log_records(source: Source, node: str) -> list[StreamRecord]:
         if not lines:
             text = f"{data.get('type')} {data.get('kind')} on {data.get('device')}: {data.get('why')}"
             made.setdefault((t, text), _record(t, source_node, "note", {"text": text}))
+    # As late as possible: these only name the devices, and are no sign of life.
+    mapped_unix_s = min([mapped_by_unix_s, *(t for t, _ in made)])
     mapped = [
-        _record(source.from_unix_s, source_node, "sample", {"device": device, "pci": pci, "v": {}})
+        _record(mapped_unix_s, source_node, "sample", {"device": device, "pci": pci, "v": {}})
         for (source_node, device), pci in pcis.items()
     ]
     return sorted([*mapped, *made.values()], key=lambda record: record.t_unix_s)

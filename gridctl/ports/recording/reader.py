@@ -60,6 +60,7 @@ class Header(msgspec.Struct, frozen=True):
     interval_s: float = 1.0
     nodes: list[WatchedNode] = []
     jobs: list[Job] = []
+    excerpt: bool = False  #: taken from the history and sorted by time: a gap means that nothing was stored
 
 
 class Recording:
@@ -70,7 +71,7 @@ class Recording:
         self.unreadable = 0
         self._path = path
         self._truncation = ""
-        self._too_long = self._read_bytes = 0
+        self._too_long = self._read_bytes = self._parsed = self._yielded = 0
         self._raw = path.open("rb")
         try:
             self._file = open_decompressed(self._raw, str(path))
@@ -87,9 +88,10 @@ class Recording:
 
     @property
     def read_share(self) -> float:
-        """Return how much of the file was read, from 0 to 1; 0 for a pipe."""
+        """Return how much of the file `records` has yielded, from 0 to 1; 0 for a pipe."""
         size_bytes = os.fstat(self._raw.fileno()).st_size
-        return min(1.0, self._raw.tell() / size_bytes) if size_bytes else 0.0
+        share = min(1.0, self._raw.tell() / size_bytes) if size_bytes else 0.0
+        return share * self._yielded / max(1, self._parsed)  # ordering reads ahead, at times to the end
 
     @property
     def warnings(self) -> list[str]:
@@ -109,6 +111,7 @@ class Recording:
         boots: dict[str, Boots] = defaultdict(lambda: Boots(start_unix_s))
         entries = interleaved(self._entries(), len(self.header.nodes), lambda: self._read_bytes)
         for seq, (t_s, node, kind, fields) in enumerate(entries, 1):
+            self._yielded = seq
             boots[node].track(t_s, kind, fields)
             yield StreamRecord(seq=seq, boot=boots[node].boot, t_unix_s=t_s, node=node, kind=kind, v=fields)
 
@@ -143,6 +146,7 @@ class Recording:
                     self._nodes.add(entry[1])
                     self._check_nodes()
                 skipped = 0
+                self._parsed += 1
                 yield entry
                 continue
             self.unreadable += bool(line.strip())

@@ -59,9 +59,10 @@ class Player:
         name: str,
         clock: Callable[[], float] = time.monotonic,
         done: Callable[[], object] = lambda: None,
+        note: str = "",
     ) -> None:
-        """`done` is called at the end."""
-        self.name = name
+        """`done` is called at the end. `note` says what the recording lacks."""
+        self.name, self.note = name, note
         self._done = done
         self.speed, self.paused = SPEEDS[0], False
         self._timeline, self._clock = timeline, clock
@@ -113,8 +114,12 @@ class Player:
                 yield update_between(before, now)
                 before = now
         finally:
-            self._timeline.close()
-            self._done()
+            self.close()
+
+    def close(self) -> None:
+        """Release the recording. `listen` does so when it ends."""
+        self._timeline.close()
+        self._done()
 
     def _moments(self) -> Iterator[None]:
         """Carry out the commands, and yield whenever an update is due."""

@@ -133,6 +133,16 @@ class Header(Bar):
         """Show a replay's position and the fleet at that time."""
         self._show([badge(status, "accent"), *self._summary], [Item(short(name, _WHY_CELLS), brief="")])
 
+    def show_beside_replay(self, name: str) -> None:
+        """Show that the view has the fleet's history as of now, although a replay is open."""
+        self._show(
+            [
+                badge("HISTORY AS OF NOW", "warn"),
+                Item(f"not the replay of {short(name, _NAME_CELLS)}; :live ends that"),
+            ],
+            [],
+        )
+
     def show_live(
         self, seat: Preferences, *, age_s: float, lost: str, armed_s: float, paused_s: float | None
     ) -> None:

@@ -165,6 +165,14 @@ class View(Vertical):
         """Return whether all global keys but Esc are off, as they are while a text field has the focus."""
         return False
 
+    @property
+    def replayable(self) -> bool:
+        """Return whether it shows the recording during a replay."""
+        return True
+
+    def asked_for(self) -> None:
+        """Prepare for being opened by name, rather than passed on the way to another view."""
+
     def back(self) -> bool:
         """Handle Esc within the view, as by leaving an editor. Return False to go to the previous view."""
         return False

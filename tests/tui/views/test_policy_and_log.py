@@ -89,7 +89,7 @@ def test_problems_of_the_configuration_show_at_the_start_and_above_the_policy() 
     object.__setattr__(world.app.seat, "problems", lambda: ["/etc/gridctl/fleet.toml, line 3: a slip"])
 
     async def test(pilot: Pilot[None]) -> None:
-        await world.until(pilot, lambda: "1 problem in the configuration" in world.text("foot"))
+        await world.until(pilot, lambda: "1 problem (see :policy)" in world.text("foot"))
         await pilot.press("7")
         await world.until(pilot, lambda: "problem 1" in world.lines_of("policy"))
         await pilot.press("enter")

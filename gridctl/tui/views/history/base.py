@@ -92,6 +92,10 @@ class HistoryView(View):
         """Return the incident that is shown or under the cursor, or ""."""
         return ""
 
+    @property
+    def replayable(self) -> bool:
+        return False
+
     def subject(self) -> Subject | None:
         return Subject("incident", name) if (name := self.incident()) else None
 

@@ -31,7 +31,7 @@ class _Entry(NamedTuple):
 
 
 class SqlView(RowsView):
-    """Runs one SELECT. The focus starts outside the editor, so that the console's keys still work."""
+    """Runs one SELECT. `:sql` starts in the editor; the history's tabs do not, or `)` would be typed."""
 
     name = "sql"
     DEFAULT_CSS = """
@@ -68,6 +68,7 @@ class SqlView(RowsView):
                 self._label,
                 column_width=16,
                 share=1,
+                pinned=True,
                 tone=lambda e: "" if e.column else "accent",
             ),
             Column("type", "type", lambda entry: entry.type, column_width=10, tone=lambda _: "dim"),
@@ -88,7 +89,7 @@ class SqlView(RowsView):
             yield Vertical(self._editor_panel, *self.answer_panels())
 
     def on_mount(self) -> None:
-        self.editor.move_cursor(self.editor.document.end)
+        self.editor.select_all()  # typing replaces the example
         self.panel.label("Result")
         self.announce(
             "Ctrl-R runs the query, as does Enter after a semicolon."
@@ -100,6 +101,9 @@ class SqlView(RowsView):
 
     def file_stem(self) -> str:
         return "query"
+
+    def asked_for(self) -> None:
+        self._at = self.editor
 
     def open(self, about: str) -> None:
         if not self.catalog.rows and not self._listing.running:
