@@ -17,7 +17,7 @@ from gridctl.model.maintenance import (
     QuarantineCase,
     Terms,
 )
-from gridctl.model.plans import Gate
+from gridctl.model.plans import Gate, Request
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -51,6 +51,21 @@ def propose(client: "Client", terms: Terms, replaces: str, who: str, *, preview:
     """Plan a maintenance, or the rest of the one that it `replaces`. A preview is not stored."""
     verb = "preview" if preview else "replan" if replaces else "plan"
     return maintain(client, verb, id=replaces, terms=terms, gate=Gate(who=who))
+
+
+def swap_doubt(client: "Client", plan: Maintenance) -> str:
+    """Preview one swap of each job, and return why the first would not be made unattended, or ""."""
+    from gridctl.runbook.engine.gates import for_a_person
+
+    nodes = {job: visit.node for visit in reversed(plan.visits) if not visit.blocked for job in visit.jobs}
+    for job, node in sorted(nodes.items()):
+        try:
+            why = for_a_person(client.preview(Request(node=node, job=job, who="")))
+        except Refused as error:
+            return f"{job} could not be swapped off {node} now: {error}"
+        if why:
+            return f"{node} would be skipped: a swap of {job} needs an operator ({'; '.join(why)})"
+    return ""
 
 
 def phase_counts(maintenance: Maintenance) -> str:

@@ -10,6 +10,7 @@ from gridagent import duration
 from gridctl.actions.verb import FLEET, REVERSIBLE, Param, Verb
 from gridctl.errors import UsageError
 from gridctl.model import hostlist, name_patterns
+from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.notices import Silence, SilenceRequest, format_matchers
 from gridctl.model.plans import Gate
 
@@ -50,6 +51,27 @@ def parse_end_unix_s(text: str) -> float:
         raise UsageError(f"{error}; or give an end time such as 2026-12-24T18:00") from None
 
 
+def unmatched(client: "Client", match: dict[str, str]) -> list[str]:
+    """Warn of patterns that name no node, rack or job. They are allowed: one may be about to join."""
+    known: dict[str, set[str]] = {}
+    if match.keys() & {"node", "rack"}:
+        nodes = client.view("nodes", Node)
+        known["node"] = {node.name for node in nodes}
+        known["rack"] = {node.rack for node in nodes} | {node.status.rack for node in nodes if node.status}
+    if "job" in match:
+        known["job"] = {job.name for job in client.view("jobs", Job)}
+    warnings = []
+    for label, names in known.items():
+        patterns = name_patterns.split(match.get(label, ""))
+        if idle := [p for p in patterns if not any(name_patterns.matches(p, name) for name in names)]:
+            warnings.append(f"WARNING: no {label} of the fleet matches {join_names(idle)} now")
+    return warnings
+
+
+def _preview(client: "Client", _: str, __: Gate, match: dict[str, str], until: float) -> list[str]:
+    return unmatched(client, match)
+
+
 def _silence(client: "Client", _: str, gate: Gate, match: dict[str, str], until: float) -> Silence:
     return client.silence(SilenceRequest(match=match, until_unix_s=until, who=gate.who, reason=gate.reason))
 
@@ -87,6 +109,8 @@ SILENCE = Verb(
     _silenced,
     params=(_MATCH, Param("until", "for: 30m, 4h, or an end", "--for", "1h", parse=parse_end_unix_s)),
     views=("silences", "receivers"),
+    preview=_preview,
+    about=lambda _, texts: texts.get("match", "notifications"),
 )
 UNSILENCE: Verb[Silence] = Verb(
     "unsilence",

@@ -116,6 +116,8 @@ class Verb(Generic[T]):
     plans: bool = False  #: `call` only returns the `Request` for a plan, which is reviewed and then applied
     #: (subject's name, texts of `params`) -> the name to type as confirmation
     confirms: Callable[[str, Mapping[str, str]], str] = lambda name, _: name
+    #: (subject's name, texts of `params`) -> what the dialogs' titles say that it acts on
+    about: Callable[[str, Mapping[str, str]], str] = lambda name, _: name
 
     @property
     def only_opens(self) -> bool:

@@ -63,7 +63,7 @@ def remember(home: Home, summary: Summary) -> None:
 
 def backup_status(home: Home) -> tuple[str, str]:
     """Return "ok" or "warn", and a text for people."""
-    last, advice = newest(home), "run `gridctl backup create FOLDER`"
+    last, advice = newest(home), "run `gridctl backup create FILE`"
     try:
         needed = key_ids(home)
     except (Refused, OSError) as error:

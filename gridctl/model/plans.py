@@ -1,5 +1,6 @@
 """Plans, their steps and calls, and the confirmation that they require."""
 
+from decimal import Decimal
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -235,3 +236,8 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     reason: str = ""
     typed: str = ""
     yes: bool = False
+
+
+def format_amount(value: float, digits: int = 3) -> str:
+    """Format GPU-hours or money with so many significant digits, and never an exponent."""
+    return format(Decimal(f"{value:.{digits}g}"), ",f")

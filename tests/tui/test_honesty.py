@@ -82,3 +82,15 @@ def test_a_key_that_would_not_work_is_refused(tmp_path: Path, line: str) -> None
     (tmp_path / "keys.toml").write_text(line)
     with pytest.raises(ConfigError):
         keymap(tmp_path / "keys.toml", known_keys())
+
+
+def test_an_incident_offers_the_remedies_of_its_node() -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4")
+        await world.until(pilot, lambda: bool(world.app.current_view.subjects()))
+        offers = {keys: why for keys, _, why in world.app.offers(world.app.current_view)}
+        assert (offers["a S"], offers["a C"]) == ("no known ranks on n2", "")
+
+    play(world, test)

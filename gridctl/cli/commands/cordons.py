@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from gridctl.actions.nodes import CORDON, UNCORDON
 from gridctl.cli import complete
@@ -39,7 +40,7 @@ def cordon(
     console.require_writable("cordon a node")
     confirmation = consent(node, yes=yes, reason=reason)
     cordoned = CORDON.call(console.controller, node, to_gate(confirmation))
-    present(nodes_page(with_ranks([cordoned], console.controller.view("jobs", Job))), output)
+    _present(console, cordoned, output)
     print_notice(CORDON.result(node, cordoned))
 
 
@@ -63,8 +64,14 @@ def uncordon(
     console.require_writable("lift a cordon")
     confirmation = consent(node, yes=yes, reason=reason)
     uncordoned = UNCORDON.call(console.controller, node, to_gate(confirmation))
-    present(nodes_page(with_ranks([uncordoned], console.controller.view("jobs", Job))), output)
+    _present(console, uncordoned, output)
     print_notice(f"{node}: uncordoned")
+
+
+def _present(console: Console, node: Node, output: Format) -> None:
+    judged = next((n for n in console.controller.view("judged-nodes", Node) if n.name == node.name), node)
+    node = replace(node, verdict=judged.verdict, risk=judged.risk, findings=judged.findings)
+    present(nodes_page(with_ranks([node], console.controller.view("jobs", Job))), output)
 
 
 def _calls(nodes: Sequence[Node], name: str, verb: str) -> list[DryCall]:

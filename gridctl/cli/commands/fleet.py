@@ -200,9 +200,24 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
     fetch_and_present(fetch, _fleet_page, output, watch)
 
 
+#: The table's lines; `-o wide` has the rest.
+_ALWAYS = ("fleet", "mode", "nodes", "nodes_ready", "jobs", "spares_parked", "incidents_open")
+_IF_ANY = (
+    "problem",
+    "why_read_only",
+    "nodes_unreachable",
+    "nodes_unmonitored",
+    "nodes_low_on_disk",
+    "runs_not_ended",
+    "frozen",
+    "frozen_by",
+    "journal_owed",
+    "lease_holders",
+    "leader",
+    "samples_shed",
+)
 _FLEET_LABELS = {
     "journal_owed": "freezes not journaled",
-    "runs_in_hand": "active runs",
     "runs_not_ended": "unfinished runs",
 }
 
@@ -224,8 +239,9 @@ def _fleet_page(found: dict[str, Any]) -> Page:
             label=_FLEET_LABELS.get(column.title, ""),
         )
         for column in columns
-        if column.title not in ("followed", "lag_s")
+        if column.title in _ALWAYS or (column.title in _IF_ANY and found[column.title])
     ]
+    shown.sort(key=lambda column: (*_ALWAYS, *_IF_ANY).index(column.title))
     if warning := lag_warning(found.get("lag_s", 0.0)):
         shown.append(Column("warning", lambda _: warning))
     return Page(data=found, columns=columns, items=[found], vertical=True, shown=shown)

@@ -1,5 +1,6 @@
 """`gridctl gpus`: each GPU's readings, errors and processes."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Annotated, Any
 
@@ -15,6 +16,7 @@ from gridctl.model import hostlist
 from gridctl.model.devices import NodeDevices, recent_errors, throttled_by
 from gridctl.model.fleet import Node
 
+_PARALLEL = 8
 _FIGURES = ("temp_c", "power_w", "util_pct", "mem_used_mib", "mem_total_mib")
 
 
@@ -58,8 +60,10 @@ def gpus(
     except ValueError as error:
         raise UsageError(str(error)) from None
     controller, rows = Console.of(context).controller, []
-    for name in dict.fromkeys(names or [node.name for node in controller.view("nodes", Node)]):
-        found = controller.get("devices", name, NodeDevices)
+    names = list(dict.fromkeys(names or [node.name for node in controller.view("nodes", Node)]))
+    with ThreadPoolExecutor(_PARALLEL) as pool:
+        answers = list(pool.map(lambda name: controller.get("devices", name, NodeDevices), names))
+    for name, found in zip(names, answers, strict=True):
         if found.problem:
             print_notice(escape(f"{name}: {found.problem}"))
         rows += [_row(found, number) for number in found.gpu_numbers() if only in ("", str(number))]

@@ -21,6 +21,7 @@ from gridctl.cli.page import (
     where_option,
 )
 from gridctl.model.hostlist import compress
+from gridctl.model.plans import format_amount
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
@@ -45,7 +46,7 @@ TIMELINE = (
 )
 ALTERNATIVES = (
     Column("action", lambda a: a["action"]),
-    Column("gpu_h", lambda a: a["cost"]["gpu_h"], lambda gpu_h: f"{gpu_h:.3g}"),
+    Column("gpu_h", lambda a: a["cost"]["gpu_h"], format_amount),
     Column("usd", lambda a: a["cost"]["usd"], lambda usd: "" if usd is None else f"{usd:.2f}"),
     Column("refused", lambda a: a.get("refused", "")),
     Column("parts", lambda a: _parts(a["cost"]), wraps=True),
@@ -168,7 +169,9 @@ def alternatives(items: list[dict[str, Any]]) -> Page:
 
 
 def _parts(cost: dict[str, Any]) -> str:
-    return "; ".join(f"{part['name']} {part['gpu_h']:.3g} GPU-h ({part['how']})" for part in cost["parts"])
+    return "; ".join(
+        f"{part['name']} {format_amount(part['gpu_h'])} GPU-h ({part['how']})" for part in cost["parts"]
+    )
 
 
 def show(

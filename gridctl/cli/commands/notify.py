@@ -114,6 +114,8 @@ def silence(
     console.require_writable("add a silence")
     match = notify.parse_matchers(of)
     until_unix_s = notify.parse_end_unix_s(until)
+    for warning in notify.unmatched(console.controller, match):
+        print_notice(warning)
     confirmation = consent(format_matchers(match), yes=yes, reason=reason)
     found = notify.SILENCE.call(
         console.controller, "", to_gate(confirmation), match=match, until=until_unix_s

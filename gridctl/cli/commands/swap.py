@@ -26,7 +26,7 @@ from gridctl.cli.page import (
     to_full_builtins,
 )
 from gridctl.errors import Refused
-from gridctl.model.plans import Cost, Plan, Request
+from gridctl.model.plans import Cost, Plan, Request, format_amount
 
 
 class _NodeFirst(TyperGroup):
@@ -197,9 +197,9 @@ def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
 
 
 def _deferral_facts(cost: Cost) -> list[tuple[str, str]]:
-    later = f"{cost.deferred_gpu_h:.2g} GPU-h if deferred by {cost.defer_h:g} h"
+    later = f"{format_amount(cost.deferred_gpu_h, 2)} GPU-h if deferred by {cost.defer_h:g} h"
     return [
-        ("now or later", f"{cost.now_gpu_h:.2g} GPU-h now, {later}"),
+        ("now or later", f"{format_amount(cost.now_gpu_h, 2)} GPU-h now, {later}"),
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]

@@ -12,7 +12,7 @@ from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.incidents import Incidents
-from gridctl.model.plans import Plan
+from gridctl.model.plans import Plan, format_amount
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.progress import Progress
@@ -196,7 +196,9 @@ def _option(choice: dict[str, Any], option: dict[str, Any]) -> facts.Option:
     if not rejected and action != choice["action"]:
         least = ", although it is the cheapest" if action == choice["cheapest"] else ""
         rejected = f"{choice['action']} was chosen{least}"
-    parts = [f"{p['name']} {p['gpu_h']:.3g} GPU-h ({p['how']}; {p['basis']})" for p in cost["parts"]]
+    parts = [
+        f"{p['name']} {format_amount(p['gpu_h'])} GPU-h ({p['how']}; {p['basis']})" for p in cost["parts"]
+    ]
     return facts.Option(
         action=action, gpu_h=float(cost["gpu_h"]), usd=cost.get("usd"), rejected=rejected, parts=parts
     )

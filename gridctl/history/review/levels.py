@@ -22,7 +22,7 @@ def levels(
             name=row["objective"],
             target=f"{row['target']:.1%}" + _within(row["objective"], row["limit"]),
             was=f"{row['good']} of {row['events']}" if row["events"] else "no events",
-            budget_left="unknown" if row["budget_left"] is None else f"{row['budget_left']:.0%}",
+            budget_left=_budget(row["budget_left"]),
         )
         for row in found
     ]
@@ -30,3 +30,9 @@ def levels(
 
 def _within(objective: str, limit: float | None) -> str:
     return "" if limit is None else f" within {_LIMITS.get(objective, '{:g}').format(limit)}"
+
+
+def _budget(left: float | None) -> str:
+    if left is None:
+        return "unknown"
+    return f"{abs(left):.0%}" if round(left, 2) >= 0 else f"none: spent {1 - left:,.1f} times"

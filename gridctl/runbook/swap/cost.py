@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import SessionReport
 from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.forecast import DAY_H, Forecast
-from gridctl.model.plans import Cost
+from gridctl.model.plans import Cost, format_amount
 from gridctl.model.policy import Policy
 from gridctl.model.transfers import Outcome
 from gridctl.runbook.swap.prediction import Predictor
@@ -99,7 +99,7 @@ def estimate_cost(
 
 def _lines(comparison: Comparison, window_h: float) -> list[str]:
     lines = [
-        f"{when}: {part.name} {part.gpu_h:.3g} GPU-h ({part.how}; {part.basis})"
+        f"{when}: {part.name} {format_amount(part.gpu_h)} GPU-h ({part.how}; {part.basis})"
         for when, cost in (("now", comparison.now), (f"in {window_h:g} h", comparison.deferred))
         for part in cost.parts
     ]

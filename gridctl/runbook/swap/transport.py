@@ -34,6 +34,8 @@ def choose_transport(
     if requested:
         return replace(option(requested), why="as requested")
     tcp, backend = option("tcp"), option("backend")
+    if not policy.allow_unencrypted_transport:
+        return replace(tcp, why="the default; the optional allow_unencrypted_transport may be faster")
     if obstacle:
         return replace(tcp, why=obstacle)
     saved_s = predictor.state_bytes * (1 / tcp.bytes_per_s - 1 / backend.bytes_per_s)

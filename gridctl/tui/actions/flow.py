@@ -2,13 +2,15 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from shlex import join
 from typing import TYPE_CHECKING, Any
 
 from gridagent import duration
 from gridagent.plural import plural
-from gridctl.actions.nodes import REHEARSE, preview_rehearsal
+from gridctl.actions.nodes import COLLECT, REHEARSE, preview_rehearsal
+from gridctl.actions.planning import SWAP
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
 from gridctl.errors import GridctlError, Refused, UsageError
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from gridctl.client.api import Client
 
 _SHOWN_MAX = 6
+#: What an incident's menu offers for its node. The small letters are the incident's own.
+_REMEDIES: tuple[Verb[Any], ...] = (replace(SWAP, key="S"), replace(COLLECT, key="C"))
 
 
 class ActionFlow:
@@ -74,7 +78,7 @@ class ActionFlow:
 
         def chosen(verb: Verb[Any] | None) -> None:
             if verb is not None:
-                self._begin(verb, _targets(verb, subjects), suggested, ask=bool(suggested))
+                self._begin(verb, self._targets(verb, subjects), suggested, ask=bool(suggested))
 
         self._app.push_screen(Menu(title, offers), chosen)
 
@@ -84,7 +88,16 @@ class ActionFlow:
         kinds = {subject.kind for subject in subjects[:1]}
         kinds |= {FLEET} if "node" in kinds else set()
         found = [verb for verb in VERBS if _is_offered(verb, view.name, kinds)]
-        return [(verb, self._why_not(verb, _targets(verb, subjects))) for verb in found]
+        if "incident" in kinds and self._targets(SWAP, subjects):
+            found += _REMEDIES
+        return [(verb, self._why_not(verb, self._targets(verb, subjects))) for verb in found]
+
+    def _targets(self, verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
+        """Return what the action applies to. An open incident stands for its node."""
+        if verb.on == "node" and (names := {s.name for s in subjects if s.kind == "incident"}):
+            nodes = {i.node for i in self._app.picture.incidents if i.id in names and i.state == "open"}
+            return [Subject("node", node) for node in sorted(nodes - {""})]
+        return [Subject(FLEET, FLEET)] if verb.on == FLEET else subjects
 
     def command(self, text: str) -> bool:
         """Run `arm [MINUTES]`, `disarm` or `VERB NAME [VALUE]`. Return whether `text` was one of them."""
@@ -168,7 +181,7 @@ class ActionFlow:
             then({})
             return
         question = Question(
-            title=f"{verb.name} {name}",
+            title=f"{verb.name} {verb.about(name, {})}",
             lines=lambda: [verb.text],
             fields=_value_fields(verb, values),
             button_label="Plan" if verb.plans else "Next",
@@ -252,7 +265,7 @@ class ActionFlow:
         level = verb.level_of(names)
         phrase = self._phrase(verb, subjects) if len(names) > 1 or level == BLAST else ""
         plan = self._from_view("plan_summary", subjects[0])
-        title = plan[0] if plan else _abbreviate(names)
+        title = plan[0] if plan else verb.about(_abbreviate(names), values)
 
         def lines() -> list[str]:
             states = [line for subject in subjects for line in describe(subject, self._app.picture)]
@@ -293,7 +306,9 @@ class ActionFlow:
     def _run(self, verb: Verb[Any], name: str, entered: Answers) -> None:
         def done(result: object) -> None:
             self._open(verb, name, entered, result)
-            self._tell(verb.result(name, result))
+            # A state that the view follows would soon be outdated in the footer.
+            followed = self._from_view("follows", result)
+            self._tell(f"{verb.name} {name}: accepted" if followed else verb.result(name, result))
 
         self._app.say(f"{verb.name} ...")
         self._app.ask(lambda client: verb.run(client, name, entered), done)
@@ -423,10 +438,6 @@ def _value_fields(verb: Verb[Any], values: Mapping[str, str]) -> tuple[Field, ..
 
 def _joined(verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
     return [Subject(verb.on, hostlist.compress([s.name for s in subjects]))] if verb.together else subjects
-
-
-def _targets(verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
-    return [Subject(FLEET, FLEET)] if verb.on == FLEET else subjects
 
 
 def _abbreviate(names: Sequence[str]) -> str:

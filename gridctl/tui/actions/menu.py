@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 from textual import events
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import VerticalScroll
+from textual.containers import Horizontal, VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Static
 
@@ -22,6 +22,8 @@ class Menu(ModalScreen[Verb[Any] | None]):
     Menu > VerticalScroll { width: 96%; max-width: 110; height: auto; max-height: 100%;
                             background: $surface; border: round $accent; padding: 0 1; }
     Menu Static { width: 1fr; height: auto; }
+    Menu Horizontal { height: auto; }
+    Menu .verb { width: auto; min-width: 15; padding-right: 1; }
     Menu .off { color: $dim; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -39,16 +41,18 @@ class Menu(ModalScreen[Verb[Any] | None]):
     def compose(self) -> ComposeResult:
         with VerticalScroll():
             yield Static(visible(self._title), markup=False)
-            for at, (_, why_not) in enumerate(self.verbs):
-                yield Static(self._line(at), markup=False, classes="verb off" if why_not else "verb")
+            for at, (verb, why_not) in enumerate(self.verbs):
+                text = verb.text + f"\nunavailable: {visible(why_not)}" * bool(why_not)
+                with Horizontal(classes="off" if why_not else ""):
+                    yield Static(self._line(at), markup=False, classes="verb")
+                    yield Static(text, markup=False)
             yield Static(
                 "Press a key or Enter to choose; nothing runs yet. Esc: back.", id="said", markup=False
             )
 
     def _line(self, at: int) -> str:
-        verb, why_not = self.verbs[at]
-        text = f"{'>' if at == self._at else ' '}{verb.key}  {verb.name:<10} {verb.text}"
-        return f"{text}\n               unavailable: {visible(why_not)}" if why_not else text
+        verb, _ = self.verbs[at]
+        return f"{'>' if at == self._at else ' '}{verb.key}  {verb.name}"
 
     def on_key(self, event: events.Key) -> None:
         for verb, why_not in self.verbs:
@@ -74,7 +78,7 @@ class Menu(ModalScreen[Verb[Any] | None]):
         for at, line in enumerate(lines):
             line.update(self._line(at))
             if at == self._at:
-                line.scroll_visible(animate=False)
+                line.query_ancestor(Horizontal).scroll_visible(animate=False)
 
     def action_choose(self) -> None:
         """Choose the verb under the cursor."""

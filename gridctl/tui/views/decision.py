@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gridctl.model.findings import SEVERITIES
+from gridctl.model.plans import format_amount
 from gridctl.tui.data.times import clock
 from gridctl.tui.widgets.text import short
 
@@ -54,11 +55,11 @@ def _alternative(alternative: "Alternative", *, chosen: bool) -> Iterator[str]:
     mark = ">" if chosen else " "
     yield f"  {mark} {short(alternative.action, WORD):<18} {_cost(alternative.cost)}{refused}"
     for part in alternative.cost.parts:
-        yield f"      {short(part.name, WORD)} {part.gpu_h:.3g} GPU-h: {short(part.how, SENTENCE)}"
+        yield f"      {short(part.name, WORD)} {format_amount(part.gpu_h)} GPU-h: {short(part.how, SENTENCE)}"
 
 
 def _cost(cost: "Cost") -> str:
-    return f"{cost.gpu_h:.3g} GPU-h" + ("" if cost.usd is None else f", {cost.usd:.2f} USD")
+    return f"{format_amount(cost.gpu_h)} GPU-h" + ("" if cost.usd is None else f", {cost.usd:.2f} USD")
 
 
 def finding_lines(found: Sequence[ReportedFinding]) -> Iterator[str]:

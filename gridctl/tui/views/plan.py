@@ -5,7 +5,7 @@ from typing import Any
 
 from gridagent.plural import plural
 from gridctl.model.hostlist import compress
-from gridctl.model.plans import Plan, Step
+from gridctl.model.plans import Plan, Step, format_amount
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.text import hanging, table
 from gridctl.visible import visible
@@ -80,8 +80,8 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         ("state", _size(cost.state_bytes)),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
         ("basis", cost.basis),
-        ("now", f"{cost.now_gpu_h:.2g} GPU-h"),
-        ("later", f"{cost.deferred_gpu_h:.2g} GPU-h, if deferred by {cost.defer_h:g} h"),
+        ("now", f"{format_amount(cost.now_gpu_h, 2)} GPU-h"),
+        ("later", f"{format_amount(cost.deferred_gpu_h, 2)} GPU-h, if deferred by {cost.defer_h:g} h"),
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]
@@ -198,7 +198,7 @@ def _next_step_hint(run: Run) -> str:
     cordoned = (
         f" {visible(run.node)} stays cordoned: select it and press a, then r to reset or u to uncordon."
     )
-    done = "Done and verified: see the steps above."
+    done = "Done and verified: see the steps above." if run.steps else "Done; it has no steps on record."
     if run.identity in ("unverified", "no"):
         done = "Done, but not verified as bit-identical: see above."
     return {

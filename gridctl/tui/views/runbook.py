@@ -50,8 +50,8 @@ class RunbookView(PageView):
     def cli_command(self) -> str:
         if (run := self.run) is not None:
             return f"gridctl run attach {quote(run.id)}"
-        if self.plan is not None:
-            return self.plan.apply_command
+        if self.plan is not None and not self._is_action:
+            return self.plan.command
         try:
             verb, name, entered = self._action()
         except UsageError:
@@ -118,7 +118,9 @@ class RunbookView(PageView):
         if self.plan is not None:
             prompt = f"To apply: press a, then a; type {visible(self.plan.name)} and a reason."
             prompt += " O: options." * self._is_action
-            if self._preview_reason:
+            if self.console.seat.simulated:
+                prompt = "A simulation only plans; `gridctl demo` swaps a node of a real job."
+            elif self._preview_reason:
                 prompt = f"This is a preview and cannot be applied: {visible(self._preview_reason)}."
             return [prompt, "", *plan_lines(self.plan, now_unix_s, self.line_width)]
         if self._refused:

@@ -47,6 +47,9 @@ def test_config_shows_origins_and_validates(home: Path) -> None:
     assert "hush" not in str(shown)
     assert "foo" in gridctl(home, "config", "validate").stdout
     gridctl(home, "config", "validate", "--strict", expect=Exit.NOT_VERIFIED)
+    assert {setting["file"] for setting in data(home, "config", "show", "policy.toml")} == {"policy"}
+    gridctl(home / "other", "config", "validate", "--strict", str(home / "policy.toml"))
+    gridctl(home, "config", "validate", "missing/policy.toml", expect=2)
     (home / "policy.toml").write_text("nonsense = 1")
     assert (
         "policy.toml, line 1"

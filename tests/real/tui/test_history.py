@@ -134,7 +134,7 @@ def test_keys_work_during_a_slow_query_and_escape_ends_its_process(home: Home, s
 
     async def test(_: Pilot[None]) -> None:
         await user.sees("+ handovers", after=":sql\n")
-        await user.sees("Running for", after=f"\x0e{ENDLESS}\n")
+        await user.sees("Running for", after=f"{ENDLESS}\n")
         await user.waits(lambda: list(command_lines(scratch)))
         await user.sees("faulty", after="2")
         await user.sees("FROM handovers WHERE pause_ms", after="-\x0eFROM hand\t WHERE pau\t")
@@ -175,6 +175,7 @@ def test_from_a_closed_incident_to_its_report_the_audit_and_its_replay(tmp_path:
         segment.write_bytes(segment.read_bytes().replace(b'"ctl"', b'"eve"', 1))
         await user.sees("FAILED at record 1", after=":audit\nvr")
         await user.sees("WARNING: the journal is damaged")
+        await user.sees("HISTORY AS OF NOW")
 
     play(user, test)
 

@@ -41,6 +41,7 @@ def test_a_silence_a_cordon_and_the_lists_of_the_site() -> None:
     async def play(person: Person) -> None:
         await person.presses("A")
         person.app.command("silence node=n[1-2] until=2h")
+        await answer(person)
         await answer(person, reason="cabling")
         await told(person, "are silenced")
         await row(person, "silences", lambda silence: silence.match == {"node": "n[1-2]"})

@@ -5,8 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from gridctl.actions import maintenance, notify
+from gridctl.cli.recordings import open_player
 from gridctl.demo.simulation import Simulation, world
-from gridctl.errors import Refused
+from gridctl.errors import ConfigError, Refused
+from gridctl.model.maintenance import Terms
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Incident, Run
 from support.fleets.agents import wait_for
@@ -29,6 +32,13 @@ def test_the_watchdog_finds_the_fault_and_no_swap_is_called_identical() -> None:
         runs = client.view("runs", Run)
         assert runs
         assert all(run.identity != "yes" for run in runs)
+        window = maintenance.propose(client, Terms(nodes="r1n1", window="now+4h"), "", "ann", preview=True)
+        assert "r1n1 would be skipped" in maintenance.swap_doubt(client, window)
+        assert notify.unmatched(client, {"node": "r1n[1-2],n9", "rack": "r1", "job": "llm*"}) == [
+            "WARNING: no node of the fleet matches n9 now"
+        ]
+        with pytest.raises(ConfigError, match="nothing to replay"):
+            open_player(simulation.home, runs[0].incident)
         assert "Traceback" not in simulation.home.log.read_text()
     assert not simulation.home.state.exists()
 

@@ -32,7 +32,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
             "undone by",
         ):
             assert words in plan, plan
-        assert "gridctl swap apply p-" in person.foot()
+        assert "gridctl swap plan " in person.foot()
         await person.presses("a", "a")
         await person.question()  # to arm
         await person.presses("enter")

@@ -3,7 +3,9 @@
 import gzip
 import json
 import queue
+import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import count, islice
 from pathlib import Path
 
@@ -245,5 +247,49 @@ def test_a_replayed_node_has_findings_risk_and_xids_of_that_moment() -> None:
         await world.until(pilot, lambda: all(word in world.page("node") for word in words))
         player.seek("1s")
         await world.until(pilot, lambda: not any(word in world.page("node") for word in words))
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("every_s", [10, 60])
+def test_the_gaps_of_an_excerpt_are_no_outage_and_move_no_event(tmp_path: Path, every_s: int) -> None:
+    header = {"recording": 1, "excerpt": True, "nodes": [{"name": f"n{n}", "gpus": 1} for n in range(1, 6)]}
+    sample = {"kind": "sample", "device": "gpu:0", "pci": "0000:9b:00.0", "v": {"temp_c": 50}}
+    xid = {
+        "kind": "log",
+        "source": "kmsg",
+        "line": "NVRM: Xid (PCI:0000:9b:00): 79, GPU has fallen off the bus.",
+    }
+    records = [{"t": t, "node": "n1", "kind": "beat", "boot": "b", "seq": t} for t in range(20)]
+    records += [{"t": t, "node": n, **sample} for t in range(20, 300, every_s) for n in ("n1", "n2")]
+    records += [{"t": t, "node": "n1", **more} for t, more in ((600, xid), (610, sample))]
+    replay = open_replay(damaged(tmp_path, "\n".join(map(json.dumps, [header, *records])).encode()))
+    for t_s, verdict in ((70, "healthy"), (250, "healthy"), (599, "unknown")):
+        replay.seek(t_s)
+        found = replay.picture()
+        assert [row.verdict for row in found.nodes.values()] == [verdict] * 2 + ["unknown"] * 3
+        assert "unreachable" not in {row.state for row in found.nodes.values()}
+        assert not found.incidents
+    replay.seek(END_S)
+    assert [(row.node, row.opened_unix_s) for row in replay.picture().incidents] == [("n1", 600)]
+
+
+def test_progress_counts_what_was_played_and_not_what_was_read_ahead() -> None:
+    replay = open_replay()
+    replay.seek(4)
+    assert 0 < replay.read_share < 0.3
+
+
+def test_live_cancels_a_replay_that_is_opening() -> None:
+    world, go_on, closed = ConsoleHarness(FULL_UPDATE), threading.Event(), threading.Event()
+    player = Player(open_replay(), "x", done=closed.set)
+    world.app.seat = replace(world.app.seat, play=lambda _: go_on.wait() and player)
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.command("replay x")
+        world.app.command("live")
+        go_on.set()
+        await world.until(pilot, closed.is_set)
+        assert not world.app.replaying
 
     play(world, test)

@@ -10,7 +10,7 @@ from textual.containers import Horizontal
 from textual.content import Content
 from textual.widgets import Static
 
-from gridctl.actions.maintenance import maintain
+from gridctl.actions.maintenance import maintain, swap_doubt
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance
 from gridctl.tui.views.base import Subject, View
 from gridctl.tui.views.fetched import FetchedView
@@ -56,6 +56,7 @@ class WindowView(FetchedView):
         self.table = Timeline(COLUMNS, type(self).key, stale=self._is_stale)
         #: Plans that the controller has not stored, each with the reason, by id.
         self.previews: dict[str, tuple[Maintenance, str]] = {}
+        self._doubts: dict[str, str | None] = {}  #: see `wording.advice`
         self._texts = {name: Static() for name in ("terms", "visit", "events")}
         self._panels = {name: Panel("", text, id=name) for name, text in self._texts.items()}
         self._timeline, self._guide = Panel("Timeline", self.table), Guide(self)
@@ -78,6 +79,10 @@ class WindowView(FetchedView):
         if self.answer is None or self.about in self.previews:
             return None
         return Subject("maintenance", self.answer.id, digest=self.answer.digest)
+
+    def follows(self, result: object) -> bool:
+        """Return whether an action's result is the maintenance that is shown."""
+        return isinstance(result, Maintenance) and result.id == self.about
 
     def fetch(self, client: "Client") -> Maintenance:
         preview = self.previews.get(self.about)
@@ -143,7 +148,25 @@ class WindowView(FetchedView):
             self._guide.show(Advice(text, {"view.maintenance": "all windows"}, tone="blind"))
         else:
             why_preview = self.previews.get(found.id, (found, ""))[1]
-            self._guide.show(wording.advice(found, self.picture.t_unix_s, why_preview))
+            self._guide.show(wording.advice(found, self.picture.t_unix_s, why_preview, self._doubt(found)))
+
+    def _doubt(self, plan: Maintenance) -> str | None:
+        """Ask once for each plan, apart from the schedule: ranks answer only at their next step."""
+        if plan.state != "planned" or not any(visit.jobs for visit in plan.visits):
+            return ""
+
+        def answered(doubt: str) -> None:
+            self._doubts[plan.id] = doubt
+            self._show()
+
+        if plan.id not in self._doubts:
+            self._doubts[plan.id] = None
+            self.ask(
+                lambda client: swap_doubt(client, plan),
+                answered,
+                lambda error: answered(f"The swaps could not be checked: {error}"),
+            )
+        return self._doubts[plan.id]
 
     def _show_maintenance(self, found: Maintenance) -> None:
         now = {"now": self.picture.t_unix_s} if found.state in ACTIVE else {}

@@ -24,10 +24,12 @@ def line(text: str, tone: str = "") -> Content:
     return Content.styled(short(text, _LINE_CELLS_MAX), f"${tone}" if tone else "")
 
 
-def advice(maintenance: Maintenance, now_unix_s: float, why_preview: str = "") -> Advice:
-    """Return the next thing to do."""
+def advice(
+    maintenance: Maintenance, now_unix_s: float, why_preview: str = "", doubt: str | None = ""
+) -> Advice:
+    """Return the next thing to do. `doubt` is that of `swap_doubt`; None until it is known."""
     if maintenance.state == "planned":
-        return _on_plan(maintenance, now_unix_s, why_preview)
+        return _on_plan(maintenance, now_unix_s, why_preview, doubt)
     visits = maintenance.visits
     keys = {"window.replan": "replan the rest"} if maintenance.untouched else {}
     if any(visit.phase == "quarantined" for visit in visits):
@@ -39,7 +41,7 @@ def advice(maintenance: Maintenance, now_unix_s: float, why_preview: str = "") -
     return Advice(f"{maintenance.state.capitalize()}: {maintenance.why}.", keys, "finish", tone)
 
 
-def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str) -> Advice:
+def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str, doubt: str | None) -> Advice:
     change, confirm = {"window.replan": "change the plan"}, {"window.apply": "confirm"}
     look = {"table.down": "next node", "console.back": "back"}
     blocked = [visit for visit in plan.visits if visit.blocked]
@@ -51,6 +53,12 @@ def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str) -> Advice:
         nodes = plural(len(plan.visits), "node")
         text = f"{len(blocked)} of {nodes} blocked. {blocked[0].node}: {blocked[0].why}"
         return Advice(text, change | {"window.apply": "confirm anyway"} | look, "review", "warn")
+    if doubt is None:
+        return Advice(
+            "Checking whether the swaps would be bit-identical ...", confirm | change | look, "review"
+        )
+    if doubt:
+        return Advice(doubt, change | {"window.apply": "confirm anyway"} | look, "review", "warn")
     return Advice("No blockers. Nothing happens until you confirm.", confirm | change | look, "review")
 
 

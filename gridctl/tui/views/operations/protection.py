@@ -3,10 +3,13 @@
 from operator import attrgetter
 from shlex import quote
 
+from msgspec.structs import asdict
+
 from gridctl.actions.checkpoints import remarks
 from gridctl.client.api import Client
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.model.fleet import Job, Spare
+from gridctl.model.live import Picture, Saved
 from gridctl.tui.data.times import format_duration, utc
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import several, tone
@@ -20,11 +23,19 @@ def _snapshots(job: Job) -> str:
     return f"every {steps} steps" if steps else "none"
 
 
-def _checkpoints(job: Job) -> str:
+class _SavedJob(Job, frozen=True, kw_only=True):
+    saved: Saved | None
+
+
+def _checkpoints(job: _SavedJob) -> str:
     schedule = job.checkpointing.schedule if job.checkpointing else None
     if schedule and schedule.every_s:
         return f"every {format_duration(schedule.every_s)}"
-    return f"every {schedule.every_steps} steps" if schedule and schedule.every_steps else "none"
+    if schedule and schedule.every_steps:
+        return f"every {schedule.every_steps} steps"
+    if job.saved is None:
+        return "none"
+    return "by its script" if job.saved.state == "told" else "not scheduled"
 
 
 def _trouble(job: Job) -> str:
@@ -44,6 +55,7 @@ class ProtectionView(DetailedList):
         column("snapshots", 16, _snapshots),
         column("checkpoints", 17, _checkpoints),
         column("trouble", 10, _trouble, share=3, tone=lambda j: "bad" * bool(_trouble(j))),
+        column("newest", 34, lambda j: j.saved and f"step {j.saved.step}, {utc(j.saved.t_unix_s)}"),
         column(
             "shares",
             12,
@@ -55,6 +67,10 @@ class ProtectionView(DetailedList):
     def fetch(self, client: Client) -> list[Job]:
         return client.view("jobs", Job)
 
+    def _rows(self, picture: Picture) -> list[_SavedJob]:
+        saved = {job.name: job.saved for job in picture.jobs}
+        return [_SavedJob(**asdict(job), saved=saved.get(job.name)) for job in super()._rows(picture)]
+
     def opened(self, row: Job) -> None:
         self.console.go("checkpoints", row.name)
 
@@ -63,7 +79,7 @@ class CheckpointsView(DetailedList):
     """The checkpoints of one job or of all, newest first."""
 
     name, kind, neighbours = "checkpoints", "checkpoint", _LISTS
-    none = "No checkpoints found. :cadence JOB 5m schedules them."
+    none = "No checkpoints found; a script's own are not listed. :cadence JOB 5m schedules them."
     refresh_s = 60.0  # every node and bucket is listed
     key = attrgetter("id")
     shown = (
