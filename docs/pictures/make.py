@@ -130,6 +130,8 @@ async def tour(simulation: Simulation, folders: dict[Size, Path]) -> None:
         for name, place in PLACES.items():
             if name not in ("nodes", "runbook"):  # the swap shows these
                 app.command(f"{name} {subjects.get(name, world.JOBS[0].name * place.about)}".strip())
+                if name == "sql":
+                    await camera.presses("right", "ctrl+r")
                 await camera.settles()
                 await camera.takes(name)
 

@@ -46,7 +46,7 @@ def _incident_player(home: Home, incident: str) -> "Player":
         shutil.rmtree(folder)
         raise
     gaps = [gap for gap in lacking if gap.endswith("stored for that period")]
-    note = "; ".join(["only the stored data of this incident's nodes is played", *gaps[:1]])
+    note = gaps[0] if gaps else ""
     return Player(story, incident, note=note, done=lambda: shutil.rmtree(folder, ignore_errors=True))
 
 

@@ -258,7 +258,9 @@ class SeekableReplay:
                 fleet=self.header.name or self._path.name, pid=0, version=__version__, mode="replay"
             ),
             nodes=rows,
-            jobs=[job_row(job) for job in jobs(nodes)],
+            jobs=[
+                msgspec.structs.replace(job_row(job), safeguards=None) for job in jobs(nodes)
+            ],  # unrecorded
             spares=spares(nodes),
             incidents=incidents,
         )

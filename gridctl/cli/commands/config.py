@@ -41,7 +41,10 @@ def _locate(context: typer.Context, given: str) -> tuple[Home, list[File]]:
     path = Path(given)
     file = File.__members__.get(path.name.removesuffix(".toml"))
     if file and path.suffix and os.path.isfile(path):
-        return Home.at(path.parent), [file]
+        folder = path.absolute().parent
+        if file == File.ha and folder.name != "ha":
+            raise UsageError(f"{path} is read only from a folder named ha: move it there")
+        return Home.at(folder.parent if file == File.ha else folder), [file]
     if given and os.path.isdir(path) and not (file and not any(path.glob("*.toml"))):
         return Home.at(path), list(File)
     if given and not (file and given == path.name):

@@ -149,10 +149,11 @@ class Header(Bar):
         """Show the live fleet. `armed_s` is the time left; `paused_s`, the time since the view was paused."""
         health = self._picture.health
         assert health is not None
-        left = [Item(short(health.fleet, _NAME_CELLS), "bold $accent"), *self._summary]
+        name = Item(short(health.fleet, _NAME_CELLS), "bold $accent")
+        left = [badge("SIMULATION", "accent") if seat.simulated else name, *self._summary]
         if health.why_read_only:
             left.append(Item(f"controller: {health.why_read_only}", "$warn"))
-        right = [badge("SIMULATION", "accent")] * seat.simulated
+        right = []
         if lost:
             right.append(Item(f"STALE {age_s:.0f} s: {short(lost, _WHY_CELLS)}"))
         if paused_s is not None:

@@ -277,10 +277,11 @@ def _choice(incident: Incident) -> Iterator[str]:
     from gridctl.runbook.reset import command_for
 
     decision = incident.decision
+    reasons = [f"  because {short(why, SENTENCE)}" for why in _texts(decision.get("why"))]
     if decision:
         rules = ", ".join(_texts(decision.get("rules")))
         yield f"  decided: {short(str(decision.get('decision', '')), WORD)}, by {short(rules, SENTENCE)}"
-        yield from (f"  because {short(why, SENTENCE)}" for why in _texts(decision.get("why")))
+        yield from reasons
     if incident.choice:
         try:
             choice = msgspec.convert(incident.choice, Choice)
@@ -289,7 +290,9 @@ def _choice(incident: Incident) -> Iterator[str]:
         else:
             chance = incident.choice.get("p_24h")
             known = float(chance) if isinstance(chance, int | float) else None
-            yield from choice_lines(choice, known, str(incident.choice.get("basis", "")))
+            said = {f"  {decision.get('decision')}", *reasons}
+            lines = choice_lines(choice, known, str(incident.choice.get("basis", "")))
+            yield from (line for line in lines if line not in said)
     if not decision and not incident.choice:
         yield "  no decision or assessment yet"
     sources = [found for found in (decision, *incident.findings) if found]

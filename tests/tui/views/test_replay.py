@@ -133,7 +133,7 @@ def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
     lines = [head, *(json.dumps(each).encode() for each in odd), *rest, rest[-1][:20]]
     replay = open_replay(damaged(tmp_path, b"\n".join(lines)))
     replay.seek(END_S)
-    assert replay.picture().nodes["n9"].state == "unreachable", "it has been silent for too long"
+    assert replay.picture().nodes["n9"].state == "cordoned", "without heartbeats, silence means nothing"
     assert replay.picture().nodes["n2"].verdict == "faulty"
 
 
