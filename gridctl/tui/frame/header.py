@@ -133,16 +133,27 @@ class Header(Bar):
         """Show a replay's position and the fleet at that time."""
         self._show([badge(status, "accent"), *self._summary], [Item(short(name, _WHY_CELLS), brief="")])
 
+    def show_beside_replay(self, name: str) -> None:
+        """Show that the view has the fleet's history as of now, although a replay is open."""
+        self._show(
+            [
+                badge("HISTORY AS OF NOW", "warn"),
+                Item(f"not the replay of {short(name, _NAME_CELLS)}; :live ends that"),
+            ],
+            [],
+        )
+
     def show_live(
         self, seat: Preferences, *, age_s: float, lost: str, armed_s: float, paused_s: float | None
     ) -> None:
         """Show the live fleet. `armed_s` is the time left; `paused_s`, the time since the view was paused."""
         health = self._picture.health
         assert health is not None
-        left = [Item(short(health.fleet, _NAME_CELLS), "bold $accent"), *self._summary]
+        name = Item(short(health.fleet, _NAME_CELLS), "bold $accent")
+        left = [badge("SIMULATION", "accent") if seat.simulated else name, *self._summary]
         if health.why_read_only:
             left.append(Item(f"controller: {health.why_read_only}", "$warn"))
-        right = [badge("SIMULATION", "accent")] * seat.simulated
+        right = []
         if lost:
             right.append(Item(f"STALE {age_s:.0f} s: {short(lost, _WHY_CELLS)}"))
         if paused_s is not None:
