@@ -195,6 +195,22 @@ class KubeNodeRow(msgspec.Struct, frozen=True, kw_only=True):
     enrolled: bool
     jobs: list[str] = []  #: NAMESPACE/NAME of the Jobs with live pods on it
 
+    @property
+    def state(self) -> str:
+        ready = {True: "ready", False: "notready", None: "unknown"}[self.node.ready]
+        return ready + "+cordoned" * bool(self.node.cordon)
+
+    @property
+    def owner(self) -> str:
+        """Whose cordon it has; empty without one."""
+        if (cordon := self.node.cordon) is None:
+            return ""
+        return f"gridctl ({cordon.owner})" if cordon.ours else cordon.owner or "unknown"
+
+    @property
+    def reason(self) -> str:
+        return self.node.cordon.reason if self.node.cordon else ""
+
 
 class KubeJobRow(msgspec.Struct, frozen=True, kw_only=True):
     """A row of `gridctl kube jobs`."""

@@ -59,6 +59,7 @@ TASKS = {
         "cordon": ("cordons:cordon", "Keep new work off a node."),
         "uncordon": ("cordons:uncordon", "Return a repaired node to service."),
         "slurm": ("slurm:app", "Query and change Slurm's nodes, jobs and reservations."),
+        "kube": ("kube:app", "List Kubernetes's nodes and Jobs."),
     },
     "Review history": {
         "ask": ("ask:ask", "Run a saved query on the history."),

@@ -55,11 +55,13 @@ _PLACES = (
     Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
     Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),
     Place("standbys", "operations.protection:StandbysView", "hot standbys", "standby list"),
-    # Slurm and the site
+    # The schedulers and the site
     Place("slurm", "operations.slurm:SlurmView", "Slurm's nodes and drains", "slurm nodes"),
     Place("queue", "operations.slurm:QueueView", "Slurm's jobs", "slurm jobs"),
     Place("reservations", "operations.slurm:ReservationsView", "in Slurm", "slurm reservations"),
     Place("pool", "operations.slurm:PoolView", "the spares that Slurm holds", "slurm jobs"),
+    Place("kube", "operations.kubernetes:KubeNodesView", "Kubernetes's nodes and cordons", "kube nodes"),
+    Place("kubejobs", "operations.kubernetes:KubeJobsView", "Kubernetes's Jobs", "kube jobs"),
     Place("silences", "operations.site:SilencesView", "muted notifications", "notify status"),
     Place("receivers", "operations.site:ReceiversView", "who is notified", "notify status"),
     Place("approvals", "operations.site:ApprovalsView", "what waits for a second person", "approvals"),

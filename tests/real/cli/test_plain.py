@@ -45,8 +45,8 @@ def test_every_view_has_a_plain_form(fleet: SwapFleet) -> None:
     typed = [f":{name} {subjects.get(name, 'x') * place.about}" for name, place in PLACES.items()]
     done = gridctl(fleet.root, "tui", "--plain", types="\n".join(typed))
     assert all(place.text in done.stdout for place in PLACES.values()), "the help lists them"
-    without_slurm = done.stderr.count("has no [slurm] table")
-    assert done.stderr.count(f"exit code {Exit.USAGE:d}") == without_slurm, done.stderr
+    no_scheduler = done.stderr.count("has no [slurm] table") + done.stderr.count("add [kubernetes]")
+    assert done.stderr.count(f"exit code {Exit.USAGE:d}") == no_scheduler, done.stderr
 
 
 def test_the_end_of_the_input_ends_it(fleet: SwapFleet) -> None:

@@ -105,7 +105,7 @@ REFUSED = """
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
     cordon none !; swap now none !
-    slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status
+    slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
 """
 #: These refuse under a context, for this reason.
 HOST_ONLY = {
@@ -245,7 +245,8 @@ def test_a_laptop_gets_what_the_host_gets(site: Site) -> None:
         assert done.code == code, (line, done)
     for line in split(REFUSED):
         done = site.same(site.operator, line)
-        assert done.code in (Exit.REFUSED, Exit.NOT_FOUND) or "no [slurm] table" in done.err, (line, done)
+        no_scheduler = "no [slurm] table" in done.err or "add [kubernetes]" in done.err
+        assert done.code in (Exit.REFUSED, Exit.NOT_FOUND) or no_scheduler, (line, done)
     for line in HOST_ONLY:
         done = site.run(site.operator, line)
         assert done.code in (Exit.REFUSED, Exit.USAGE), (line, done)

@@ -10,6 +10,7 @@ from gridctl.errors import ConfigError, Refused
 from gridctl.model.fleet import Node
 from gridctl.model.topology import Place
 from support.fleets.command_line import gridctl
+from support.fleets.console_person import sit
 from support.fleets.controllers import controllers
 from support.fleets.swap_fleet import swap_fleet, wait_for
 from support.kubernetes.stage import stage as stage
@@ -90,6 +91,24 @@ def test_the_cluster_is_listed_and_findings_are_reported_once(site, stage):
     site.check_reported_once(site.fleet.kill_controller)
     assert set(site.conditions(site.watched)) == {"Ready", "GridctlFaulty", "GridctlSuspect"}
     assert set(site.conditions(stranger)) == {"Ready"}
+
+
+def test_the_command_line_and_the_console_show_cordons_and_jobs(site, stage):
+    stage.pod("lm-0", site.watched, ownerReferences=[stage.job("lm")])
+    stage.api.kubectl("cordon", site.blind)
+    site.configure()
+    site.fleet.controller()
+    cordoned = gridctl(site.fleet.root, "kube", "nodes", "--where", "owner~=kubectl").stdout
+    assert site.blind in cordoned
+    assert site.watched not in cordoned
+    assert site.watched in gridctl(site.fleet.root, "kube", "jobs").stdout
+
+    async def play(person):
+        for view, text in (("kube", "+cordoned"), ("kubejobs", "/lm")):
+            person.app.command(view)
+            await person.sees(view, lambda text=text: text in person.app.export_screenshot())
+
+    sit(site.fleet, play)
 
 
 @pytest.mark.matrix

@@ -1,0 +1,50 @@
+"""`gridctl kube`: list Kubernetes's nodes and Jobs."""
+
+from typing import Annotated
+
+import typer
+
+from gridctl.cli.context import Console
+from gridctl.cli.output import Column, Format
+from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.model.hostlist import compress
+
+app = typer.Typer(no_args_is_help=True, help="List Kubernetes's nodes and Jobs.")
+
+NODES = (
+    Column("node", lambda row: row.node.name),
+    Column("state", lambda row: row.state),
+    Column("enrolled", lambda row: row.enrolled),
+    Column("rack", lambda row: row.node.rack),
+    Column("gpus", lambda row: row.node.gpus),
+    Column("jobs", lambda row: row.jobs),
+    Column("owner", lambda row: row.owner),
+    Column("reason", lambda row: row.reason, wraps=True),
+)
+JOBS = (
+    Column("namespace", lambda row: row.job.namespace),
+    Column("name", lambda row: row.job.name),
+    Column("state", lambda row: row.job.state.lower()),
+    Column("active", lambda row: row.job.active),
+    Column("failed", lambda row: row.job.failed),
+    Column("training", lambda row: row.training),
+    Column("nodes", lambda row: compress(row.nodes), wraps=True),
+)
+
+
+@app.command()
+def nodes(
+    context: typer.Context, where: Annotated[str, where_option(NODES)] = "", output: Output = Format.table
+) -> None:
+    """List the cluster's nodes and who cordoned them."""
+    found = Console.of(context).controller.kube_nodes()
+    present(listing(found, NODES, "the cluster has no nodes", where), output)
+
+
+@app.command()
+def jobs(
+    context: typer.Context, where: Annotated[str, where_option(JOBS)] = "", output: Output = Format.table
+) -> None:
+    """List the cluster's Jobs and what trains in them."""
+    found = Console.of(context).controller.kube_jobs()
+    present(listing(found, JOBS, "no Jobs in the watched namespaces", where), output)
