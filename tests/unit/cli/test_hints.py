@@ -112,7 +112,7 @@ def test_every_hint_parses() -> None:
 
 @pytest.mark.parametrize(
     "hint",
-    ["node", "swap aply P", "incident note ID TEXT --yes", "nodes -o xml", "cordon A B", "config show x"],
+    ["node", "swap aply P", "incident note ID TEXT --yes", "nodes -o xml", "cordon A B", "config schema x"],
 )
 def test_a_wrong_hint_is_found(hint: str) -> None:
     assert problem(hint)

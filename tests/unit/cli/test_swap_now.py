@@ -17,7 +17,11 @@ from support.samples.runbook_world import fleet, plan_for
 def test_yes_refuses_a_plan_that_is_not_bit_identical(monkeypatch: pytest.MonkeyPatch, differs: bool) -> None:
     plan, applied = plan_for(fleet()), []
     if differs:
-        plan = replace(plan, blockers=[Blocker(code="driver-differs", text="another driver", fatal=False)])
+        plan = replace(
+            plan,
+            bit_identical=False,
+            blockers=[Blocker(code="driver-differs", text="another driver", fatal=False)],
+        )
     console = SimpleNamespace(controller=SimpleNamespace(plan=lambda _: plan), require_writable=str)
     monkeypatch.setattr(Console, "of", lambda _: console)
     monkeypatch.setattr(swap, "confirm_and_apply", lambda _, name, *__, **___: applied.append(name))
