@@ -17,6 +17,7 @@ from gridctl.actions.maintenance import (
     maintenances,
     phase_counts,
     propose,
+    swap_doubt,
 )
 from gridctl.actions.verb import Verb
 from gridctl.cli.confirm import check_can_confirm, consent, who
@@ -285,6 +286,8 @@ def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> No
     why = console.read_only_reason()
     made = propose(console.controller, terms, old, who(), preview=bool(why))
     present(page(made), form)
+    if doubt := swap_doubt(console.controller, made):
+        print_notice(doubt)
     if why:
         print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")
     else:

@@ -25,7 +25,7 @@ TONES = {
         "aborted",
     },
     "bad": {"faulty", "unreachable", "lost", "failed", "held", "open", "rolled-back", "interrupted"},
-    "blind": {"blind", "unmonitored", "unknown"},
+    "blind": {"blind", "unknown"},
 }
 _TONE_OF = {word: name for name, words in TONES.items() for word in words}
 
@@ -33,11 +33,6 @@ _TONE_OF = {word: name for name, words in TONES.items() for word in words}
 def tone(word: str) -> str:
     """Return the tone of a state name."""
     return _TONE_OF.get(word, "")
-
-
-def verdict(row: NodeRow) -> str:
-    """Return a node's verdict in the header's words: a node that answers but has no source is not silent."""
-    return "unmonitored" if row.verdict == "blind" and row.unmonitored else row.verdict
 
 
 def share(value: Any) -> str:
@@ -64,7 +59,7 @@ def _hottest_c(row: NodeRow) -> int | None:
 
 NODES: tuple[Column[NodeRow], ...] = (
     Column("name", "NAME", lambda n: n.name, column_width=14, share=1, pinned=True),
-    Column("verdict", "VERDICT", verdict, column_width=11, tone=lambda n: tone(n.verdict)),
+    Column("verdict", "VERDICT", lambda n: n.verdict, column_width=8, tone=lambda n: tone(n.verdict)),
     Column("state", "STATE", lambda n: n.state, column_width=11, tone=lambda n: tone(n.state)),
     Column("gpu", "GPU", lambda n: n.devices, lambda text: text or "-", column_width=8),
     Column("risk", "RISK", lambda n: n.risk, column_width=4, right=True),
