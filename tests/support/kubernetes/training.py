@@ -79,7 +79,7 @@ class Training:
 
 
 def script(out: Path) -> list[str]:
-    return ["-m", "gridctl.demo.train", str(out), str(out / "stop")]
+    return [str(REPOSITORY / "tests/support/jobs/small_demo.py"), str(out), str(out / "stop")]
 
 
 def losses(out: Path, rank: int) -> list[list[Any]]:
