@@ -34,6 +34,12 @@ class SlurmNode(msgspec.Struct, frozen=True, kw_only=True):
     gres: str = ""
     partitions: list[str] = []
     switches: list[str] = []  #: from its leaf switch upwards
+    block: str = ""  #: with topology/block, such as an NVLink rack; it says nothing about switches
+
+    @property
+    def rack(self) -> str:
+        """Its block or leaf switch, which is the closest that Slurm has to a rack; "" if it has neither."""
+        return self.block or next(iter(self.switches), "")
 
 
 class SlurmJob(msgspec.Struct, frozen=True, kw_only=True):

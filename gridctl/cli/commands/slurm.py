@@ -14,7 +14,7 @@ from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
 from gridctl.model.hostlist import compress
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
-from gridctl.runbook.slurm.drains import is_ours
+from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 
 app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or reserve nodes; signal jobs.")
 
@@ -27,10 +27,11 @@ NODES = (
     Column("node", lambda n: n.name),
     Column("state", lambda n: "+".join((n.state.base, *n.state.flags)).lower()),
     Column("switches", lambda n: n.switches),
+    Column("block", lambda n: n.block),
     Column("gres", lambda n: n.gres),
     Column("features", lambda n: n.features),
-    Column("owner", lambda n: "gridctl" if is_ours(n) else n.reason and n.reason_by),
-    Column("reason", lambda n: "; ".join(filter(None, (n.reason, n.comment))), wraps=True),
+    Column("owner", lambda n: "gridctl" if is_ours(n) else reason_in_force(n) and n.reason_by),
+    Column("reason", lambda n: "; ".join(filter(None, (reason_in_force(n), n.comment))), wraps=True),
 )
 JOBS = (
     Column("id", lambda j: j.id),

@@ -25,9 +25,12 @@ class Slurm(Commands):
         self.fallback_reason = ""  #: why it fell back from slurmrestd to the commands
 
     async def nodes(self) -> list[SlurmNode]:
-        switches = await self.switches()
+        switches, blocks = await self.topology()
         found = await self._list("nodes", shapes.node)
-        return [replace(node, switches=switches.get(node.name, [])) for node in found]
+        return [
+            replace(node, switches=switches.get(node.name, []), block=blocks.get(node.name, ""))
+            for node in found
+        ]
 
     async def jobs(self) -> list[SlurmJob]:
         """Return all jobs, including those that ended recently."""

@@ -15,7 +15,7 @@ import msgspec
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.hostlist import Expander, compress
 from gridctl.model.slurm import Reservation, SlurmAccess
-from gridctl.ports.slurm.shapes import SlurmUnreachable
+from gridctl.ports.slurm.shapes import RESUMED, SlurmUnreachable
 
 #: Unset for commands: a user's defaults could hide jobs or narrow a signal, and jobs must not inherit ours.
 _PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
@@ -62,13 +62,17 @@ class Commands:
         """Send a signal to the tasks of all steps of a job."""
         await self._run("scancel", f"--signal={name}", str(job))
 
-    async def switches(self) -> dict[str, list[str]]:
-        """Return each node's switches, from its leaf switch upwards."""
-        found, expand = defaultdict(list), Expander()
-        for row in sorted(await self._rows("topology", "SwitchName"), key=lambda row: int(row["Level"])):
+    async def topology(self) -> tuple[dict[str, list[str]], dict[str, str]]:
+        """Return each node's switches, from its leaf switch upwards, and each node's block."""
+        switches, blocks, expand = defaultdict(list), {}, Expander()
+        rows = await self._rows("topology", "SwitchName", "BlockName")
+        for row in sorted(rows, key=lambda row: int(row.get("Level", 0))):
             for name in _nodes(expand, row.get("Nodes", ""), "topology"):
-                found[name].append(row["SwitchName"])
-        return found
+                if "BlockName" in row:
+                    blocks[name] = row["BlockName"]
+                else:
+                    switches[name].append(row["SwitchName"])
+        return switches, blocks
 
     async def steps(self) -> dict[int, dict[str, list[str]]]:
         """Return the steps by job id; see `SlurmJob.steps`."""
@@ -115,7 +119,9 @@ class Commands:
 
     async def resume(self, names: list[str]) -> None:
         """Resume nodes, no matter who took them out of service."""
-        await self._run("scontrol", "update", f"NodeName={compress(names)}", "State=RESUME")
+        await self._run(
+            "scontrol", "update", f"NodeName={compress(names)}", "State=RESUME", f"Reason={RESUMED}"
+        )
 
     async def reboot(self, names: list[str], reason: str) -> None:
         """Reboot nodes after their jobs end; keep them down, or Slurm would resume even drained ones."""
@@ -142,9 +148,9 @@ class Commands:
         """Delete a reservation, no matter who created it."""
         await self._run("scontrol", "delete", f"ReservationName={name}")
 
-    async def _rows(self, what: str, first: str) -> list[dict[str, str]]:
+    async def _rows(self, what: str, *first: str) -> list[dict[str, str]]:
         lines = (await self._run("scontrol", "-o", "show", what)).decode(errors="replace").split("\n")
-        rows = (_FIELD.findall(line) for line in lines if line.startswith(f"{first}="))
+        rows = (_FIELD.findall(line) for line in lines if line.partition("=")[0] in first)
         return [{name: value for name, value in row if value != "(null)"} for row in rows]
 
     async def _run(self, *words: str, cwd: str | None = None) -> bytes:

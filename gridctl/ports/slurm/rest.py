@@ -16,6 +16,10 @@ from gridctl.ports.slurm.shapes import SlurmUnreachable, errors_in
 
 #: API versions, from Slurm 25.11 back to 22.05; each server supports a few of them.
 _VERSIONS = [f"v0.0.{number}" for number in range(44, 37, -1)]
+_HINTS = {
+    404: f"does it serve an API from {_VERSIONS[-1]} to {_VERSIONS[0]}? See its option -s",
+    502: "is slurmctld up?",
+}
 _JWT = re.compile(r"(?:SLURM_JWT=)?([A-Za-z0-9_.=-]+)")
 
 
@@ -34,9 +38,8 @@ class Rest:
             if status != 404:
                 break
         if status != 200:  # 22.05 does not distinguish a bad token from a dead slurmctld
-            raise SlurmUnreachable(
-                f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?"
-            )
+            hint = _HINTS.get(status, "has the token expired?")
+            raise SlurmUnreachable(f"slurmrestd returned {status} ({errors_in(content)}): {hint}")
         return content
 
     async def _get(self, path: str) -> tuple[int, bytes]:

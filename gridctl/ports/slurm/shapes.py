@@ -14,6 +14,9 @@ from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State, parse_state
 
 T = TypeVar("T")
+#: Replaces our reason at a resume, and is read as no reason. Without slurmdbd, 23.11 to 25.11 keep the last
+#: reason and show it again when the node crashes or somebody reboots it: that must not pass for our drain.
+RESUMED = "none since gridctl's resume"
 
 
 class SlurmUnreachable(NoResponse):
@@ -48,7 +51,7 @@ def node(raw: dict[str, Any]) -> SlurmNode:
     return SlurmNode(
         name=raw["name"],
         state=parse_state(raw["state"], raw.get("state_flags")) or State("UNKNOWN"),
-        reason=raw["reason"] or "",
+        reason=(raw["reason"] or "").removeprefix(RESUMED).removeprefix(" : "),
         reason_by=raw.get("reason_set_by_user") or "",
         comment=raw["comment"] or "",
         features=_words(raw.get("active_features")),

@@ -22,7 +22,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import JOBS, Job, Run
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import controller_of
-from support.services.slurm import Cluster, missing, state
+from support.services.slurm import Cluster, missing, release, state
 
 pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
@@ -144,6 +144,35 @@ def test_manual_changes_in_slurm_are_not_overridden(cluster: Cluster, home: Home
     assert [act["state"] for act in data(home.state, "audit", "show", "--what", "slurm-resume")] == [
         "begun",
         "done",
+    ]
+
+
+@pytest.mark.matrix
+def test_the_reason_of_a_drain_that_is_over_counts_for_nothing(cluster: Cluster, home: Home) -> None:
+    cluster("scontrol", "update", "NodeName=n4", "State=DRAIN", "Reason=bad cable")
+    cluster("scontrol", "update", "NodeName=n4", "State=RESUME")
+    assert "cable" not in do(home, "nodes")
+    do(home, "drain", "n4")
+    do(home, "resume", "n4")
+    cluster.idle()
+    cluster.kill("n4")
+    second = int(time.time())
+    wait_for("the boot time will be after its last answer", lambda: time.time() > second + 2)
+    cluster.start("n4", "-b")
+    wait_for("Slurm sees an unexpected reboot", lambda: state(cluster, "n4").startswith("down"))
+    assert data(home.state, "slurm", "nodes", "--where", "owner=gridctl") == []
+    do(home, "resume", "n4", expect=Exit.REFUSED)
+
+
+@pytest.mark.matrix
+def test_a_block_is_a_rack_and_no_switch() -> None:
+    if release() < (23, 11):
+        pytest.skip("topology/block needs Slurm 23.11: run .ci/newer-slurm")
+    with closing(Cluster(topology="block")) as cluster:
+        cluster.up()
+        nodes = asyncio.run(Slurm(SlurmAccess(conf=f"{cluster.root}/slurm.conf", timeout_s=30)).nodes())
+    assert [(node.block, node.rack, node.switches) for node in nodes] == [
+        (name, name, []) for name in ("r0", "r0", "r1", "r1")
     ]
 
 

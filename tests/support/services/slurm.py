@@ -1,16 +1,20 @@
 """A real Slurm in a folder of its own: munge, slurmctld, a slurmd for each of n1..nN, slurmrestd."""
 
 import os
+import re
 import shutil
 import socket
 import subprocess
 import tempfile
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 
 PACKAGES = "slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge"
+#: Containers often forbid unshare(2) to an ordinary user.
+NO_UNSHARE = "disable_unshare_sysv,disable_unshare_files"
 CONFIG = """ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
 SlurmctldPort={port}
@@ -26,7 +30,7 @@ ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
-TopologyPlugin=topology/tree
+TopologyPlugin=topology/{topology}
 GresTypes=gpu
 KillWait=1
 MailProg=/bin/true
@@ -44,10 +48,17 @@ def missing() -> str:
     return "" if ready else f"a real Slurm takes root, and apt-get install {PACKAGES}"
 
 
+@cache
+def release() -> tuple[int, int]:
+    """Return the year and month of the Slurm on the PATH; `.ci/newer-slurm` brings another."""
+    year, month = re.findall(r"\d+", subprocess.check_output(["slurmd", "-V"], text=True))[:2]
+    return int(year), int(month)
+
+
 class Cluster:
     """Two nodes per rack, two GPUs per node. `environment` points Slurm's commands at this cluster."""
 
-    def __init__(self, count: int = 4) -> None:
+    def __init__(self, count: int = 4, topology: str = "tree") -> None:
         self.root = root = Path(tempfile.mkdtemp(prefix="s"))
         root.chmod(0o755)
         self.names = [f"n{number + 1}" for number in range(count)]
@@ -57,16 +68,20 @@ class Cluster:
         host = socket.gethostname().partition(".")[0]
         alike = f"NodeHostname={host} NodeAddr=127.0.0.1 CPUs=4 Gres=gpu:h200:2 Feature=h200,ib"
         nodes = "\n".join(f"NodeName={name} Port={free_port()} {alike}" for name in self.names)
-        (root / "slurm.conf").write_text(CONFIG.format(host=host, port=free_port(), root=root, nodes=nodes))
+        (root / "slurm.conf").write_text(
+            CONFIG.format(host=host, port=free_port(), root=root, nodes=nodes, topology=topology)
+        )
+        if release() > (22, 5):  # or slurmd asks systemd for a scope
+            (root / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         (root / "gres.conf").write_text(
             "Name=gpu Type=h200 File=/dev/null\nName=gpu Type=h200 File=/dev/zero\n"
         )
-        racks = [
-            f"SwitchName=r{at // 2} Nodes={','.join(self.names[at : at + 2])}\n" for at in range(0, count, 2)
-        ]
-        (root / "topology.conf").write_text(
-            f"{''.join(racks)}SwitchName=spine Switches=r[0-{len(racks) - 1}]\n"
-        )
+        racks = [f"r{at // 2} Nodes={','.join(self.names[at : at + 2])}" for at in range(0, count, 2)]
+        kind, above = {
+            "tree": ("SwitchName", f"SwitchName=spine Switches=r[0-{len(racks) - 1}]"),
+            "block": ("BlockName", "BlockSizes=2,4"),
+        }[topology]
+        (root / "topology.conf").write_text("".join(f"{kind}={rack}\n" for rack in racks) + f"{above}\n")
         (root / "key").touch(0o600)
         (root / "key").write_bytes(os.urandom(64))
         for name in ("reboot", "prolog", "epilog"):
@@ -85,15 +100,16 @@ class Cluster:
 
     def start(self, name: str, *options: str) -> None:
         root, how = self.root, {"env": self.environment}
+        api = "slurmctld" if release() >= (23, 11) else "v0.0.38"
         command = {
             "munged": f"munged -fF -S {root}/munge.sock --key-file {root}/key --pid-file {root}/munge.pid"
             f" --seed-file {root}/seed",
             "slurmctld": "slurmctld -D",
-            "slurmrestd": f"slurmrestd -a rest_auth/jwt -s openapi/v0.0.38 127.0.0.1:{self.rest_port}",
+            "slurmrestd": f"slurmrestd -a rest_auth/jwt -s openapi/{api} 127.0.0.1:{self.rest_port}",
         }.get(name, f"slurmd -D -N {name}")
         if name == "slurmrestd":  # which refuses to be root
             how = {
-                "env": {**self.environment, "SLURM_JWT": "daemon"},
+                "env": {**self.environment, "SLURM_JWT": "daemon", "SLURMRESTD_SECURITY": NO_UNSHARE},
                 "user": 65534,
                 "group": 65534,
                 "extra_groups": [],
@@ -143,4 +159,7 @@ class Cluster:
 
 
 def state(cluster: Cluster, node: str) -> str:
-    return cluster("sinfo", "-hn", node, "-o", "%T %E")
+    """Return the state and its reason. 24.11 keeps the last reason of a node that is in service again."""
+    word, _, reason = cluster("sinfo", "-hn", node, "-o", "%T %E").partition(" ")
+    in_service = word.rstrip("*-") in ("idle", "mixed", "allocated", "completing")
+    return f"{word} {'none' if in_service else reason}"

@@ -8,7 +8,7 @@ from gridctl.client.api import Client
 from gridctl.model.hostlist import compress
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
 from gridctl.runbook.slurm.allocations import POOL
-from gridctl.runbook.slurm.drains import is_ours
+from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import several
@@ -44,11 +44,12 @@ class SlurmView(_SlurmList):
             "state",
             18,
             lambda n: "+".join((n.state.base, *n.state.flags)).lower(),
-            tone=lambda n: "warn" * bool(n.reason),
+            tone=lambda n: "warn" * bool(reason_in_force(n)),
         ),
-        column("owner", 10, lambda n: "gridctl" if is_ours(n) else n.reason and n.reason_by),
-        column("reason", 26, lambda n: "; ".join(filter(None, (n.reason, n.comment))), share=1),
+        column("owner", 10, lambda n: "gridctl" if is_ours(n) else reason_in_force(n) and n.reason_by),
+        column("reason", 26, lambda n: "; ".join(filter(None, (reason_in_force(n), n.comment))), share=1),
         column("gres", 14),
+        column("block", 8),
     )
 
     def subjects(self) -> list[Subject]:
