@@ -26,7 +26,7 @@ def situations(fleet: FleetState, guarded: Collection[str]) -> dict[str, Situati
         }
         occupied: bool | None = bool(here or jobs.get(name))
         node = fleet.nodes.get(name)
-        # A silent node whose last known ranks all run elsewhere now is empty.
+        # A silent node whose last known ranks have all ended or moved is empty.
         if not occupied and node and not has_reported(node) and (node.reachable or not jobs_on(node)):
             occupied = name in guarded or None
         found[name] = Situation(
@@ -43,8 +43,6 @@ def jobs_by_node(fleet: FleetState, names: Collection[str]) -> dict[str, list[Jo
     nodes = [node for name in names if (node := fleet.nodes.get(name)) and jobs_on(node)]
     index = JobIndex(fleet.nodes.values() if nodes else ())
     return {
-        node.name: [
-            job for job in index.on(node) if holds_rank(node.name, job) and not is_rehearsal(job.name)
-        ]
+        node.name: [job for job in index.on(node) if holds_rank(node, job) and not is_rehearsal(job.name)]
         for node in nodes
     }

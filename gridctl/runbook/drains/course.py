@@ -32,9 +32,15 @@ def has_reported(node: Node) -> bool:
     return bool(node.reachable and node.status and node.status.complete)
 
 
-def holds_rank(node: str, job: Job) -> bool:
+def holds_rank(node: Node, job: Job) -> bool:
     """Return whether a rank of the job runs on the node, or may still run there."""
-    return any(rank.node == node and rank.state in (*ACTIVE_STATES, "unknown") for rank in job.ranks)
+    states = {rank.state for rank in job.ranks}
+    if states.isdisjoint(ACTIVE_STATES) and states != {"unknown"}:  # it has ended wherever that can be seen
+        return False
+    # A drained node is often switched off, and then even its finished ranks show as unknown.
+    last = [*(node.status.ranks if node.status else []), *node.missed]
+    alive = {rank.session for rank in last if rank.connected and rank.state in ACTIVE_STATES}
+    return any(rank.session in alive and rank.state in (*ACTIVE_STATES, "unknown") for rank in job.ranks)
 
 
 def is_overdue(waited_s: float, deadline_s: float, *, moving: bool) -> bool:

@@ -189,8 +189,8 @@ def test_a_proposal_follows_the_drains_and_is_no_fault(site: Site) -> None:
     site.guards("d0", other)
     site.says("d1", "incident closed", 1)
     assert (site.cordoned(), site.incidents(chosen)) == ((["d1", chosen], []), [])
-    assert "opened by a drain" in gridctl(site.root, "report", incident.id).stdout
-    assert not data(site.root, "query", "FROM faults")
+    assert "opened by a drain" in gridctl(site.root, "incident", "report", incident.id).stdout
+    assert not data(site.root, "sql", "FROM faults")
     assert not data(site.root, "ask", "false-preemptions")
     (site.out / "stop").touch()
     wait_for("the budget ends with the job", lambda: not site.api.call("GET", site.budgets)["items"])

@@ -90,6 +90,13 @@ def test_a_silent_node_is_empty_only_once_its_ranks_run_elsewhere() -> None:
     assert situation(recovered | silent, [THEIRS], "n2").occupied is False
 
 
+def test_a_node_that_is_switched_off_after_its_job_has_ended_holds_nothing() -> None:
+    ended = fleet(**{f"n{n + 1}": {"ranks": [rank(n, state="finished")]} for n in range(3)})
+    off = {name: replace(node, reachable=False) for name, node in ended.items()}
+    assert situation(off, [THEIRS]).occupied is False
+    assert situation(ended | {"n2": replace(fleet()["n2"], reachable=False)}, [THEIRS]).occupied is False
+
+
 @pytest.mark.parametrize(
     ("changes", "sessions", "released", "indexes"),
     [
