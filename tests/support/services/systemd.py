@@ -26,9 +26,9 @@ for folder in /etc /tmp; do
 done
 chmod 1777 /tmp /var/tmp
 python={shlex.quote(sys.base_prefix)}
-case $python in /root/*)  # the container's users need Python, and nothing else from there
+case $python in ~root/*)  # the container's users need Python, and nothing else from there
     mount --mkdir --bind "$python" /run/python
-    mount -t tmpfs -o mode=755 none /root
+    mount -t tmpfs -o mode=755 none ~root
     mount --mkdir --bind /run/python "$python"
 esac
 mkdir /run/dev
