@@ -18,7 +18,7 @@ from gridagent import enrolment, identity
 from gridagent.enrolment import JoinToken, NotNow
 from gridagent.home import Home
 from gridagent.identity import IdentityError, Peer
-from gridagent.joining.request import Wish, certify, config_of, configure, listen_of, root_of
+from gridagent.joining.request import QUEUE_S, Wish, certify, config_of, configure, listen_of, root_of
 
 WAIT_S = 60
 POD_WAIT_S = 300
@@ -103,7 +103,7 @@ def join_as_pod(folder: Path, home: Home, wish: Wish, wait_s: float = POD_WAIT_S
             root_of(home) == ca and own.name in wish.names and _serves_as_wished(own, listen, wish)
         ):
             own = None
-        proof, timeout_s = {"secret": secret, "kind": "pod"}, _OPTIONAL_S if own else enrolment.TIMEOUT_S
+        proof, timeout_s = {"secret": secret, "kind": "pod"}, _OPTIONAL_S if own else QUEUE_S
         try:
             return enrolment.at_any(
                 urls,

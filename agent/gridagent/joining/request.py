@@ -18,6 +18,9 @@ from gridagent.home import Home
 from gridagent.identity import IdentityError, Peer, write_file
 from gridagent.toml_file import Document
 
+#: Joins take turns. In a large fleet, a node that gave up early would only queue again at the end.
+QUEUE_S = 300.0
+
 
 @dataclass(frozen=True)
 class Wish:
@@ -36,14 +39,15 @@ def certify(
     wish: Wish,
     *,
     renew_at: str | Path,
-    timeout_s: float = enrolment.TIMEOUT_S,
+    timeout_s: float = QUEUE_S,
 ) -> Peer:
     """Join at one controller. `renew_at`: URLs, or a file that keeps them current. Raises `IdentityError`."""
     pending = home.root / "join.key"
     key, csr = enrolment.new_request(wish.names[0][:63], _read_key(pending))
     # Kept until the end: if the answer is lost, the same key shows that this is not a second join.
     write_file(pending, enrolment.key_pem(key), 0o600)
-    with enrolment.verified_controller(url, ca, timeout_s) as connection:
+    with enrolment.verified_controller(url, ca, min(timeout_s, enrolment.TIMEOUT_S)) as connection:
+        connection.sock.settimeout(timeout_s)
         body = {**proof, **vars(wish), "csr": csr, "source": connection.sock.getsockname()[0]}
         answer = enrolment.request_json(connection, "POST", "/v1/join", body)
     chain, crl, peer = enrolment.verify_response(answer, ca, key, answer.get("node", wish.names[0]))

@@ -98,7 +98,7 @@ def _enroll_list(home: Home, request: TrustRequest) -> TrustChange:
 
 
 def _racks(fleet: Fleet, request: TrustRequest) -> tuple[dict[str, str], list[str]]:
-    """Return the nodes to enrol, each with its rack (by default, its leaf switch), and notices."""
+    """Return the nodes to enrol, each with its rack (by default, its block or leaf switch), and notices."""
     from gridctl.ports.slurm import Slurm
 
     try:
@@ -109,7 +109,7 @@ def _racks(fleet: Fleet, request: TrustRequest) -> tuple[dict[str, str], list[st
     if request.slurm or (fleet.slurm and not request.rack):
         try:
             found = asyncio.run(Slurm(fleet.slurm or SlurmAccess()).nodes())
-            in_slurm = {node.name: next(iter(node.switches), "") for node in found}
+            in_slurm = {node.name: node.rack for node in found}
         except GridctlError as error:
             if request.slurm:
                 raise
