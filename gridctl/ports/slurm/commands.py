@@ -176,7 +176,7 @@ class Commands:
                 await child.communicate()
         why = f"{words[0]}: {(stderr or stdout[:400]).decode(errors='replace').strip()[-400:]}"
         if stderr and _UNREACHABLE.search(why):
-            raise SlurmUnreachable(why)
+            raise SlurmUnreachable(f"{why}: is slurmctld up?")
         if child.returncode:
             raise Refused("slurm-refused", why)
         return stdout

@@ -150,6 +150,8 @@ class Cluster:
         wait_for("all nodes are idle", lambda: set(self("sinfo", "-hNo", "%T").split()) == {"idle"})
 
     def close(self) -> None:
+        if self.daemons and "slurmctld" not in self.daemons:  # or a failed test's jobs run for ever
+            self.start("slurmctld")
         with suppress(OSError):
             self("scancel", "--signal=KILL", "--user=root")
             wait_for("no job is left", lambda: not self("squeue", "-h"))
