@@ -36,6 +36,7 @@ matrix: .venv/with-torchtitan .venv/ready .venv/kubernetes
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
+	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
 # The table of docs/frameworks.md.
 support: .venv/with-torchtitan

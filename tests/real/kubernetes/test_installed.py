@@ -10,7 +10,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.kubernetes.api_server import RBAC
 from support.kubernetes.programs import output, program
-from support.kubernetes.release import Release
+from support.kubernetes.release import CHART, Release
 from support.kubernetes.training import Training
 from support.services.postgres import postgres
 
@@ -98,7 +98,9 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
             print(done.stderr, end="")
             return "" if done.returncode else json.loads(done.stdout)["id"]
 
-        release.gridctl("recover", "apply", wait_for(f"a plan for {args}", plan), "--yes", "--reason", "a test")
+        release.gridctl(
+            "recover", "apply", wait_for(f"a plan for {args}", plan), "--yes", "--reason", "a test"
+        )
 
     cluster = release.cluster
     with Training(cluster, tmp_path, "struck") as job:
@@ -124,7 +126,7 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
 
 def test_a_missing_permission_is_named(release: Release) -> None:
     def named() -> bool:
-        return "list jobs.batch in namespace default" in release.run("doctor", "-o", "json").stdout
+        return "watch jobs.batch in namespace default" in release.run("doctor", "-o", "json").stdout
 
     assert not named()
     path = f"/apis/{RBAC}/v1/namespaces/default/roles/{release.namespace}:gridctl:jobs"
@@ -135,6 +137,13 @@ def test_a_missing_permission_is_named(release: Release) -> None:
     finally:
         release.cluster.call("PATCH", path, {"rules": rules})
     wait_for("doctor is content", lambda: not named())
+
+
+def test_a_wrong_policy_is_named_and_the_next_upgrade_repairs_it(release: Release) -> None:
+    wrong = ["--reuse-values", "--set", "config.policy=atuo = true"]
+    release.cluster.helm("upgrade", "gridctl", CHART, "-n", release.namespace, *wrong)
+    wait_for("the pod says why", lambda: "policy.toml, line 1" in str(release.pods().get("gridctl-0")))
+    release.helm("upgrade")
 
 
 def test_the_first_person_gets_a_context_through_a_forwarded_port(release: Release, tmp_path: Path) -> None:
