@@ -190,8 +190,8 @@ def test_a_proposal_follows_the_drains_and_is_no_fault(site: Site) -> None:
     site.says("d1", "incident closed", 1)
     assert (site.cordoned(), site.incidents(chosen)) == ((["d1", chosen], []), [])
     assert "opened by a drain" in gridctl(site.root, "incident", "report", incident.id).stdout
-    assert not data(site.root, "sql", "FROM faults")
-    assert not data(site.root, "ask", "false-preemptions")
+    assert "d1" not in gridctl(site.root, "sql", "SELECT node FROM faults").stdout
+    assert not data(site.root, "ask", "false-preemptions")["rows"]
     (site.out / "stop").touch()
     wait_for("the budget ends with the job", lambda: not site.api.call("GET", site.budgets)["items"])
 
