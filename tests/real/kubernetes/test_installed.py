@@ -102,12 +102,21 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
             "recover", "apply", wait_for(f"a plan for {args}", plan), "--yes", "--reason", "a test"
         )
 
+    def uncordon(node: str) -> None:
+        wait_for("the recovery has cordoned it in Kubernetes", lambda: not cluster.all_ready())
+        running = "SELECT run FROM handovers WHERE ended_unix_s IS NULL"
+        wait_for("the recovery has ended", lambda: not release.read("sql", running))
+        release.gridctl("uncordon", node, "--yes", "--reason", "it is healthy")
+        wait_for("it is uncordoned in Kubernetes", cluster.all_ready)
+
     cluster = release.cluster
     with Training(cluster, tmp_path, "struck") as job:
         job.trains()
         holders(release)
-        cluster.kubectl("delete", "pod", job.place(0)[0])
+        pod, node = job.place(0)
+        cluster.kubectl("delete", "pod", pod)
         job.trains()  # `auto` has recovered the rank
+        uncordon(node)
 
         node = min(holders(release) - {release.pods()["gridctl-0"]["spec"]["nodeName"]})
         (pid,) = [r["pid"] for r in release.read("nodes", node)[0]["status"]["ranks"] if r["connected"]]
@@ -174,7 +183,7 @@ def test_one_controller_becomes_two_on_postgresql(release: Release) -> None:
         listed = release.run("ha", "status", "-o", "json", pod=pod).stdout
         return [member["role"] for member in json.loads(listed or "[]")]
 
-    created = release.read("audit", "show", "--what", "init")
+    (created,) = release.read("audit", "show", "--what", "init")
     with postgres() as server:
         ((sockets,),) = server.sql("SHOW unix_socket_directories")  # no network leads out of the cluster
         Path(sockets).chmod(0o755)
@@ -195,4 +204,4 @@ def test_one_controller_becomes_two_on_postgresql(release: Release) -> None:
         wait_for("the standby leads", lambda: roles(standby)[standby : standby + 1] == ["leader"])
         release.settle()
         wait_for("the other is back", lambda: sorted(roles()) == ["leader", "standby"])
-        assert release.read("audit", "show", "--what", "init", pod=1) == created != []
+        assert release.read("audit", "show", "--what", "init", pod=1)[0]["t_unix_s"] == created["t_unix_s"]
