@@ -154,14 +154,14 @@ def test_the_reason_of_a_drain_that_is_over_counts_for_nothing(cluster: Cluster,
     assert "cable" not in do(home, "nodes")
     do(home, "drain", "n4")
     do(home, "resume", "n4")
-    cluster.idle()
-    cluster.kill("n4")
-    second = int(time.time())
-    wait_for("the boot time will be after its last answer", lambda: time.time() > second + 2)
-    cluster.start("n4", "-b")
-    wait_for("Slurm sees an unexpected reboot", lambda: state(cluster, "n4").startswith("down"))
-    assert data(home.state, "slurm", "nodes", "--where", "owner=gridctl") == []
-    do(home, "resume", "n4", expect=Exit.REFUSED)
+    cluster("sbatch", "-wn4", "--wrap", "sleep 3600")
+    wait_for("a job keeps it from rebooting", lambda: cluster("squeue", "-htR", "-wn4"))
+    cluster("scontrol", "reboot", "ASAP", "n4")  # drains it, under the last reason if there is one
+    try:
+        assert "DRAIN" in data(home.state, "slurm", "nodes")[3]["state"]["flags"]
+        assert data(home.state, "slurm", "nodes", "--where", "owner=gridctl") == []
+    finally:
+        cluster("scontrol", "cancel_reboot", "n4")
 
 
 @pytest.mark.matrix

@@ -163,5 +163,6 @@ class Cluster:
 def state(cluster: Cluster, node: str) -> str:
     """Return the state and its reason. 24.11 keeps the last reason of a node that is in service again."""
     word, _, reason = cluster("sinfo", "-hn", node, "-o", "%T %E").partition(" ")
-    in_service = word.rstrip("*-") in ("idle", "mixed", "allocated", "completing")
+    word = word.rstrip("*-")  # a resumed node has a * until its next ping
+    in_service = word in ("idle", "mixed", "allocated", "completing")
     return f"{word} {'none' if in_service else reason}"
