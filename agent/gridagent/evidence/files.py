@@ -64,6 +64,8 @@ def flight_recorder(rank: RankProcess) -> Iterator[tuple[str, Path]]:
     """Yield the (variable, file) of every dump that the rank's environment names."""
     for variable in FLIGHT_PREFIXES:
         if prefix := rank.env.get(variable):
+            if "JOB_COMPLETION_INDEX" in rank.env:  # a pod has its own mounts
+                prefix = f"/proc/{rank.pid}/{'root' if prefix.startswith('/') else 'cwd'}/{prefix}"
             yield variable, Path(f"{prefix}{rank.rank}")
 
 

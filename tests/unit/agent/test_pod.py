@@ -1,9 +1,11 @@
 """Which pods start ranks, and how each exits."""
 
+import os
 import random
 
 import pytest
 
+from gridagent.evidence import RankProcess, files
 from gridagent.home import Home
 from gridagent.launcher.pod.layout import FIELDS, Layout, read_layout
 from gridagent.launcher.pod.ledger import Ledger, RankRecord
@@ -110,6 +112,15 @@ def test_a_pod_that_is_cut_off_does_not_fail_the_job(pods):
     pods[2].record([1], RankRecord(1))
     assert talk([pods[1]], 30, 200) == [76]
     assert talk(pods, 200, 300) == [None] * 3
+
+
+def test_a_dump_in_a_pod_is_read_through_the_mounts_of_its_rank(tmp_path):
+    (tmp_path / "trace_3").write_text("dump")
+    env = {"JOB_COMPLETION_INDEX": "0", files.FLIGHT_PREFIXES[0]: f"{tmp_path}/trace_"}
+    rank = RankProcess(job="lm", rank=3, pid=os.getpid(), state="training", argv=[], env=env)
+    ((_, path),) = files.flight_recorder(rank)
+    assert path.is_relative_to(f"/proc/{rank.pid}/root")
+    assert files.dump(path, 100, 1)[0] == b"dump"
 
 
 def test_pods_see_a_cordon_and_the_sockets_but_no_key(tmp_path):
