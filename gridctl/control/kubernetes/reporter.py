@@ -41,7 +41,8 @@ class NodeReporter:
     async def tick(self) -> None:
         """Start a round unless one is running. Raises the error of the last one."""
         if self._round and self._round.done():
-            self._round, self._error = None, self._round.exception()
+            self._error = self._round.exception()
+            self._round = None
         if self._fleet.config.kubernetes is None:
             return
         if self._round is None:
