@@ -18,6 +18,7 @@ from cryptography import x509
 from gridctl import toml_file
 from gridctl.config_check import config_problems
 from gridctl.control.fleet import admissions
+from gridctl.deploy.kubernetes.fleet_file import as_toml, merged
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.ha.shared import changing_files
 from gridctl.ha_settings import Settings, ha_folder, load_settings
@@ -33,13 +34,16 @@ class Pod(msgspec.Struct, frozen=True, kw_only=True, rename=lambda name: f"CHART
     """The container's environment."""
 
     name: str
-    fleet: str
-    config: str  #: the folder of the chart's TOML files
+    config: str  #: the folder of the chart's files
     listen: str
     passphrase: str
     database: str = ""
     sealing_key: str = ""
     history: str = ""
+
+    @property
+    def fleet(self) -> str:
+        return str(merged(Home.at(self.config))["fleet"]["name"])
 
 
 def prepare(home: Home, pod: Pod) -> None:
@@ -78,7 +82,7 @@ def _configure(home: Home, wanted: Home) -> None:
     _, marker, nodes = before.partition(MARKER)
     if not marker:
         raise ConfigError(f"{home.fleet_file}: put this line before the [[node]] tables: {MARKER}")
-    write_file(home.fleet_file, wanted.fleet_file.read_bytes() + f"\n{MARKER}{nodes}".encode(), 0o600)
+    write_file(home.fleet_file, f"{as_toml(merged(wanted))}\n{MARKER}{nodes}".encode(), 0o600)
     for source, target in ((wanted.policy_file, home.policy_file), (wanted.notify_file, home.notify_file)):
         if source.exists() or target.exists():  # emptied, because other controllers restore a deleted file
             write_file(target, source.read_bytes() if source.exists() else b"", 0o600)

@@ -12,6 +12,7 @@ import yaml
 import gridctl
 from gridctl.config import load_fleet
 from gridctl.config_check import config_problems
+from gridctl.deploy.kubernetes.fleet_file import as_toml, merged
 from gridctl.home import Home
 from gridctl.ports.kubernetes.permissions import NEEDED
 from support.kubernetes.api_server import ApiServer
@@ -57,12 +58,14 @@ def test_it_grants_the_controller_what_it_needs_and_no_more(api: ApiServer, valu
 
 def test_its_values_become_a_valid_configuration(api: ApiServer, tmp_path: Path) -> None:
     values = "keysSecret=k,fleet=prod,namespaces={ml},rackLabel=example.com/rack,config.policy=auto = true"
+    values += ',config.fleet=[fleet]\nname = "prod"\n[kubernetes]\ntimeout_s = 20\nnamespaces = ["old"]'
     (secret,) = rendered(api, values, "Secret")
     for name, content in secret["data"].items():
         (tmp_path / name).write_bytes(base64.b64decode(content))
+    (tmp_path / "fleet.toml").write_text(as_toml(merged(Home.at(tmp_path))))
     problems, access = config_problems(Home.at(tmp_path)), load_fleet(Home.at(tmp_path)).kubernetes
     assert problems.errors == problems.warnings == []
-    assert (access.agent_account, access.namespaces) == ("ops/g-agent", ["ml"])
+    assert (access.agent_account, access.namespaces, access.timeout_s) == ("ops/g-agent", ["ml"], 20)
     assert (tmp_path / "policy.toml").read_text() == "auto = true"
 
 
@@ -72,7 +75,7 @@ def test_an_upgrade_keeps_the_keys_and_what_the_controller_has_published(api: Ap
     api.helm("install", *release)
     keys = api.call("GET", f"{below}/secrets/g-keys")["data"]
     api.call("PATCH", f"{below}/configmaps/g-agent-join", {"data": {"url": "published"}})
-    api.helm("upgrade", *release, "--set", SEVERAL)
+    api.helm("upgrade", *release, "--set", f"{SEVERAL},agent.nodeSelector.gpu=true")
     assert api.call("GET", f"{below}/configmaps/g-agent-join")["data"] == {"url": "published"}
     api.helm("uninstall", "g", "-n", namespace)
     assert api.call("GET", f"{below}/secrets/g-keys")["data"] == keys
@@ -98,6 +101,12 @@ def test_the_controller_meets_the_restricted_pod_security_standard(api: ApiServe
         ("controller.replicas=2", "several controllers need a database"),
         ("postgres.secret=db", "set postgres.history"),
         ("controller.replica=2", "replica"),
+        ("fleet=My Fleet", "fleet"),
+        ("controller.domain=https://x.y", "domain"),
+        ("controller.storage=20GB", "storage"),
+        ("config.policy=policy.toml", "--set-file"),
+        ("postgres.history=/history", "needs postgres.secret"),
+        ("namespaces={Bad_NS}", "namespaces"),
         ("namespaces=ml", "array"),
         ("namespaces={ml,}", "namespaces"),
     ],

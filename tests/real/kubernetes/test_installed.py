@@ -81,7 +81,10 @@ def test_a_job_trains_through_helm_upgrade_and_can_still_be_moved(release: Relea
     with Training(release.cluster, tmp_path, "upgraded") as job:
         job.trains()
         nodes, before = holders(release), {pod["metadata"]["uid"] for pod in release.pods().values()}
-        release.values["config"] |= {"agent": 'rack = "r7"', "fleet": "# new"}
+        release.values["config"] |= {
+            "agent": 'rack = "r7"',
+            "fleet": '[fleet]\nname = "fleet"\n[kubernetes]\ntimeout_s = 20',
+        }
         release.helm("upgrade")
         assert before.isdisjoint(pod["metadata"]["uid"] for pod in release.pods().values())
         assert holders(release) == nodes

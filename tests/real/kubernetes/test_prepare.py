@@ -4,9 +4,12 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridctl.deploy.kubernetes import prepare as preparing
+from gridctl.deploy.kubernetes.fleet_file import as_toml
 from gridctl.deploy.kubernetes.prepare import Pod, prepare
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.ha_settings import require_settings
@@ -25,19 +28,33 @@ def pod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pod:
     monkeypatch.setattr(keyrings, "backend", as_in_a_pod)
     (tmp_path / "fleet.toml").write_text('[fleet]\nname = "prod"')
     (tmp_path / "policy.toml").write_text("auto = true")
-    return Pod(name="g-0", fleet="prod", config=str(tmp_path), listen="g-0.g:7440", passphrase="p" * 32)
+    (tmp_path / "values.json").write_text('{"fleet": {"name": ""}}')
+    return Pod(name="g-0", config=str(tmp_path), listen="g-0.g:7440", passphrase="p" * 32)
 
 
 def keys(home: Home) -> list[bytes]:
     return [(home.trust / name).read_bytes() for name in ("ca.crt", "issuer.crt")]
 
 
+VALUES = st.recursive(
+    st.text() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.datetimes(),
+    lambda inner: st.lists(inner, min_size=1) | st.dictionaries(st.text(), inner),
+    max_leaves=8,
+)
+
+
+@given(st.dictionaries(st.text(), VALUES))
+def test_a_merged_file_reads_back_the_same(document: dict[str, object]) -> None:
+    assert tomllib.loads(as_toml(document)) == document
+
+
 def test_a_restart_takes_new_values_and_keeps_keys_and_nodes(pod: Pod, tmp_path: Path) -> None:
     prepare(home := Home.at(tmp_path / "home"), pod)
     before = keys(home)
     home.fleet_file.write_text(home.fleet_file.read_text() + NODE)
+    (tmp_path / "fleet.toml").write_text('[fleet]\nname = "other"')
     with pytest.raises(ConfigError, match="set fleet=prod"):
-        prepare(home, replace(pod, fleet="other"))
+        prepare(home, pod)
     (tmp_path / "policy.toml").write_text("atuo = false")
     with pytest.raises(ConfigError, match=r"chart's values.*policy.toml, line 1"):
         prepare(home, pod)

@@ -3,7 +3,7 @@ image: ""  # required: NAME:TAG, built from ../Containerfile
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-fleet: fleet  # the name in every certificate; it cannot be changed later
+fleet: ""  # the name in every certificate, for good. Empty: that of config.fleet, else "fleet"
 namespaces: []  # where training runs, and where the controller may guard and evict pods. Empty: anywhere
 rackLabel: ""  # empty: the well-known labels
 switchLabels: []  # from the leaf upwards; empty: the well-known labels
@@ -12,7 +12,7 @@ switchLabels: []  # from the leaf upwards; empty: the well-known labels
 keysSecret: ""
 
 config:  # TOML, as in --set-file config.policy=policy.toml
-  fleet: ""  # keys of [fleet], then further tables
+  fleet: ""  # a fleet.toml; the values above win where they are set
   policy: ""
   notify: ""
   agent: ""  # without node and listen

@@ -11,7 +11,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 
 {{- define "gridctl.placement" -}}
 enableServiceLinks: false
-nodeSelector: {{ toJson .nodeSelector }}
+nodeSelector: { {{- range $key, $value := .nodeSelector }}{{ quote $key }}: {{ quote $value }}, {{ end -}} }
 tolerations: {{ toJson .tolerations }}
 {{- with .priorityClassName }}
 priorityClassName: {{ quote . }}

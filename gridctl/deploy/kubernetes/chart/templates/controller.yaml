@@ -4,6 +4,9 @@
 {{- if and (gt (int $own.replicas) 1) (not .Values.postgres.secret) }}
 {{- fail "several controllers need a database: set postgres.secret and postgres.history" }}
 {{- end }}
+{{- if and .Values.postgres.history (not .Values.postgres.secret) }}
+{{- fail "postgres.history needs postgres.secret; a single controller takes [history] store from config.policy" }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -62,7 +65,6 @@ spec:
       initContainers:
         - name: prepare
           {{- include "gridctl.controller" . | nindent 10 }}
-            - {name: CHART_FLEET, value: {{ quote .Values.fleet }}}
             - {name: CHART_CONFIG, value: /etc/gridctl}
             - {name: CHART_LISTEN, value: {{ quote $listen }}}
             - name: CHART_PASSPHRASE
