@@ -96,7 +96,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
-        assert [line.rstrip()[-1:] == "~" for line in world.lines_of("nodes").splitlines()[1:4]] == [
+        assert [line.rstrip()[-1:] == "?" for line in world.lines_of("nodes").splitlines()[1:4]] == [
             False,
             False,
             True,
@@ -104,7 +104,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
         world.now_s += 60
         world.lines.put(None)
         await world.until(pilot, lambda: "STALE 60 s: no controller answers" in world.text("top"))
-        assert all(line.rstrip()[-1:] == "~" for line in world.lines_of("nodes").splitlines()[1:4])
+        assert all(line.rstrip()[-1:] == "?" for line in world.lines_of("nodes").splitlines()[1:4])
         assert "Xid 48" in world.lines_of("nodes"), "the last state stays visible"
         world.lines.put(Live(t_unix_s=T0 + 61, whole=True, health=HEALTH, nodes=NODES[:1]))
         await world.until(pilot, lambda: "1 node: all healthy" in world.text("top"))

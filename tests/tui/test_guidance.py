@@ -220,7 +220,7 @@ def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tupl
         line = next(line for line in painted(world).splitlines() if "w?" in line)
         assert line.count("w?") == line.count("n"), line
         await pilot.press("2")
-        assert " ~" in painted(world).splitlines()[6]
+        assert " ? │" in painted(world).splitlines()[6]
 
     play(world, test, size)
 

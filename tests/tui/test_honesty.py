@@ -38,9 +38,9 @@ def test_rows_are_marked_while_the_controller_is_silent() -> None:
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
         world.now_s += 4
-        await world.until(pilot, lambda: painted(world).count("~") == 3)
+        await world.until(pilot, lambda: painted(world).count(" ? │") == 3)
         world.lines.put(Live(t_unix_s=T0 + 4))
-        await world.until(pilot, lambda: painted(world).count("~") == 1)
+        await world.until(pilot, lambda: painted(world).count(" ? │") == 1)
 
     play(world, test)
 

@@ -15,7 +15,7 @@ from gridctl.visible import visible
 
 _LEGEND = """\
 GPU symbols: . no findings   i w c f finding: info, warning, critical, fatal   ? unmonitored
-A row that ends with ~ is stale: it may be out of date.
+A row that ends with ? is stale: it may be out of date.
 Filters: regex, !regex, ~fuzzy (letters in order), or risk>60 & rack~=r1, like --where on the command line.
 The console starts read-only. Every action asks for confirmation and shows its command.
 """

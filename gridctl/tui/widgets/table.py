@@ -429,7 +429,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def _trail(self, key: str, row: T) -> str:
         if key in self._order.gone:
             return " x"
-        return " ~" if self._stale is not None and self._stale(row) else "  "
+        return " ?" if self._stale is not None and self._stale(row) else "  "
 
     def _style(self, tone: str, over: tuple[str, ...] = ()) -> Style:
         """Return the style of a tone or of the heading, with some of `OVERLAYS` applied."""

@@ -75,22 +75,22 @@ GOLDEN = {
     60: [
         "  node   state     °C why",
         "> n1     faulty    91 Xid 79: fallen off the bus",
-        " *n2     blind      - nothing heard for 40 s               ~",
+        " *n2     blind      - nothing heard for 40 s               ?",
         "  n3     ready     40",
     ],
     34: [
         "  node   state     °C why",
         "> n1     faulty    91 Xid 79: f…",
-        " *n2     blind      - nothing h… ~",
+        " *n2     blind      - nothing h… ?",
         "  n3     ready     40",
     ],
     24: [
         "  node   state     °C  >",
         "> n1     faulty    91",
-        " *n2     blind      -  ~",
+        " *n2     blind      -  ?",
         "  n3     ready     40",
     ],
-    8: ["  node >", "> n1", " *n2   ~", "  n3"],
+    8: ["  node >", "> n1", " *n2   ?", "  n3"],
 }
 
 
@@ -115,7 +115,7 @@ def test_state_is_never_colour_alone() -> None:
         assert "bold" in styles["blind"]
         assert "dim" not in styles["blind"]  # as prominent as a fault, even if stale
         assert "dim" in styles["n2"]
-        assert Strip(table.segments(2)).text.endswith("~")
+        assert Strip(table.segments(2)).text.endswith("?")
         table.ascii = True
         table.sort_by("temp")
         assert all(line.isascii() for line in table.lines(20, 4)[1:])
