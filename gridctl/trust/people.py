@@ -53,7 +53,10 @@ class Invitation(msgspec.Struct, frozen=True, kw_only=True):
 
 def owner(trust_dir: Path) -> str:
     """Return the name of the home's owner. Their login may be a reserved one, such as a service account's."""
-    name = identity.own_identity(trust_dir).name
+    return _owner_name(identity.own_identity(trust_dir).name)
+
+
+def _owner_name(name: str) -> str:
     return f"{name}@home" if name.lower() in RESERVED else name
 
 
@@ -119,10 +122,17 @@ def local_name(trust_dir: Path, login: str) -> str:
 
 
 def aliases(trust_dir: Path) -> dict[str, str]:
-    """Return the owner's name in a team, by the `user@host` under which they created the fleet."""
+    """Return the founder's name in a team, by the `user@host` under which they created the fleet."""
     if not is_shared(trust_dir):
         return {}
-    return {act.who: owner(trust_dir) for _, act in read_acts(trust_dir) if act.what == "init"}
+    # Not `owner`: a controller that joined later has another one.
+    return {
+        act.who: _owner_name(peer.name)
+        for _, act in read_acts(trust_dir)
+        if act.what == "init"
+        for peer, _ in _issued(trust_dir)
+        if peer.serial in act.serials
+    }
 
 
 def inviters(trust_dir: Path, name: str) -> list[str]:

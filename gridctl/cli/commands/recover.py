@@ -67,7 +67,10 @@ def node(
     assume_dead: AssumeDead = False,
     output: Output = Format.table,
 ) -> None:
-    """Plan to move a node's dead ranks elsewhere and cordon it."""
+    """Plan to move a node's dead ranks elsewhere and cordon it.
+
+    With --assume-dead it is not cordoned, since its agent cannot be told: cordon it once it is back.
+    """
     request = Request(
         runbook="recover-node",
         node=node,

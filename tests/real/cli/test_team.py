@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import socket
 import ssl
 import threading
@@ -309,10 +310,13 @@ def test_the_audit_names_the_owner_once_each_target_and_who_invited_an_approver(
     fleet: SwapFleet, team: Team
 ) -> None:
     home, owner = fleet.home.state, people.owner(fleet.home.trust)
-    admissions.record(fleet.home, "init", "lab", who())
+    admissions.record(fleet.home, "init", "lab", who(), serials=Authority(fleet.home.trust).serials())
     gridctl(home, "enroll", "n1", "--address", fleet.agents["n1"].url.removeprefix("https://"))
     token = gridctl(home, "team", "invite", "twin", "--role", "operator", *YES).stdout
     twin = Client(add_context(Home.at(fleet.root / "twin"), "work", token))
+    joined = shutil.copytree(fleet.home.trust, fleet.root / "another-controller")
+    Authority(joined).write_identity(joined, "operator", "controller-2")
+    assert people.aliases(joined) == {who(): owner}
     asked = approvals.ask(Client(fleet.home), ApprovalRequest(action="ack", subjects=["i-1"], reason="x"))
     approvals.answer(twin, asked.id, "approve", GATE)
     gridctl(home, "revoke", "operator/twin", *YES)
