@@ -60,7 +60,7 @@ class JoinToken:
     @classmethod
     def decode(cls, text: str) -> Self:
         """Parse a token. Raises `IdentityError` if it is incomplete or malformed."""
-        text = text.strip()
+        text = "".join(text.split()).strip("'\"`")  # as mail wraps it and people quote it
         body = text.removeprefix(_PREFIX)
         try:
             if body == text:

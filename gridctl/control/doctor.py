@@ -94,7 +94,8 @@ def _node(node: Node) -> Iterator[Check]:
 
     what = f"node {node.name}"
     if not node.reachable or node.status is None:
-        yield Check(what=what, state="unknown", text=f"unreachable: {node.error or 'not polled yet'}")
+        why = f"{node.error}; check that its agent runs and its port is open" if node.error else ""
+        yield Check(what=what, state="unknown", text=f"unreachable: {why or 'not polled yet'}")
         return
     now = time.time()
     status = node.status

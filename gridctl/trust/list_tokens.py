@@ -106,4 +106,4 @@ def match(host_names: Sequence[str], nodes: Iterable[str]) -> str:
         return found[0]
     called = " or ".join(ascii(name[:70]) for name in host_names[:2])
     why = f"{called} may be {found[0]} or {found[1]}" if found else f"the token is not for {called}"
-    raise TokenRefused(f"{why}: give this node's name with --node")
+    raise TokenRefused(f"{why}: give this node's name with --node" + ("" if found else f", or {_ADVICE}"))

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TextIO
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -25,6 +26,7 @@ POD_WAIT_S = 300
 #: A node that can serve without the controller's answer waits no longer for it.
 _OPTIONAL_S = 5.0
 _PAUSE_MAX_S = 4.0
+_TOKEN_LINES_MAX = 100
 
 
 def join_command(arguments: argparse.Namespace) -> int:
@@ -41,12 +43,25 @@ def join_command(arguments: argparse.Namespace) -> int:
     if arguments.kubernetes is not None:
         peer = join_as_pod(Path(arguments.kubernetes), home, wish, POD_WAIT_S if wait_s is None else wait_s)
     else:
-        text = sys.stdin.readline() if arguments.token == "-" else arguments.token
-        peer = join_with_token(JoinToken.decode(text), home, wish, WAIT_S if wait_s is None else wait_s)
+        token = read_token(sys.stdin) if arguments.token == "-" else JoinToken.decode(arguments.token)
+        peer = join_with_token(token, home, wish, WAIT_S if wait_s is None else wait_s)
         if peer != before and home.socket.exists():
             _say("restart the agent, so that it uses the new certificate")
     print(f"{'already enrolled' if peer == before else 'joined'} as {peer}", file=sys.stderr)
     return 0
+
+
+def read_token(stream: TextIO) -> JoinToken:
+    """Read lines until they make a token, or an empty one follows them. Raises `IdentityError`."""
+    text = ""
+    for _ in range(_TOKEN_LINES_MAX):
+        line = stream.readline()
+        if not line or (text and not line.strip()):
+            break
+        text += line.strip()
+        with suppress(IdentityError):
+            return JoinToken.decode(text)
+    return JoinToken.decode(text)
 
 
 def join_with_token(token: JoinToken, home: Home, wish: Wish, wait_s: float = WAIT_S) -> Peer:

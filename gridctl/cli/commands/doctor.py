@@ -29,6 +29,9 @@ def doctor(
         Path | None, typer.Argument(help="Name the bundle (default: gridctl-bundle-TIME.tar.gz).")
     ] = None,
     output: Output = Format.table,
+    fail_unknown: Annotated[
+        bool, typer.Option("--fail-unknown", help="Exit with 7 also if a node or check gives no answer.")
+    ] = False,
 ) -> None:
     """Check the set-up and suggest fixes.
 
@@ -48,6 +51,8 @@ def doctor(
             f"{file}: written. Secrets are redacted, but names and addresses are not: read it first."
         )
     present_checks(checks, output)
+    if fail_unknown and any(check.state == "unknown" for check in checks):
+        raise typer.Exit(Exit.NOT_VERIFIED)
 
 
 def present_checks(checks: list[Check], output: Format, *, strict: bool = False) -> None:

@@ -122,8 +122,8 @@ def _racks(fleet: Fleet, request: TrustRequest) -> tuple[dict[str, str], list[st
     racks = {name: request.rack or known.get(name, "") for name in names}
     if unplaced := [name for name in names if not racks[name]]:
         notices.append(
-            f"No rack is known for {hostlist.compress(unplaced)[:200]}: racks come from --rack, [[switch]] in"
-            " fleet.toml or Slurm's topology."
+            f"No rack is known for {hostlist.compress(unplaced)[:200]}: racks come from [[switch]] in"
+            " fleet.toml, Slurm's topology, or `gridctl enroll NODES --rack RACK`."
         )
     return racks, notices
 

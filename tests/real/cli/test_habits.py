@@ -100,3 +100,12 @@ def test_only_a_tall_table_is_paged(home: Path, lines: int, form: str, paged: bo
     os.close(master)
     os.close(terminal)
     assert (home / "paged").exists() == paged
+
+
+def test_doctor_fails_for_a_silent_agent_only_if_asked() -> None:
+    with swap_fleet() as own:
+        own.nodes("n1")
+        own.agents["n1"].end()
+        own.controller()
+        assert "unreachable" in gridctl(own.root, "doctor").stdout
+        gridctl(own.root, "doctor", "--fail-unknown", expect=Exit.NOT_VERIFIED)
