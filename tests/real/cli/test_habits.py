@@ -12,6 +12,7 @@ import pytest
 
 from gridctl.cli.exits import Exit
 from support.fleets.command_line import COMMAND, data, environment, gridctl
+from support.fleets.swap_fleet import swap_fleet
 
 NOTIFY = """[[receiver]]
 name = "chat"
