@@ -17,7 +17,7 @@ from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, listed, refused, requeue, taken, wait_resumed
 from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet, server_pid
 from support.fleets.command_line import data, gridctl
-from support.fleets.drill import drill
+from support.fleets.drill import ENDLESS, drill
 from support.fleets.fleet import Job
 from support.fleets.standbys import YES
 from support.marks import in_full
@@ -71,7 +71,7 @@ def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fl
         assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
         for process in it.run.processes():
             process.kill()
-        it.run = fleet.start(Job())
+        it.run = fleet.start(Job(steps=ENDLESS))
         it.run.wait_sessions()
         it.release()
         do(it, "start", "--every", "10", *YES)
