@@ -18,7 +18,7 @@ from gridctl.history.review.week import WEEK_S, week
 from gridctl.tui.views.history.base import HistoryView
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.export import Writer
-from gridctl.tui.views.history.lines import Lines
+from gridctl.tui.views.history.lines import TextPane
 from gridctl.tui.views.history.result import shown
 from gridctl.tui.views.history.typeset import typeset
 from gridctl.tui.widgets.panel import Panel
@@ -40,7 +40,7 @@ class DocumentView(HistoryView):
     suffixes = (".md", ".html")
 
     def __init__(self) -> None:
-        self.page = Lines()
+        self.page = TextPane()
         super().__init__(self.page)
         self.document: blocks.Document | None = None
         column: Column[tuple[int, str]] = Column("title", "section", lambda entry: entry[1], share=1)

@@ -32,17 +32,17 @@ def paragraph(text: str, width: int, tone: str = "", head: str = "") -> Iterator
         yield [(" " * len(head) if at else head, "dim"), (line, tone)]
 
 
-class Lines(Sheet, inherit_bindings=False):
+class TextPane(Sheet, inherit_bindings=False):
     """Shows what a `Layout` returns, and paints only the visible lines."""
 
     DEFAULT_CSS = """
-    Lines > .lines--good { color: $good; text-style: bold; }
-    Lines > .lines--warn { color: $warn; }
-    Lines > .lines--bad { color: $bad; text-style: bold; }
-    Lines > .lines--dim { color: $dim; }
-    Lines > .lines--accent { color: $accent; }
-    Lines > .lines--heading { color: $accent; text-style: bold; }
-    Lines > .lines--bold { text-style: bold; }
+    TextPane > .lines--good { color: $good; text-style: bold; }
+    TextPane > .lines--warn { color: $warn; }
+    TextPane > .lines--bad { color: $bad; text-style: bold; }
+    TextPane > .lines--dim { color: $dim; }
+    TextPane > .lines--accent { color: $accent; }
+    TextPane > .lines--heading { color: $accent; text-style: bold; }
+    TextPane > .lines--bold { text-style: bold; }
     """
     COMPONENT_CLASSES: ClassVar[set[str]] = {
         f"lines--{tone}" for tone in ("good", "warn", "bad", "dim", "accent", "heading", "bold")

@@ -11,7 +11,7 @@ from textual.containers import Horizontal, Vertical
 from gridctl.control.hosted.caller import Caller
 from gridctl.tui.views.history.base import PERIOD
 from gridctl.tui.views.history.controls import Picker
-from gridctl.tui.views.history.lines import Line, Lines, paragraph
+from gridctl.tui.views.history.lines import Line, TextPane, paragraph
 from gridctl.tui.views.history.result import Result, shown
 from gridctl.tui.views.history.rows import RowsView
 from gridctl.tui.widgets.panel import Panel
@@ -54,7 +54,7 @@ class QuestionsView(RowsView):
         super().__init__()
         column: Column[Question] = Column("name", "question", lambda question: question.name, share=1)
         self.menu = Picker([column], column.value, lambda _: self.enter(self.table))
-        self.explanation = Lines()
+        self.explanation = TextPane()
         self.stops = [self.menu, *self.stops, self.explanation]
         self._question, self._sql, self._about = _COSTS[0], "", ""
 

@@ -23,7 +23,7 @@ from gridctl.tui.views.history import chart
 from gridctl.tui.views.history.base import HistoryView
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.export import Writer
-from gridctl.tui.views.history.lines import Line, Lines, paragraph
+from gridctl.tui.views.history.lines import Line, TextPane, paragraph
 from gridctl.tui.views.history.result import ROWS_MAX, Result, is_number, shown, sort_key
 from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.table import Column, Table
@@ -62,7 +62,7 @@ class RowsView(HistoryView):
     def __init__(self) -> None:
         self.table: Picker[int] = Picker([], str, self._picked)
         super().__init__(self.table)
-        self.result, self.chart, self.details = Result(), Lines(), Lines()
+        self.result, self.chart, self.details = Result(), TextPane(), TextPane()
         self.chart_panel = Panel("Chart", self.chart, classes="chart")
         self.stops = [self.table, self.chart]
         self._measure, self._answered_unix_s, self._note = 0, 0.0, ""

@@ -10,7 +10,7 @@ from textual.widget import Widget
 
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.editor import Editor
-from gridctl.tui.views.history.lines import Lines
+from gridctl.tui.views.history.lines import TextPane
 from gridctl.tui.views.history.result import ROWS_MAX
 from gridctl.tui.views.history.rows import RowsView, select
 from gridctl.tui.views.history.task import Task
@@ -59,7 +59,7 @@ class SqlView(RowsView):
 
     def __init__(self) -> None:
         super().__init__()
-        self.editor, self.meaning = Editor(EXAMPLE, self.action_run), Lines()
+        self.editor, self.meaning = Editor(EXAMPLE, self.action_run), TextPane()
         self._editor_panel = Panel("Query", self.editor, classes="editor aside")
         columns: list[Column[_Entry]] = [
             Column(
