@@ -9,9 +9,9 @@ from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
 from gridctl.tui.views.lists import NodesView
 from gridctl.tui.views.overview.gpus import card
-from gridctl.tui.views.overview.items import in_ascii, padded
+from gridctl.tui.views.overview.items import in_ascii
 from gridctl.tui.widgets.heatmap import Heat
-from gridctl.tui.widgets.lines import Line, Lines
+from gridctl.tui.widgets.lines import Line, Lines, tiled
 
 _MARKS = {"cordoned": "C", "quarantined": "Q"}
 _MARKS_LEGEND = " node: C cordoned, Q quarantined, S spare; then a cell for each GPU"
@@ -123,16 +123,7 @@ class FleetView(View):
         tall = max(row.gpus for row in nodes.values()) + 3
         columns, lines = max(1, width // _CARD_CELLS), tall if tall <= height else 3
         page, cells = columns * max(1, height // lines), width // columns
-        cards = [
-            [
-                padded([(">" if (name, y) == (cursor, 0) else " ", "accent bold"), *line], cells)
-                for y, line in enumerate(card(nodes[name], cells - 3, lines))
-            ]
-            for name in names[names.index(cursor) // page * page :][:page]
-        ]
-        drawn = [
-            [part for line in across for part in line]
-            for at in range(0, len(cards), columns)
-            for across in zip(*cards[at : at + columns], strict=True)
-        ]
+        at = names.index(cursor)
+        cards = [card(nodes[name], cells - 3, lines) for name in names[at // page * page :][:page]]
+        drawn = tiled(cards, columns, cells, at % page)
         return in_ascii(drawn) if self.ascii else drawn

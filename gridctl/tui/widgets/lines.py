@@ -1,6 +1,6 @@
 """Coloured lines that are drawn to fit, and repainted only where they change."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 
 from rich.cells import cell_len
@@ -15,6 +15,27 @@ Line = list[tuple[str, str]]
 _RULES = {name: f"color: ${name}" for name in ("good", "warn", "bad", "blind", "dim", "accent")} | {
     name: f"text-style: {name}" for name in ("bold", "reverse")
 }
+
+
+def padded(line: Line, width: int) -> Line:
+    """Return a line cropped or padded to a width."""
+    found = []
+    for text, style in line:
+        cells = min(width, cell_len(text))
+        found.append((fitted(text, cells), style))
+        width -= cells
+    return [*found, (" " * width, "")]
+
+
+def tiled(blocks: Sequence[list[Line]], columns: int, cells: int, cursor: int | None) -> list[Line]:
+    """Lay out blocks in rows of `columns`, each `cells` wide, and mark the one at `cursor`."""
+    tall = max(map(len, blocks))
+    lines: list[Line] = [[] for _ in range(-(-len(blocks) // columns) * tall)]
+    for index, block in enumerate(blocks):
+        for y, line in enumerate(block):
+            mark = ">" if (index, y) == (cursor, 0) else " "
+            lines[index // columns * tall + y] += [(mark, "accent bold"), *padded(line, cells - 1)]
+    return lines
 
 
 class Lines(Sheet, can_focus=False):
@@ -43,12 +64,8 @@ class Lines(Sheet, can_focus=False):
         self._styles.clear()
 
     def segments(self, y: int) -> list[Segment]:
-        found, left = [], self.line_width
-        for text, names in self._lines[y] if y < len(self._lines) else ():
-            cells = min(left, cell_len(text))
-            found.append(Segment(fitted(text, cells), self._style(names)))
-            left -= cells
-        return [*found, Segment(" " * left, self._style(""))]
+        line = padded(self._lines[y] if y < len(self._lines) else [], self.line_width)
+        return [Segment(text, self._style(names)) for text, names in line]
 
     def _style(self, names: str) -> Style:
         if names not in self._styles:

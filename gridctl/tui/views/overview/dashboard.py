@@ -16,7 +16,7 @@ from gridctl.tui.views.overview import fleet_map, gpus, items
 from gridctl.tui.views.overview.safety import Safety, headline, judge_jobs
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.heatmap import Group
-from gridctl.tui.widgets.lines import Line, Lines
+from gridctl.tui.widgets.lines import Line, Lines, tiled
 from gridctl.tui.widgets.panel import Panel
 
 #: The panels, named after the view that each sums up, and what they say when empty.
@@ -219,19 +219,12 @@ class Dashboard(View):
             ]
         blocks = list(found.items())
         tall, cells = len(blocks[at][1]), width // columns
-        rows = max(1, height // tall)
-        page = rows * columns
-        lines: list[Line] = [[] for _ in range(rows * tall)]
-        for index, (subject, block) in enumerate(blocks[at // page * page :][:page]):
+        page = max(1, height // tall) * columns
+        shown = dict(blocks[at // page * page :][:page])
+        for index, subject in enumerate(shown):
             row, column = divmod(index, columns)
             self._places[panel].append((Region(column * cells, top + row * tall, cells, tall), subject))
-            for y, line in enumerate(block):
-                cursor = ">" if (index, y, panel) == (at % page, 0, self._active) else " "
-                lines[row * tall + y] += [
-                    (cursor, "accent bold"),
-                    *(items.padded(line, cells - 1) if columns > 1 else line),
-                ]
-        return lines
+        return tiled(list(shown.values()), columns, cells, at % page if panel == self._active else None)
 
     def _draw_verdict(self, width: int, height: int) -> list[Line]:
         word, why = headline(list(self._jobs.values()), self.picture)

@@ -3,8 +3,6 @@
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
-from rich.cells import cell_len
-
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.live import JobRow, Picture, without_members
 from gridctl.tui.data.series import JobPoint
@@ -75,16 +73,6 @@ def line_chart(points: Sequence[JobPoint], figure: str, width: int, height: int,
         [(axis[:gutter] + "└" + axis[gutter:], "dim")],
         [((" " * gutter + first).ljust(width - len(last) - 2) + " " + last, "dim")],
     ]
-
-
-def padded(line: Line, width: int) -> Line:
-    """Return a line cropped or padded to a width."""
-    found = []
-    for text, style in line:
-        cells = min(width, cell_len(text))
-        found.append((fitted(text, cells), style))
-        width -= cells
-    return [*found, (" " * width, "")]
 
 
 def attention(picture: Picture, states: Mapping[str, str]) -> Items:
