@@ -1,4 +1,4 @@
-"""Load and validate `fleet.toml` and `policy.toml`."""
+"""Load and validate `fleet.toml`, `policy.toml` and `tenants.toml`."""
 
 import secrets
 import socket
@@ -17,6 +17,7 @@ from gridctl.model import hostlist
 from gridctl.model.kubernetes import KubernetesAccess
 from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmAccess
+from gridctl.model.tenants import Tenant, Tenants, conflicts
 from gridctl.model.topology import Switch, Zone
 from gridctl.rules.overrides import OverrideError, with_caps, with_overrides
 from gridctl.rules.tables import DetectPolicy, builtin
@@ -48,12 +49,19 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
     kubernetes: KubernetesAccess | None = None
 
 
+class TenantsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """tenants.toml"""
+
+    tenant: list[Tenant] = []
+
+
 #: A key in the wrong file -> where it belongs.
 PLACES = {
     **dict.fromkeys(Policy.__struct_fields__, "in policy.toml"),
     **dict.fromkeys(Fleet.__struct_fields__, "in fleet.toml"),
     **dict.fromkeys(("receiver", "route", "owner"), "in notify.toml"),
     **dict.fromkeys(("sources", "gpus", "cooling_zone", "nvlink_domain"), "in the node's agent.toml"),
+    "tenant": "in tenants.toml",
     "read_only": "under [fleet] in fleet.toml",
 }
 
@@ -109,6 +117,42 @@ def _rollout_warnings(file: Document, policy: Policy) -> Iterator[str]:
         if getattr(rollout, key) >= rollout.window_swaps:
             where = file.where("rollout", key)
             yield f"{where}: {key} can never trip: it is not below window_swaps, {rollout.window_swaps}"
+
+
+def load_tenants(home: Home) -> Tenants:
+    """Load tenants.toml, if there is one. Raises `ConfigError`."""
+    return check_tenants(home)[0]
+
+
+def check_tenants(home: Home, fleet: Fleet | None = None) -> tuple[Tenants, list[str]]:
+    """Return tenants.toml and the warnings about it. Raises `ConfigError`."""
+    try:
+        file = toml_file.document(home.tenants_file)
+    except FileNotFoundError:
+        return Tenants(), []
+    found, warnings = toml_file.checked(file, TenantsFile, PLACES)
+    for at, key, text in conflicts(found.tenant):
+        raise ConfigError(f"{file.where('tenant', at, key)}: {text}")
+    for at, tenant in enumerate(found.tenant):
+        for key, text in tenant_warnings(tenant, fleet) if fleet else ():
+            warnings = [*warnings, f"{file.where('tenant', at, key)}: {text}"]
+    return Tenants(found.tenant), warnings
+
+
+def tenant_warnings(tenant: Tenant, fleet: Fleet) -> Iterator[tuple[str, str]]:
+    """Yield the key and a text for whatever a tenant lists in vain."""
+    what, racks = f"tenant {tenant.name}", {node.rack for node in fleet.node}
+    if unknown := set(tenant.members("nodes")) - {node.name for node in fleet.node}:
+        yield "nodes", f"{what} has unknown nodes: {_some(unknown)}"
+    if "" not in racks and (unknown := set(tenant.racks) - racks):
+        yield "racks", f"{what} has unknown racks: {_some(unknown)}"
+    if tenant.accounts and fleet.slurm is None:
+        yield "accounts", f"the accounts of {what} cannot be checked: add [slurm] to fleet.toml"
+    if tenant.namespaces and fleet.kubernetes is None:
+        yield "namespaces", f"the namespaces of {what} cannot be checked: add [kubernetes] to fleet.toml"
+    watched = fleet.kubernetes.namespaces if fleet.kubernetes else []
+    if watched and (unknown := set(tenant.namespaces) - set(watched)):
+        yield "namespaces", f"{what} has namespaces that [kubernetes] in fleet.toml lacks: {_some(unknown)}"
 
 
 def holder_name(home: Home) -> str:

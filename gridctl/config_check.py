@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from gridagent.toml_file import WARNINGS_MAX, nearest
 from gridctl import toml_file
-from gridctl.config import PLACES, Fleet, check_fleet, check_policy
+from gridctl.config import PLACES, Fleet, check_fleet, check_policy, check_tenants
 from gridctl.errors import ConfigError
 from gridctl.home import CONFIG_ENDINGS, Home
 from gridctl.model.maintenance import TICKETS
@@ -33,12 +33,12 @@ def config_warnings(home: Home, racks: Mapping[str, str] | None = None) -> list[
 
 
 def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Problems:
-    """Check fleet.toml, policy.toml and notify.toml, as far as they exist. Raises nothing.
+    """Check fleet.toml, policy.toml, notify.toml and tenants.toml, as far as they exist. Raises nothing.
 
     `racks` has the rack of each node that has answered; an agent.toml may set one that fleet.toml lacks.
     """
     found, fleet = Problems([], list(_misnamed(home))), None
-    for path in (home.fleet_file, home.policy_file, home.notify_file):
+    for path in (home.fleet_file, home.policy_file, home.notify_file, home.tenants_file):
         try:
             if not path.exists():
                 continue
@@ -46,6 +46,8 @@ def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Probl
                 fleet, warnings = check_fleet(home)
             elif path == home.policy_file:
                 warnings = check_policy(home)[1]
+            elif path == home.tenants_file:
+                warnings = check_tenants(home, fleet)[1]
             else:
                 warnings = _notify_warnings(home, fleet, racks or {})
             found.warnings.extend(warnings[:WARNINGS_MAX])
@@ -78,7 +80,7 @@ def _notify_warnings(home: Home, fleet: Fleet | None, reported: Mapping[str, str
 
 def _misnamed(home: Home) -> Iterator[str]:
     """Yield a warning for each file, such as policy.yaml, that seems to be meant as one that is missing."""
-    missing = {path.stem: path for path in (home.policy_file, home.notify_file)}
+    missing = {path.stem: path for path in (home.policy_file, home.notify_file, home.tenants_file)}
     try:
         names = sorted(path.name for path in home.config.iterdir())
     except OSError:

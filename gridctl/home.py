@@ -113,6 +113,10 @@ class Home:
         return self._host.config / "notify.toml"
 
     @property
+    def tenants_file(self) -> Path:
+        return self._host.config / "tenants.toml"
+
+    @property
     def questions(self) -> Path:
         """The site's own queries for `gridctl ask`."""
         return self._host.config / "questions"

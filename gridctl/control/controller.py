@@ -150,6 +150,7 @@ class Controller:
         return (
             ("following node streams", self._follow),
             ("watching Kubernetes", self.fleet.kubernetes.tick),
+            ("finding the tenants of jobs", self.fleet.tenancy.tick),
             ("watching for dead jobs", self.job_deaths.tick),
             ("maintaining certificates", self._maintain_trust),
             (
@@ -193,6 +194,7 @@ class Controller:
         if self._trust_task:
             self._trust_task.cancel()
             await asyncio.gather(self._trust_task, return_exceptions=True)
+        await self.fleet.tenancy.close()
         await self.fleet.poll.close()
         await self.peer_probes.close()
         await self.preconnector.close()

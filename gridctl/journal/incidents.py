@@ -156,6 +156,7 @@ def _opened(name: str, record: Record) -> Incident:
         node=data["node"],
         job=data.get("job", ""),
         opened_unix_s=data.get("t_unix_s", record.t_unix_s),
+        tenant=data.get("tenant", ""),
         like=data.get("like", ""),
         page_unix_s=data.get("page_unix_s", 0.0),
     )

@@ -32,6 +32,7 @@ from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.mirrored_drains import MirroredDrains
 from gridctl.journal.rollout import RolloutRecords
+from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.waiting_drains import WaitingDrains
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
@@ -66,6 +67,7 @@ class JournalState:
         self.notice_seqs: dict[tuple[str, ...], int] = {}  #: (route, thread, receiver) -> its last "sent"
         self.incidents = Incidents()
         self.rollout = RolloutRecords(self.plans, POLICY)
+        self.tenants = TenantRecords(self.plans)
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
         self.notifications = NoticeHistory()  #: notifications sent, and silences
         self.freezes: dict[str, dict[str, Any]] = {}  #: scope -> the newest freeze or thaw of it
@@ -129,7 +131,7 @@ class JournalState:
     def append(self, kind: str, data: dict[str, Any]) -> Record:
         """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""
         self.flush_unwritten()
-        return self._write(kind, data)
+        return self._write(kind, self.tenants.labelled(kind, data))
 
     def append_or_defer(self, audit: dict[str, Any]) -> None:
         """Journal a freeze or its relay. If the write fails, apply it anyway and add it to `unwritten`."""
@@ -256,6 +258,7 @@ class JournalState:
         self.rollout.take(record.kind, data, record.t_unix_s)
         self.continuity.take(record.kind, data, record.t_unix_s)
         self.waiting_drains.take(record.kind, data, record.t_unix_s)
+        self.tenants.take(record.kind, data)
         self.marks.take(record.kind, data)
         self.job_ends.take(record.kind, data, record.t_unix_s)
         self.incidents.take(record)

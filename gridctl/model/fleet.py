@@ -17,6 +17,7 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
+from gridctl.model.tenants import UNKNOWN
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +37,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     verdict: str = ""  #: from detection; like `risk`, set only in the view `judged-nodes`
     risk: int | None = None  #: index, 0 to 100
     findings: list[str] = []  #: the kinds behind a verdict of suspect or faulty, each with its device
+    tenant: str = ""  #: "": shared
 
     @property
     def polled(self) -> bool:
@@ -113,7 +115,15 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def tenant(self) -> str:
-        return self.ranks[0].protection.tenant
+        """Return its ranks' tenant, or `UNKNOWN` if they differ. A scheduler may forget a dead rank."""
+        if not any(rank.protection.tenant_by for rank in self.ranks):
+            return self.ranks[0].protection.tenant
+        found = {
+            rank.protection.tenant
+            for rank in self.ranks
+            if rank.state in ACTIVE_STATES or rank.protection.tenant != UNKNOWN
+        }
+        return found.pop() if len(found) == 1 else UNKNOWN
 
     @property
     def attempts(self) -> bool:
@@ -141,6 +151,7 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
     environment: dict[str, str] | None = None  #: variable -> digest; None: unknown
     following: Following | None = None
     seat: Seat = Seat()
+    tenant: str = ""  #: the only tenant that it may serve; "": any
 
 
 NAMED_MAX = 6
@@ -380,4 +391,5 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
         environment=spare.environment,
         following=spare.following,
         seat=spare.seat,
+        tenant=spare.tenant,
     )

@@ -105,6 +105,7 @@ class KubePod(msgspec.Struct, frozen=True, kw_only=True):
     index_failures: int = 0  #: of its predecessors, if the Job has backoffLimitPerIndex
     labels: dict[str, str] = {}
     gpus: int = 0
+    user_ids: list[int] = []  #: its containers' runAsUser; empty unless each has one
 
     @property
     def live(self) -> bool:

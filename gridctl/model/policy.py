@@ -117,6 +117,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     shadow_above_bytes: Annotated[int, usable(0, 10**15)] = 128_000_000
     #: state may travel through the job's own backend (NCCL), which does not encrypt
     allow_unencrypted_transport: bool = False
+    #: encrypted state may go to another tenant's node, if that is attested and has the minimum versions
+    allow_cross_tenant: bool = False
     #: steps after the swap that are checked against the band
     watch_steps: Annotated[int, usable(0, 10_000)] = 5
     band_steps: Annotated[int, usable(1, 10_000)] = 20  #: steps before the swap that define the band

@@ -118,6 +118,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[str] = []
     evidence: list[dict[str, Any]] = []  #: the newest audit record of each collection, oldest first
     timeline: list[TimelineEntry] = []
+    tenant: str = ""  #: when it was opened: its job's, or without a job its node's
 
 
 class IncidentAction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

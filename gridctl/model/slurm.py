@@ -55,6 +55,7 @@ class SlurmJob(msgspec.Struct, frozen=True, kw_only=True):
     steps: dict[str, list[str]] = {}  #: "0", "batch" -> its nodes
     user_id: int | None = None
     batch_host: str = ""  #: where its script runs
+    account: str = ""
 
     @property
     def live(self) -> bool:

@@ -49,6 +49,7 @@ class SpareStatus(Message):
     gpus: list[int] = []
     following: Following | None = None
     seat: Seat = Seat()
+    tenant: str = ""  #: set by the controller: the only tenant that it may serve
 
 
 class OpStatus(Message):

@@ -58,6 +58,7 @@ class Protection(Message):
     tenant: str = DEFAULT_TENANT
     portion: int = 0  #: its micro-batches per step, while they are split unevenly
     short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
+    tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word
 
 
 class Following(Message):

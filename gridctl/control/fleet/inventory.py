@@ -7,6 +7,7 @@ from gridagent.wire import NodeStatus
 from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
+from gridctl.model.tenants import UNKNOWN
 
 #: States of a rank whose job runs on the node.
 _ACTIVE_STATES = ("training", "standing")
@@ -33,9 +34,13 @@ def journal_facts(state: JournalState, devices: DeviceLog, nodes: Iterable[Node]
 
 def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -> dict[str, Any]:
     jobs: dict[str, list[int]] = {}
+    tenants: dict[str, str] = {}
     for rank in status.ranks:
         if rank.state in _ACTIVE_STATES:
             jobs.setdefault(rank.job, []).append(rank.rank)
+            tenant = rank.protection.tenant
+            if rank.protection.tenant_by and tenants.setdefault(rank.job, tenant) != tenant:
+                tenants[rank.job] = UNKNOWN
     return {
         "node": node.name,
         "rack": node.rack,
@@ -51,4 +56,5 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
         "spare": any(spare.state != "taken" for spare in status.spares),
         "jobs": {job: sorted(jobs[job]) for job in sorted(jobs)},
         "devices": devices,
+        **({"tenant": node.tenant, "job_tenants": tenants} if node.tenant or tenants else {}),
     }

@@ -78,6 +78,12 @@ class Poll:
         self.lag = Lag()
         self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
         self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
+        self.label: Callable[[FleetNode, Node], Node] = lambda member, node: node  #: sets the tenants
+
+    def relabel(self) -> None:
+        """Apply `label` again to what is known."""
+        for name, member in self._members.items():
+            self.nodes[name] = self.label(member, self.nodes[name])
 
     def set_members(self, members: Iterable[FleetNode]) -> None:
         """Poll exactly these nodes from now on. New nodes and changed addresses are polled at once."""
@@ -92,7 +98,7 @@ class Poll:
             del self.nodes[name]
         self._unpolled = {name for name in self._members if name not in self.nodes or name in self._unpolled}
         for name, member in self._members.items():
-            self.nodes.setdefault(name, Node(name=name, url=member.url, rack=member.rack))
+            self.nodes.setdefault(name, self.label(member, Node(name=name, url=member.url, rack=member.rack)))
             if before.get(name) != member:
                 self._start_polling(member)
 
@@ -213,6 +219,7 @@ class Poll:
             self.resume(member.name)
         elif (before := self.nodes.get(member.name)) and (gone := missed(before, node, self.nodes.values())):
             node = msgspec.structs.replace(node, missed=gone)
+        node = self.label(member, node)
         if self._members.get(member.name) == member:
             self.nodes[member.name] = node
             if member.name in self._unpolled:

@@ -6,13 +6,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from gridagent.journal import Writer
-from gridctl.config import holder_name, load_fleet, load_policy
+from gridctl.config import holder_name, load_fleet, load_policy, load_tenants
 from gridctl.config_check import config_problems
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.control.fleet.poller import Poll
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.tenancy import Tenancy
 from gridctl.control.fleet.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
@@ -56,6 +57,7 @@ class FleetState:
         self.config = load_fleet(home)
         self._indexed: tuple[object, dict[str, str], dict[str, str]] | None = None
         self.policy = load_policy(home)
+        tenants = load_tenants(home)
         self._read_only, self._began_read_only = read_only, self.config.fleet.read_only
         self.tls_identity = TlsIdentity(home.trust)
         self.agents = GuardedAgents(
@@ -69,6 +71,8 @@ class FleetState:
         self.devices = DeviceLog()
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
+        self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
+        self.tenancy.define(tenants)
         self.slurm = SlurmView()  #: what Slurm reported last
         self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
@@ -189,6 +193,7 @@ class FleetState:
         try:
             self.config, self.policy = load_fleet(self.home), load_policy(self.home)
             self._on_policy(self.policy)
+            self.tenancy.define(load_tenants(self.home))
             self.tls_identity.reload()
         except ConfigError as error:
             self.config_error = str(error)
@@ -200,5 +205,5 @@ class FleetState:
 
 
 def _mtimes(home: Home) -> list[int]:
-    files = (home.fleet_file, home.policy_file, home.trust / "operator.crt")
+    files = (home.fleet_file, home.policy_file, home.tenants_file, home.trust / "operator.crt")
     return [path.stat().st_mtime_ns if path.exists() else 0 for path in files]

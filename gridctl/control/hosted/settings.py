@@ -10,7 +10,7 @@ import msgspec
 from gridagent.redact import REDACTED, redacted_argv, redacted_text
 from gridagent.toml_file import Document
 from gridctl import toml_file
-from gridctl.config import Fleet, load_fleet, load_policy
+from gridctl.config import Fleet, TenantsFile, load_fleet, load_policy, load_tenants
 from gridctl.config_check import config_problems
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.checks import Check
@@ -20,7 +20,7 @@ from gridctl.home import Home
 from gridctl.model.policy import Policy
 from gridctl.notify import config as notify
 
-KINDS = {"fleet": Fleet, "policy": Policy, "notify": notify.Config, "ha": Settings}
+KINDS = {"fleet": Fleet, "policy": Policy, "notify": notify.Config, "ha": Settings, "tenants": TenantsFile}
 DEFAULT = "default"
 _SECRET_KEY = re.compile(r"(^|_)(secret|token|password|jwt|key)$")
 _URL = re.compile(r"\b((?:https?|smtps?)://)(?:\S*@)?([^\s/?#]*)(\S*)", re.IGNORECASE)
@@ -83,6 +83,9 @@ def _path(home: Home, name: str) -> Path:
 
 
 def _load(home: Home, name: str) -> object:
+    if name == "tenants":
+        tenants = load_tenants(home)
+        return TenantsFile(tenant=list(tenants.by_name.values())) if tenants else None
     if name == "notify":
         return notify.load(home.notify_file)
     return {"fleet": load_fleet, "policy": load_policy, "ha": load_settings}[name](home)

@@ -84,8 +84,13 @@ class _NodeSpec(msgspec.Struct, frozen=True):
     taints: list[Taint] = []
 
 
-class _Container(msgspec.Struct, frozen=True):
+class _Security(msgspec.Struct, frozen=True, rename="camel"):
+    run_as_user: int | None = None
+
+
+class _Container(msgspec.Struct, frozen=True, rename="camel"):
     name: str
+    security_context: _Security = _Security()
     resources: dict[str, Any] = {}
 
 
@@ -93,6 +98,15 @@ class _PodSpec(msgspec.Struct, frozen=True, rename="camel"):
     containers: list[_Container]
     node_name: str = ""
     restart_policy: str = ""
+    security_context: _Security = _Security()
+    host_users: bool = True  #: False: the node sees other uids
+
+    @property
+    def user_ids(self) -> list[int]:
+        own = (container.security_context.run_as_user for container in self.containers)
+        found = {self.security_context.run_as_user if uid is None else uid for uid in own}
+        known = sorted(uid for uid in found if uid is not None)
+        return known if self.host_users and None not in found else []
 
 
 class _Template(msgspec.Struct, frozen=True):
@@ -179,6 +193,7 @@ def pod_of(data: bytes | msgspec.Raw) -> KubePod:
         index_failures=_number(meta.annotations.get("batch.kubernetes.io/job-index-failure-count", "")) or 0,
         labels=meta.labels,
         gpus=sum(_gpus(container.resources.get("limits", {})) for container in spec.containers),
+        user_ids=spec.user_ids,
     )
 
 

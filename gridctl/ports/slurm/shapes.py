@@ -72,6 +72,7 @@ def job(raw: dict[str, Any], expand: Callable[[str], list[str]] = expand) -> Slu
         end_unix_s=_number(raw.get("end_time")) or None,
         user_id=_number(raw.get("user_id")),
         batch_host=raw.get("batch_host") or "",
+        account=raw.get("account") or "",
     )
 
 
