@@ -37,6 +37,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     verdict: str = ""  #: from detection; like `risk`, set only in the view `judged-nodes`
     risk: int | None = None  #: index, 0 to 100
     findings: list[str] = []  #: the kinds behind a verdict of suspect or faulty, each with its device
+    attestation_problem: str = ""  #: why its last attestation failed
     tenant: str = ""  #: "": shared
 
     @property

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Meta
 
 from gridagent.toml_hints import OR_LIST, usable
+from gridctl.model.attestation import AttestationPolicy
 from gridctl.model.name_patterns import split
 
 _DAY_S = 86_400
@@ -109,7 +110,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     require_same_rack: bool = False
     require_same_driver: bool = True
-    require_attestation: bool = False
+    require_attestation: bool = False  #: the same as mode = "require" under [attestation]
     auto: bool = False  #: act without a person; off until a site arms it
     #: `auto` rolls back to a snapshot if that loses at most this many steps
     auto_steps_lost_max: Annotated[int, usable(0, 1_000_000)] = 0
@@ -134,3 +135,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     slo: Slo = Slo()
     quarantine: Quarantine = Quarantine()
     drains: Drains = Drains()
+    attestation: AttestationPolicy = AttestationPolicy()
+
+    @property
+    def attestation_mode(self) -> str:
+        """One of off, warn and require."""
+        return "require" if self.require_attestation else self.attestation.mode
