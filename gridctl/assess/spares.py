@@ -30,6 +30,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     repaired_days_ago: float | None = None
     faults_30d: int = 0
     p_24h: float = 0.0
+    foreign: bool = False  #: it belongs to another tenant than the job
 
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
@@ -53,6 +54,7 @@ def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
 def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     here, there, left = source.place, spare.place, spare.processes - source.processes
     yield bool(there.barred), there.barred
+    yield spare.foreign, "another tenant's node" * spare.foreign
     yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
     yield (0, "same machine") if there.node == here.node else (1, "another machine")
     yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from gridagent.wire import DEFAULT_TENANT, PodRef
 from gridctl.model.kubernetes import KubePod
+from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmJob
 from gridctl.model.tenants import UNKNOWN, Tenants
 
@@ -27,7 +28,17 @@ class Runner(NamedTuple):
     node: str
 
 
+def why_no_guests(policy: Policy) -> str:
+    """Return why no state may go to another tenant's node; "" if an attested one may get it."""
+    if not policy.allow_cross_tenant:
+        return "policy.toml does not set allow_cross_tenant"
+    if not policy.require_attestation:
+        return "policy.toml does not require attestation"
+    return ""
+
+
 def by_user(tenants: Tenants, runner: Runner) -> Attribution:
+    """A user whom no tenant lists belongs to the default one."""
     return Attribution(tenants.of_user(runner.uid, runner.name), f"user {runner.name or runner.uid}")
 
 

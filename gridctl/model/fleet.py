@@ -39,6 +39,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[str] = []  #: the kinds behind a verdict of suspect or faulty, each with its device
     attestation_problem: str = ""  #: why its last attestation failed
     tenant: str = ""  #: "": shared
+    guests_barred: str = ""  #: of a tenant's node: why the policy keeps the state of other tenants off it
 
     @property
     def polled(self) -> bool:

@@ -79,6 +79,10 @@ class Tenants:
         """Return the tenant that lists a node, or else its rack; "": it is shared."""
         return self.owner("nodes", name) or self.owner("racks", rack)
 
+    def may_restore(self, tenant: str, owner: str) -> bool:
+        """Return whether a tenant's jobs may load the checkpoints of `owner`."""
+        return tenant == owner or (tenant in self.by_name and owner in self.by_name[tenant].restores_from)
+
     def of_user(self, uid: int, name: str) -> str:
         """Return the tenant that lists a uid, or else the user's name."""
         return self.owner("users", str(uid)) or self.owner("users", name) or DEFAULT_TENANT

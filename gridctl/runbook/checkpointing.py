@@ -11,6 +11,7 @@ from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionRepor
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
+from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.replication import buddies
@@ -23,11 +24,16 @@ _FRAGMENTS_MAX = 32
 
 
 def node_settings(
-    names: Iterable[str], nodes: Mapping[str, Node], wanted: Checkpointing
+    names: Iterable[str], nodes: Mapping[str, Node], wanted: Checkpointing, tenant: str = ""
 ) -> dict[str, Checkpointing]:
-    """Return each node's checkpoint settings. A stripe alternates racks and reaches the node itself last."""
-    buddy, racks = buddies(names, nodes), defaultdict(list)
-    for name in sorted(buddy):
+    """Return each node's checkpoint settings. A stripe alternates racks and reaches the node itself last.
+
+    `tenant` is the job's, if that has changed since its key was chosen.
+    """
+    names = set(names)
+    barred = tenant_domain.barred(tenant or wanted.tenant, names, nodes)
+    buddy, racks = buddies(names, nodes, barred), defaultdict(list)
+    for name in sorted(names - barred.keys()):
         racks[nodes[name].rack].append(Holder(name, nodes[name].url))
     ring = [holder for row in itertools.zip_longest(*racks.values()) for holder in row if holder]
     schedule = wanted.schedule
@@ -35,12 +41,12 @@ def node_settings(
     if not schedule.erasure_each or width > len(ring):
         width = 0
     return {
-        holder.node: replace(
+        name: replace(
             wanted,
-            buddy=[Holder(other, nodes[other].url)] if (other := buddy[holder.node]) else [],
+            buddy=[Holder(other, nodes[other].url)] if (other := buddy[name]) else [],
             stripe=[ring[(at + 1 + further) % len(ring)] for further in range(width)],
         )
-        for at, holder in enumerate(ring)
+        for at, name in enumerate([*(holder.node for holder in ring), *sorted(barred)])
     }
 
 
@@ -65,10 +71,16 @@ def expect_calls(
 
 
 def steps(
-    job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Checkpointing, *, strict: bool
+    job: str,
+    members: Sequence[Member],
+    nodes: Mapping[str, Node],
+    wanted: Checkpointing,
+    *,
+    strict: bool,
+    tenant: str = "",
 ) -> list[Step]:
     """Return the steps, which are idempotent. Unless `strict`, a full disk fails checkpoints, not the run."""
-    by_node = node_settings((member.node for member in members), nodes, wanted)
+    by_node = node_settings((member.node for member in members), nodes, wanted, tenant)
     expect = expect_calls(job, by_node, nodes, wanted.schedule if strict else Schedule())
     calls = [to_session(m, "job.checkpoint", job, plain(by_node[m.node]), tolerate=GONE) for m in members]
     return [
@@ -104,7 +116,9 @@ def build(
     if schedule.every_s:
         stride = int(schedule.every_s / _CLOCK_CHECKS / (report.step_s_median or schedule.every_s))
         schedule = replace(schedule, every_steps=min(max(1, stride), _CLOCK_CHECK_STEPS_MAX))
-    if len(names) == 1:
+    holders = names - tenant_domain.barred(new.tenant, names, nodes).keys()
+    domain = list(tenant_domain.holder_notes("checkpoints", new.tenant, names, nodes))
+    if len(holders) <= 1:
         schedule = replace(schedule, memory_each=0)
     wanted = replace(new, schedule=schedule)
     if not schedule.every_steps:
@@ -113,9 +127,13 @@ def build(
         wanted = replace(wanted, schedule=replace(job.checkpointing.schedule, every_steps=0, every_s=0.0))
         stop = steps(job.name, members, nodes, wanted, strict=False)[1:]
         return JobCommand(members=members, steps=stop, notes=["existing checkpoints are kept"])
-    if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
-        text = f"{width} fragments need one node each (at most {_FRAGMENTS_MAX}); {job.name} has {len(names)}"
-        raise Refused("bad-request", f"{text}: choose another --code")
+    if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(
+        len(holders), _FRAGMENTS_MAX
+    ):
+        text = (
+            f"{width} fragments need one node each (at most {_FRAGMENTS_MAX}); {job.name} has {len(holders)}"
+        )
+        raise Refused("bad-request", "; ".join([f"{text}: choose another --code", *domain]))
     if schedule.object_each and (
         unconfigured := [name for name in names if not status_of(nodes[name]).object_store]
     ):
@@ -123,6 +141,7 @@ def build(
             "bad-request", f"checkpoint_object is not set in agent.toml of {join_names(unconfigured)}"
         )
     notes = [
+        *domain,
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         *(f"unverified for a restore: {text}" for text in report.unverified),
         f"each rank uses up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"

@@ -1,7 +1,7 @@
 """The `replicate` runbook: ranks take snapshots, and each node has a buddy that keeps a copy. Pure."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -10,36 +10,54 @@ from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, p
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Step
+from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import members_of
 
 
-def buddies(names: Iterable[str], nodes: Mapping[str, Node]) -> dict[str, str]:
+def buddies(names: Iterable[str], nodes: Mapping[str, Node], barred: Collection[str] = ()) -> dict[str, str]:
     """Map each node to its buddy among the same nodes; "" for a single node.
 
     The ring of nodes, sorted by rack, is rotated by the size of the largest rack. Each node stores the copies
     of one other, which is in another rack unless one rack has more than half of the nodes.
+    A `barred` node stores none; its own go to the least loaded of the others, in another rack if possible.
     """
-    ring = sorted(set(names), key=lambda name: (nodes[name].rack, name))
-    if len(ring) == 1:
-        return {ring[0]: ""}
+    names = set(names)
+    found = _ring(names.difference(barred), nodes)
+    load = Counter(found.keys())
+    for name in sorted(names.intersection(barred)):
+        choices = ((nodes[other].rack == nodes[name].rack, count, other) for other, count in load.items())
+        found[name] = min(choices)[2] if load else ""
+        load.update(filter(None, [found[name]]))
+    return found
+
+
+def _ring(names: set[str], nodes: Mapping[str, Node]) -> dict[str, str]:
+    ring = sorted(names, key=lambda name: (nodes[name].rack, name))
+    if len(ring) <= 1:
+        return dict.fromkeys(ring, "")
     shift = max(Counter(nodes[name].rack for name in ring).values()) % len(ring) or 1
     return {name: ring[(at + shift) % len(ring)] for at, name in enumerate(ring)}
 
 
-def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Replication) -> list[Step]:
+def steps(
+    job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Replication, tenant: str
+) -> list[Step]:
     """Return the idempotent steps that give nodes their senders, then ranks their buddies."""
     series, cadence = wanted.series, wanted.cadence
-    buddy = buddies((member.node for member in members), nodes)
-    peer_of = {other: name for name, other in buddy.items()}
+    names = {member.node for member in members}
+    buddy = buddies(names, nodes, tenant_domain.barred(tenant, names, nodes, encrypted=False))
+    senders: dict[str, list[str]] = {}
+    for name, other in sorted(buddy.items()):
+        senders.setdefault(other, []).append(name)
     tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
     expect = [
         to_node(
             nodes[name],
             "snapshot.expect",
             job,
-            {"series": series, "senders": [peer_of.get(name, name)], "tiers": tiers},
+            {"series": series, "senders": senders.get(name, [name]), "tiers": tiers},
         )
         for name in sorted(buddy)
     ]
@@ -70,7 +88,8 @@ def build(
         raise Refused(
             "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
         )
-    buddy = buddies((member.node for member in members), nodes)
+    names = {member.node for member in members}
+    buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=False))
     size_mb = sum(report.state_bytes.values()) / 1e6
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
@@ -80,6 +99,7 @@ def build(
         " another node, two in transit)",
         "snapshots are sent over mutual TLS and stored unencrypted, readable only by the agent's user",
     ]
+    notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=False)
     if near:
         notes.append(
             f"no buddy in another rack for {near} of {plural(len(buddy), 'node')}: losing a rack loses both"
@@ -97,7 +117,7 @@ def build(
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
             notes.append(f"snapshots no longer go to {tier}: pass --{tier}-every to keep that tier")
     wanted = replace(before, cadence=cadence)
-    return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted), notes=notes)
+    return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted, job.tenant), notes=notes)
 
 
 def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:

@@ -197,7 +197,7 @@ class Checkpoints:
         terms = wanted.release.terms
         await self._call(connection, "redeem", (wanted.release,), type(None), deadline_s)
         if isinstance(wanted, _Load):
-            args = {"vault": self.ensure_server(), "offer": terms.offer}
+            args = {"vault": self.ensure_server(), "offer": terms.offer, "tenant": terms.tenant}
             loads = [self._sessions.command(session, "load", args, deadline_s) for session in wanted.sessions]
             found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
         else:

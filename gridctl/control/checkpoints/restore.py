@@ -30,7 +30,7 @@ from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.rules.cluster import limits
-from gridctl.runbook import checkpointing
+from gridctl.runbook import checkpointing, tenant_domain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node, to_session
 from gridctl.runbook.engine.scope import Scope
@@ -58,6 +58,7 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         raise Refused("not-confirmed", "releasing keys needs a confirmation that names the operator")
     node = _choose_sandbox(checkpoint, request.other, nodes)
     _check(fleet, [node], checkpoint.job)
+    refuse_if_fatal(list(tenant_domain.node_blockers(checkpoint.tenant, [node], "name another with --on")))
     if checkpoint.job in marks.reading:
         raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified; wait until that finishes")
     marks.reading[checkpoint.job] = checkpoint.id
@@ -85,6 +86,7 @@ def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Nod
         return bool(active_ranks(node)) or any(spare.state != "parked" for spare in status_of(node).spares)
 
     ready = sorted((n for n in nodes.values() if state_of(n) == "ready"), key=lambda n: (used(n), n.name))
+    ready = [node for node in ready if not tenant_domain.is_foreign(checkpoint.tenant, node)] or ready
     if not ready or (used(ready[0]) and "gpu" in checkpoint.shards[0].facts):
         raise Refused("not-idle", "no node is idle, and the sandbox needs a GPU: name one with --on")
     return ready[0]
@@ -97,7 +99,10 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     found = named(catalog, request.name)
     if request.force and "@" not in request.name:
         raise Refused("bad-request", "--force needs a specific checkpoint: name it as JOB@STEP")
+    if await fleet.tenancy.settle(request.other or found[0].job):
+        nodes = dict(fleet.nodes)
     job = _waiting_job(request.other or found[0].job, nodes)
+    found = _for_tenant(fleet, job, found, nodes)
     objections = {c.id: reason_unusable(c, request.name, force=request.force) for c in found}
     candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
     _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
@@ -132,6 +137,25 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     finally:
         await fleet.lease.drop(run.name)
     return trials
+
+
+def _for_tenant(
+    fleet: FleetState, job: Job, found: list[Checkpoint], nodes: Mapping[str, Node]
+) -> list[Checkpoint]:
+    """Return the checkpoints that the job may load where it waits. Without tenants, the escrow decides."""
+    if not (tenants := fleet.tenancy.tenants):
+        return found
+    used = (nodes[name] for name in sorted({rank.node for rank in job.ranks}))
+    refuse_if_fatal(list(tenant_domain.job_blockers(job)))
+    refuse_if_fatal(list(tenant_domain.node_blockers(job.tenant, used, "start the job on other nodes")))
+    if not (own := [c for c in found if tenants.may_restore(job.tenant, c.tenant)]):
+        theirs, verb = found[0].tenant, "change" if job.tenant in tenants.by_name else "add"
+        raise Refused(
+            "other-tenant",
+            f"{found[0].id} belongs to tenant {theirs}, and the job {job.name} to {job.tenant}: run the job as"
+            f" {theirs}, or have an admin use `gridctl tenant {verb} {job.tenant} --restores-from {theirs}`",
+        )
+    return own
 
 
 def _check_nothing_is_hidden(
@@ -216,24 +240,28 @@ class _Restore:
         return _judge(self._fleet, checkpoint, vitals), vitals
 
     async def _load(self, checkpoint: Checkpoint, name: str) -> Call:
-        call = await _release_keys(
-            self._fleet, checkpoint, self._nodes[name], self._job.tenant, self._gate, "load"
-        )
+        allowed = self._fleet.tenancy.tenants.may_restore(self._job.tenant, checkpoint.tenant)
+        tenant = checkpoint.tenant if allowed else self._job.tenant
+        call = await _release_keys(self._fleet, checkpoint, self._nodes[name], tenant, self._gate, "load")
         sessions = [member.session for member in self._members if member.node == name]
         return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
 
     async def _commit(self, checkpoint: Checkpoint) -> None:
         job, order = self._job.name, checkpoint.shards[0].order
+        tenant = self._job.tenant
         wanted = replace(
             order,
-            series=order.series if job == checkpoint.job else secrets.token_hex(8),
+            tenant=tenant,
+            series=order.series
+            if (job, tenant) == (checkpoint.job, checkpoint.tenant)
+            else secrets.token_hex(8),
             rewinds=[
                 *order.rewinds,
                 (0, checkpoint.epoch, checkpoint.step),
                 (checkpoint.epoch + 1, self._epoch - 1, -1),
             ],
             schedule=self._schedule,
-            escrow=Escrow(self._fleet.home.trust, checkpoint.tenant).public(),
+            escrow=Escrow(self._fleet.home.trust, tenant).public(),
         )
         orders = checkpointing.node_settings(self._names, self._nodes, wanted)
         with contextlib.suppress(Refused):  # on a full disk the next checkpoints fail and report it

@@ -72,7 +72,7 @@ class FleetState:
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
-        self.tenancy.define(tenants)
+        self.tenancy.define(tenants, self.policy)
         self.slurm = SlurmView()  #: what Slurm reported last
         self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
@@ -193,7 +193,7 @@ class FleetState:
         try:
             self.config, self.policy = load_fleet(self.home), load_policy(self.home)
             self._on_policy(self.policy)
-            self.tenancy.define(load_tenants(self.home))
+            self.tenancy.define(load_tenants(self.home), self.policy)
             self.tls_identity.reload()
         except ConfigError as error:
             self.config_error = str(error)

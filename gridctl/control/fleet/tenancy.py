@@ -9,13 +9,14 @@ from msgspec.structs import replace
 
 from gridagent.wire import DEFAULT_TENANT, RankStatus, SpareStatus
 from gridagent.wire.rehearsal import is_rehearsal
-from gridctl.assess.tenancy import Attribution, Runner, by_account, by_namespace, by_user
+from gridctl.assess.tenancy import Attribution, Runner, by_account, by_namespace, by_user, why_no_guests
 from gridctl.config import FleetNode
 from gridctl.control.fleet.poller import Poll
 from gridctl.errors import GridctlError
 from gridctl.journal.tenants import TenantRecords
-from gridctl.model.fleet import JobIndex, Node
+from gridctl.model.fleet import JobIndex, Node, jobs_on
 from gridctl.model.kubernetes import ClusterView, KubePod
+from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmAccess, SlurmJob
 from gridctl.model.tenants import REHEARSAL, UNKNOWN, Tenants
 from gridctl.ports.slurm import Slurm
@@ -38,6 +39,7 @@ class Tenancy:
         slurm: Callable[[], SlurmAccess | None],
     ) -> None:
         self.tenants = Tenants()
+        self._guests_barred = ""
         self._poll, self._records, self._cluster, self._slurm = poll, records, cluster, slurm
         self._jobs: dict[str, SlurmJob] = {}
         self._pods: dict[tuple[str, str, str], KubePod] = {}  #: by namespace, name and uid
@@ -46,9 +48,9 @@ class Tenancy:
         poll.label = self.labelled
         records.tenant_of = lambda job, node: self.of_job(job) if job else self.of_node(node)
 
-    def define(self, tenants: Tenants) -> None:
+    def define(self, tenants: Tenants, policy: Policy) -> None:
         """Use these tenants from now on, also for running jobs."""
-        self.tenants = tenants
+        self.tenants, self._guests_barred = tenants, why_no_guests(policy)
         self._poll.relabel()
 
     def of_job(self, name: str) -> str:
@@ -64,14 +66,20 @@ class Tenancy:
 
     def labelled(self, member: FleetNode, node: Node) -> Node:
         if not self.tenants:
-            return replace(node, tenant="") if node.tenant else node
+            return replace(node, tenant="", guests_barred="") if node.tenant else node
         # Here the operator's rack counts first: a node must not move itself into a tenant's domain.
         tenant, status = self.tenants.of_node(node.name, member.rack or node.rack), node.status
         if status:
             ranks = [self._rank(node, rank) for rank in status.ranks]
             spares = [replace(spare, tenant=self._bound_to(node, spare)) for spare in status.spares]
             status = replace(status, ranks=ranks, spares=spares)
-        return replace(node, tenant=tenant, status=status, missed=[self._rank(node, r) for r in node.missed])
+        return replace(
+            node,
+            tenant=tenant,
+            guests_barred=tenant and self._guests_barred,
+            status=status,
+            missed=[self._rank(node, r) for r in node.missed],
+        )
 
     async def tick(self) -> None:
         """Forget what no process refers to, and ask Slurm about new jobs without waiting."""
@@ -87,10 +95,14 @@ class Tenancy:
         if new and (new - asked or time.monotonic() > asked_s + _RETRY_S):
             self._asked, self._task = (new, time.monotonic()), asyncio.create_task(self._list_jobs())
 
-    async def settle(self, job: str) -> None:
-        """Ask Slurm now if the job's tenant waits for it."""
-        if self.tenants.lists("accounts") and any(rank.job == job for rank in self._unattributed()):
+    async def settle(self, job: str, node: str = "") -> bool:
+        """Ask Slurm now if the tenant of the job, or of one on the node, waits for it. Return if it did."""
+        if not self.tenants.lists("accounts"):
+            return False
+        jobs = jobs_on(self._poll.nodes[node]) if node in self._poll.nodes and not job else {job}
+        if waits := any(rank.job in jobs for rank in self._unattributed()):
             await self._list_jobs()
+        return waits
 
     async def close(self) -> None:
         if self._task:

@@ -32,7 +32,7 @@ from gridctl.model.rehearsals import Combination
 from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
-from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby
+from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby, tenant_domain
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
@@ -101,6 +101,8 @@ class Planner:
             survey_for(self._fleet, request) if poll_only is None else self._fleet.poll_now(poll_only)
         )
         nodes = {**self._fleet.nodes, **polled}
+        if await self._fleet.tenancy.settle(request.job, request.node):
+            nodes = dict(self._fleet.nodes)
         try:
             if request.runbook in (*HANDOVER_RUNBOOKS, "standby-add"):
                 return await self._from_best_source(request, nodes)
@@ -204,6 +206,8 @@ async def _plan_job_command(
                 "not-now",
                 f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must be training",
             )
+        if begins or request.runbook == "checkpoint":
+            refuse_if_fatal(list(tenant_domain.job_blockers(job)))
         report = await _describe(fleet, members_of(job, nodes)[0])
         # A checkpoint restarts all ranks, so their own counters agree; and a snapshot is better than none.
         refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])

@@ -26,8 +26,9 @@ def node_facts(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
     if node is None or node.status is None or not node.reachable:
         return {f"node {name}": "no answer"}
     status = node.status
+    tenant = node.tenant and f", {'only for' if node.guests_barred else 'of'} tenant {node.tenant}"
     return {
-        f"node {name}": f"serial {status.serial}, boot {status.boot_id}, {node.url}",
+        f"node {name}": f"serial {status.serial}, boot {status.boot_id}, {node.url}{tenant}",
         f"cordon of {name}": f"{status.cordon_owner or 'somebody'}" if status.cordoned else "no",
         f"quarantine of {name}": "yes" if status.quarantined else "no",
         f"attestation of {name}": status.attestation,
@@ -58,8 +59,9 @@ def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
 def _process(member: Member, node: Node) -> str:
     for rank in ranks_of(node):
         if rank.session == member.session:
-            return f"session {rank.session} of {rank.job}, epoch {rank.epoch}, {rank.state}"
+            tenant = rank.protection.tenant_by and f", tenant {rank.protection.tenant}"
+            return f"session {rank.session} of {rank.job}, epoch {rank.epoch}, {rank.state}{tenant}"
     for spare in spares([node]):
         if spare.session == member.session:
-            return f"session {spare.session}, {spare.state}"
+            return f"session {spare.session}, {spare.state}" + (spare.tenant and f", tenant {spare.tenant}")
     return "gone"

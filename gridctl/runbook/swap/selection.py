@@ -13,6 +13,7 @@ from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import ROLLBACK
 from gridctl.model.topology import Ranked
+from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
@@ -44,6 +45,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str] = []
     way: StateSources = StateSources()
     ranking: list[Ranked] = []
+    leaves_domain: bool = False  #: a spare is on another tenant's node
 
     @property
     def reporters(self) -> list[Member]:
@@ -173,8 +175,13 @@ def select(
         members=members + [move.target for move in moves],
         chair=min(survivors, key=lambda m: (m.session not in idle, m.node in involved, m.rank)),
         blockers=blockers,
-        notes=[*claims.notes(chosen.spares, job.name), *launcher_notes(job, status_of(source))],
+        notes=[
+            *claims.notes(chosen.spares, job.name),
+            *launcher_notes(job, status_of(source)),
+            *tenant_domain.spare_notes(job.tenant, chosen.spares, nodes),
+        ],
         way=way,
+        leaves_domain=any(tenant_domain.is_foreign(job.tenant, nodes[s.node]) for s in chosen.spares),
     )
 
 
@@ -191,7 +198,17 @@ def _choose_spares(
     if not leaving or request.shrink:
         return Chosen()
     source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
-    chosen = choose(leaving, source, nodes, policy, request.to, claims, allow_same_node=beside, known=known)
+    chosen = choose(
+        leaving,
+        source,
+        nodes,
+        policy,
+        request.to,
+        claims,
+        allow_same_node=beside,
+        known=known,
+        tenant=job.tenant,
+    )
     if chosen.blockers:
         return Chosen([], [*chosen.blockers, *_shrink_hint(job)])
     split = {(name, gpu) for name, candidate in known.items() for gpu in candidate.place.mig_gpus}
@@ -209,6 +226,8 @@ def _job_blockers(
     request: Request, job: Job, staying: list[Rank], nodes: Mapping[str, Node], policy: Policy
 ) -> Iterator[Blocker]:
     yield from preflight.job_blockers(job)
+    if not request.shrink:
+        yield from tenant_domain.job_blockers(job)
     for name in sorted({rank.node for rank in job.ranks}):
         yield from preflight.node_blockers(nodes[name], job.name, policy)
     if request.runbook.startswith("recover-") and job.state != "standing":

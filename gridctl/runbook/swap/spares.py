@@ -11,6 +11,7 @@ from gridctl.assess.spares import Candidate, rank
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Place, Ranked
+from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap.preflight import fatal, node_blockers, seat_blockers, spare_blockers
 
@@ -49,17 +50,21 @@ def choose(
     *,
     allow_same_node: bool = False,
     known: Mapping[str, Candidate] | None = None,
+    tenant: str = "",
 ) -> Chosen:
     """Choose a spare for each rank, preferring the rank's own standby.
 
     Args:
         allow_same_node: also accept a spare on another device of the source node.
         known: what is known about nodes beyond their own status.
+        tenant: the job's, if not that of the first rank.
     """
     candidates = known or {}
+    tenant = tenant or ranks[0].protection.tenant
 
     def objections(spare: Spare) -> list[Blocker]:
         found = [*_claimed(spare, claims), *_spare_blockers(ranks, source, spare, nodes[spare.node], policy)]
+        found[:0] = tenant_domain.spare_blockers(tenant, ranks, spare, nodes[spare.node])
         # A barred node is better than none for a stalled job, and whoever passes --to has seen the reason.
         if (
             spare.node in candidates
@@ -78,7 +83,7 @@ def choose(
         if to in ("", standby.node) and not objections(standby)
     }
     rest = [rank for rank in ranks if rank.rank not in own]
-    found = _parked(rest, source, nodes, objections, to, claims, candidates) if rest else Chosen()
+    found = _parked(rest, source, nodes, objections, to, claims, candidates, tenant) if rest else Chosen()
     if found.blockers:
         return found
     parked = iter(found.spares)
@@ -94,6 +99,7 @@ def _parked(
     to: str,
     claims: Claims,
     known: Mapping[str, Candidate],
+    tenant: str,
 ) -> Chosen:
     """Choose parked spares, ranked by `gridctl.assess.spares`; only unclaimed ones if there are enough."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
@@ -107,14 +113,19 @@ def _parked(
         free = list({(spare.node, spare.seat.gpu and spare.seat.gpu.uuid): spare for spare in free}.values())
     if len(free) < len(ranks):
         text = f"needs {plural(len(ranks), 'spare')}, only {len(free)} parked and usable: park more"
-        return Chosen([], [fatal("no-spare", text)])
+        foreign = (b for found in objections.values() for b in found if b.code == "other-tenant")
+        return Chosen([], [fatal("no-spare", text), *dict.fromkeys(foreign)])
     unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
     by_node: dict[str, list[Spare]] = {}
     for spare in unwanted if len(unwanted) >= len(ranks) else free:
         by_node.setdefault(spare.node, []).append(spare)
 
     def candidate_for(node: Node, processes: int) -> Candidate:
-        return replace(known.get(node.name) or candidate(node), processes=processes)
+        return replace(
+            known.get(node.name) or candidate(node),
+            processes=processes,
+            foreign=tenant_domain.is_foreign(tenant, node),
+        )
 
     ranked = rank(
         candidate_for(source, len(ranks)),

@@ -288,7 +288,7 @@ class Steps:
             return []
         if back:
             settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, back[0].snapshot.step]])
-        return replication.steps(job.name, self._new_members(), self.nodes, settings)
+        return replication.steps(job.name, self._new_members(), self.nodes, settings, job.tenant)
 
     def _checkpoint(self) -> list[Step]:
         """Reconfigure checkpointing, for the same reason as `_replicate`."""
@@ -297,7 +297,9 @@ class Steps:
             return []
         if back:
             settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, back[0].snapshot.step)])
-        return checkpointing.steps(job.name, self._new_members(), self.nodes, settings, strict=False)
+        return checkpointing.steps(
+            job.name, self._new_members(), self.nodes, settings, strict=False, tenant=job.tenant
+        )
 
     def _new_members(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]

@@ -27,6 +27,8 @@ def choose_transport(
         )
 
     requested, obstacle = selection.request.transport, _obstacle(reports, policy)
+    if selection.leaves_domain:
+        obstacle = "state goes to another tenant's node only encrypted"
     if requested == "backend" and obstacle:
         raise Refused(
             "not-possible", f"cannot use --transport backend: {obstacle}. Omit it to use encrypted TCP"

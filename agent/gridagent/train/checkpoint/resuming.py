@@ -76,7 +76,7 @@ class Resuming:
         def work() -> wire.Vitals:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
             with contextlib.closing(RpcConnection(args["vault"])) as connection:
-                reader = CheckpointReader(connection, args["offer"], runtime.tenant)
+                reader = CheckpointReader(connection, args["offer"], args.get("tenant", runtime.tenant))
                 loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._loop_finished and loaded.shard.step != before:
                 raise CheckpointError(
