@@ -28,7 +28,9 @@ from cryptography.x509.oid import NameOID
 from gridagent.errors import AgentError
 from gridagent.fsync import sync_folder
 
-ROLES = ("node", "operator", "viewer")
+#: A person who is limited to a tenant. No route of an agent serves them, and older versions reject the role.
+LIMITED = "limited"
+ROLES = ("node", "operator", "viewer", LIMITED)
 #: Fleet, node and operator names are DNS-like, so that they are safe in a URI, a path and a terminal.
 NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _URI = re.compile(rf"gridctl://({NAME.pattern})/({'|'.join(ROLES)})/({NAME.pattern})")
@@ -45,7 +47,7 @@ class Peer:
     """The holder of a certificate."""
 
     fleet: str
-    role: str  #: node, operator or viewer
+    role: str  #: one of `ROLES`
     name: str
     serial: str  #: hexadecimal, lower case
     not_before_unix_s: float = 0.0

@@ -13,12 +13,18 @@ ROLES = (VIEWER, OPERATOR, ADMIN)
 APPROVAL_HEADER = "Gridctl-Approval"
 
 
+def role_text(role: str, tenant: str) -> str:
+    """Return a role with the tenant that it is limited to."""
+    return f"{role} of {tenant}" if tenant else role
+
+
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
     """Who sent a request, according to their certificate. On the Unix socket: the home's owner."""
 
     name: str
     role: str
     remote: bool = False
+    tenant: str = ""  #: the only tenant that they may see and steer; "": the whole fleet
 
     def may(self, role: str) -> bool:
         """Return whether the caller has this role or a higher one."""
@@ -32,6 +38,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     role: str
     until_unix_s: float
     revoke_as: str = ""  #: for `gridctl revoke`; "" for the owner of the controller's home
+    tenant: str = ""
 
 
 class StopRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,6 +60,7 @@ class TrustRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     name: str  #: a node or a hostlist, a person, or what `gridctl revoke` takes
     gate: Gate = Gate(who="")
     role: str = VIEWER  #: invite
+    tenant: str = ""  #: invite
     address: str = ""  #: enroll: of the node's agent
     rack: str = ""  #: enroll
     url: str = ""  #: enroll, invite: of the controller; "": where it listens

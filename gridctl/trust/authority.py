@@ -217,34 +217,39 @@ class Authority:
             secret=list_tokens.create(self.trust_dir / "tokens", terms, time.time()),
         )
 
-    def invite(self, name: str, role: str, url: str = "") -> people.Invitation:
+    def invite(self, name: str, role: str, url: str = "", tenant: str = "") -> people.Invitation:
         """Return a one-time token for `gridctl context add`, valid for an hour. Raises `TrustError`."""
-        self._check_invited(name, role)
+        self._check_invited(name, role, tenant)
         return people.Invitation(
             url=url or self._join_url(),
             name=name,
             role=role,
             ca_sha256=self.ca.fingerprint(hashes.SHA256()).hex(),
-            secret=tokens.create(self.trust_dir / "tokens", f"{role}/{name}", "", time.time()),
+            secret=tokens.create(self.trust_dir / "tokens", f"{role}/{name}", tenant, time.time()),
         )
 
     def admit(self, public_key: certificates.PublicKey, name: str, role: str, secret: str) -> bytes:
         """Spend an invitation, and return the person's chain. Raises `TrustError`."""
         with self.locked():
-            tokens.claim(self.trust_dir / "tokens", secret, f"{role}/{name}", time.time())
-            self._check_invited(name, role)
-            return self._issue(public_key, team.VIEWER, name, (), INVITED_DAYS, role)
+            tenant = tokens.claim(self.trust_dir / "tokens", secret, f"{role}/{name}", time.time())
+            self._check_invited(name, role, tenant)
+            kind, unit = (identity.LIMITED, f"{role}@{tenant}") if tenant else (team.VIEWER, role)
+            return self._issue(public_key, kind, name, (), INVITED_DAYS, unit)
 
-    def _check_invited(self, name: str, role: str) -> None:
+    def _check_invited(self, name: str, role: str, tenant: str) -> None:
         if role not in team.ROLES:
             raise NotUsable(f"unknown role {role!a}: use one of {', '.join(team.ROLES)}")
         check_person(name)
+        if tenant and role == team.ADMIN:
+            raise NotUsable("an admin cannot be limited to a tenant: use --role operator or viewer")
         if name == identity.own_identity(self.trust_dir).name and role != team.ADMIN:
             raise NotUsable(f"{name} owns the controller's home: use --role admin, or another name")
         for member in people.members(self.trust_dir):
-            if member.name.lower() == name.lower() and (member.name, member.role) != (name, role):
+            differs = (member.name, member.role, member.tenant) != (name, role, tenant)
+            if member.name.lower() == name.lower() and differs:
+                has = team.role_text(member.role, member.tenant)
                 raise NotUsable(
-                    f"{member.name} already has the role {member.role}: use another name, or first"
+                    f"{member.name} already has the role {has}: use another name, or first"
                     f" `gridctl revoke {member.revoke_as}`"
                 )
 
@@ -310,7 +315,9 @@ class Authority:
             "not_after_unix_s": leaf.not_valid_after_utc.timestamp(),
         }
         if invited_as:
-            record |= {"role": invited_as, "invited": True, "issuer": f"{issuer.serial_number:x}"}
+            role, _, tenant = invited_as.partition("@")
+            record |= {"role": role, "invited": True, "issuer": f"{issuer.serial_number:x}"}
+            record |= {"tenant": tenant} if tenant else {}
         with (self.trust_dir / "issued.jsonl").open("a") as issued_file:
             issued_file.write(json.dumps(record) + "\n")
             issued_file.flush()

@@ -2,6 +2,9 @@
 
 An invited person's identity is `gridctl://FLEET/viewer/NAME` whatever their role, which is the subject's
 organizational unit. Agents know only the identity, so nobody can act on a node behind the controller's back.
+
+One who is limited to a tenant is `gridctl://FLEET/limited/NAME`, with the unit ROLE@TENANT. A controller or
+agent that knows no such limits therefore refuses them, instead of showing them everything.
 """
 
 import base64
@@ -69,32 +72,35 @@ def caller_of(tls: ssl.SSLObject | None, trust_dir: Path) -> Caller:
         raise IdentityError(f"{problem}; an admin gives access with `gridctl team invite`") from None
     assert tls is not None
     own, role = identity.own_identity(trust_dir), invited_role(tls.getpeercert(True) or b"")
+    role, _, tenant = role.partition("@")
+    if (peer.role == identity.LIMITED) != bool(tenant):
+        raise IdentityError(f"the certificate of {peer} has no valid tenant: ask for `gridctl team invite`")
     if not role and (peer.role, peer.name) == (own.role, own.name):
         return Caller(name=owner(trust_dir), role=ADMIN, remote=True)  # the owner, from a standby's host
     if peer.role == "node" or peer.name.lower() in RESERVED:
         raise IdentityError(f"{peer} is not a person, and may not use the controller's API")
-    return Caller(name=peer.name, role=role or peer.role, remote=True)
+    return Caller(name=peer.name, role=role or peer.role, remote=True, tenant=tenant)
 
 
 @lru_cache(maxsize=256)
 def invited_role(der: bytes) -> str:
-    """Return the role in an invited person's certificate; "" for any other certificate."""
+    """Return ROLE or ROLE@TENANT of an invited person's certificate; "" for any other certificate."""
     subject = x509.load_der_x509_certificate(der).subject
     units = [str(unit.value) for unit in subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)]
-    return next((unit for unit in units if unit in ROLES), "")
+    return next((unit for unit in units if unit.partition("@")[0] in ROLES), "")
 
 
 def members(trust_dir: Path, *, granted: bool = False) -> list[Member]:
     """Return the invited people who hold a valid certificate; with `granted`, all other people too."""
     now = time.time()
-    valid: dict[tuple[str, str], float] = {}
-    for peer, invited in reversed(_issued(trust_dir)):
+    valid: dict[tuple[str, str], tuple[float, str]] = {}
+    for peer, invited, tenant in reversed(_issued(trust_dir)):
         wanted = (invited or granted) and (peer.name, peer.role) not in valid
         if wanted and peer.not_after_unix_s > now and not _is_revoked(peer, trust_dir):
-            valid[peer.name, peer.role] = peer.not_after_unix_s
+            valid[peer.name, peer.role] = (peer.not_after_unix_s, tenant)
     return [
-        Member(name=name, role=role, until_unix_s=until_unix_s, revoke_as=f"{role}/{name}")
-        for (name, role), until_unix_s in sorted(valid.items())
+        Member(name=name, role=role, until_unix_s=until_unix_s, revoke_as=f"{role}/{name}", tenant=tenant)
+        for (name, role), (until_unix_s, tenant) in sorted(valid.items())
     ]
 
 
@@ -106,14 +112,14 @@ def with_owner(trust_dir: Path) -> list[Member]:
 
 
 def acting(trust_dir: Path) -> set[str]:
-    """Return the names, in lower case, of the owner and of the invited people who may act."""
-    invited = {member.name.lower() for member in members(trust_dir) if member.role != VIEWER}
+    """Return the names, in lower case, of the owner and of the invited people who may act on the fleet."""
+    invited = {m.name.lower() for m in members(trust_dir) if m.role != VIEWER and not m.tenant}
     return invited | {owner(trust_dir).lower()}
 
 
 def is_shared(trust_dir: Path) -> bool:
     """Return whether an invited person has ever joined. From then on, the owner is named by `owner`."""
-    return any(invited for _, invited in _issued(trust_dir))
+    return any(invited for _, invited, _ in _issued(trust_dir))
 
 
 def local_name(trust_dir: Path, login: str) -> str:
@@ -130,7 +136,7 @@ def aliases(trust_dir: Path) -> dict[str, str]:
         act.who: _owner_name(peer.name)
         for _, act in read_acts(trust_dir)
         if act.what == "init"
-        for peer, _ in _issued(trust_dir)
+        for peer, _, _ in _issued(trust_dir)
         if peer.serial in act.serials
     }
 
@@ -149,8 +155,8 @@ def _is_revoked(peer: Peer, trust_dir: Path) -> bool:
         return False
 
 
-def _issued(trust_dir: Path) -> list[tuple[Peer, bool]]:
-    """Return the people's certificates, each with whether it goes back to an invitation."""
+def _issued(trust_dir: Path) -> list[tuple[Peer, bool, str]]:
+    """Return the people's certificates, each with whether it goes back to an invitation, and its tenant."""
     path = trust_dir / "issued.jsonl"
     try:
         found = path.stat()
@@ -160,7 +166,7 @@ def _issued(trust_dir: Path) -> list[tuple[Peer, bool]]:
 
 
 @lru_cache(maxsize=4)
-def _read_issued(path: Path, stamp: object) -> list[tuple[Peer, bool]]:
+def _read_issued(path: Path, stamp: object) -> list[tuple[Peer, bool, str]]:
     found = []
     for line in path.read_bytes().splitlines():
         if b'"role": "node"' not in line:
@@ -169,5 +175,5 @@ def _read_issued(path: Path, stamp: object) -> list[tuple[Peer, bool]]:
                 peer = Peer(
                     "", r["role"], r["name"], r["serial"], 0.0, r["not_after_unix_s"], (), r.get("issuer", "")
                 )
-                found.append((peer, r.get("invited", False)))
+                found.append((peer, r.get("invited", False), r.get("tenant", "")))
     return found

@@ -1,6 +1,7 @@
 """One-time enrolment tokens: stored hashed, each valid for one node.
 
 A person's invitation is stored as a token for the node "ROLE/NAME", which no node can be called.
+In place of a host it has the tenant that they are limited to, if any.
 
 `tokens/SHA256` is an unused token, `tokens/SHA256.used` a spent one. Spending is an atomic rename, so only
 one of two concurrent claims succeeds, even across processes.

@@ -14,6 +14,7 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, listing, local_time, present
+from gridctl.errors import UsageError
 from gridctl.model.team import Approval, Member, TrustRequest
 
 app = typer.Typer(help="Invite colleagues to this controller, and list them.", no_args_is_help=True)
@@ -24,6 +25,7 @@ MEMBERS = (
     Column("role", attrgetter("role")),
     Column("until", attrgetter("until_unix_s"), local_time),
     Column("revoke_as", attrgetter("revoke_as")),
+    Column("tenant", attrgetter("tenant")),
 )
 APPROVALS = (
     *(Column(name, attrgetter(name)) for name in ("id", "state", "who", "second")),
@@ -48,6 +50,9 @@ def invite(
     role: Annotated[
         Role, typer.Option(help="Set the role: a viewer reads, an operator acts, an admin also invites.")
     ] = Role.viewer,
+    tenant: Annotated[
+        str | None, typer.Option(help="Limit them to this tenant's jobs and nodes.", metavar="NAME")
+    ] = None,
     controller: ControllerUrl = "",
     yes: Yes = False,
     reason: Reason = "",
@@ -58,9 +63,11 @@ def invite(
     """
     console = Console.of(context)
     console.require_writable("invite a colleague")
+    if tenant == "":  # an unset variable of a script must not grant the whole fleet
+        raise UsageError("--tenant is empty: name one of `gridctl tenant list`, or omit the option")
     url = controller and contexts.check_url(controller)
     gate = to_gate(consent(name, yes=yes, reason=reason))
-    request = TrustRequest(name=name, role=role.value, url=url, gate=gate)
+    request = TrustRequest(name=name, role=role.value, tenant=tenant or "", url=url, gate=gate)
     emit(change_trust(console, "invite", request).token + "\n")
     print_notice(
         f"On {name}'s machine: gridctl context add NAME TOKEN. The token is valid once, for one hour."

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gridagent.toml_file import TomlError
 from gridctl import toml_file
-from gridctl.config import Fleet, FleetNode, load_fleet
+from gridctl.config import Fleet, FleetNode, load_fleet, load_tenants
 from gridctl.errors import ConfigError, GridctlError, Refused, UsageError
 from gridctl.ha.shared import changing_files
 from gridctl.home import Home
@@ -180,9 +180,14 @@ def _table(node: FleetNode) -> str:
 
 
 def _invite(home: Home, request: TrustRequest) -> TrustChange:
-    invitation = Authority(home.trust).invite(request.name, request.role, request.url)
+    tenant, reason = request.tenant, request.gate.reason
+    if tenant:
+        if tenant not in load_tenants(home).by_name:
+            raise Refused("unknown-tenant", f"there is no tenant {tenant[:80]!a}: see `gridctl tenant list`")
+        reason += f" (limited to tenant {tenant})"
+    invitation = Authority(home.trust).invite(request.name, request.role, request.url, tenant)
     target = f"{request.role}/{request.name}"
-    record(home, "invite", target, request.gate.who, request.gate.reason)
+    record(home, "invite", target, request.gate.who, reason)
     return TrustChange(who=request.gate.who, token=invitation.encode())
 
 

@@ -10,7 +10,7 @@ from textual.content import Content
 from gridagent.plural import plural
 from gridctl.contexts import LOCAL
 from gridctl.model.live import LETTERS, Picture, without_members
-from gridctl.model.team import OPERATOR
+from gridctl.model.team import OPERATOR, role_text
 from gridctl.tui.frame.bar import Bar, spread
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.views.base import Change
@@ -81,7 +81,8 @@ def _user(context: str, picture: Picture) -> list[Item]:
         return []
     waiting = sum(approval.who != seat.caller.name for approval in seat.pending) * seat.caller.may(OPERATOR)
     who = f"{short(seat.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
-    return [Item(f"{who} ({seat.caller.role})"), *[badge(f"{waiting} TO :approve", "warn")] * bool(waiting)]
+    role = role_text(seat.caller.role, seat.caller.tenant)
+    return [Item(f"{who} ({role})"), *[badge(f"{waiting} TO :approve", "warn")] * bool(waiting)]
 
 
 def header_lines(left: list[Item], right: list[Item], width: int) -> list[Content]:
