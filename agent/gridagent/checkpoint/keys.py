@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.wire import Release, Shard, Terms
+from gridagent.wire.protection import SnapshotKey
 
 KEY_BYTES = 32
 _NONCE_BYTES = 12
@@ -64,10 +65,12 @@ def unwrap(key: X25519PrivateKey, wrapped: str, purpose: str) -> bytes:
         raise CheckpointError("foreign key: wrapped for another recipient or purpose") from None
 
 
-def key_purpose(what: Shard | Terms) -> str:
+def key_purpose(what: Shard | SnapshotKey | Terms) -> str:
     """Return the purpose that a wrapped key is bound to."""
     if isinstance(what, Shard):
         return f"escrow {what.order.tenant} {what.folder}"
+    if isinstance(what, SnapshotKey):
+        return f"escrow {what.order.tenant} {what.checkpoint}"
     return f"release {msgspec.json.encode(what).decode()}"
 
 

@@ -29,6 +29,9 @@ class Replication(Message):
     buddy_url: str = ""
     #: Generation and step of each rollback: later steps, up to that generation, were discarded.
     rewinds: list[list[int]] = []
+    tenant: str = DEFAULT_TENANT
+    escrow: str = ""  #: the tenant's public X25519 key, to which keys are wrapped; "": not encrypted
+    former_escrows: list[str] = []  #: those of the series' earlier snapshots
 
 
 class Snapshot(Message):
@@ -40,6 +43,34 @@ class Snapshot(Message):
     step: Count
     tier: str = "memory"
     bytes: int = 0
+
+    @property
+    def name(self) -> str:
+        """The name that all its copies have in common."""
+        return f"snapshot of series {self.series} rank {self.rank} epoch {self.epoch} step {self.step}"
+
+
+class EscrowKey(Message):
+    """A tenant's public X25519 key."""
+
+    tenant: str
+    escrow: str
+
+
+class SnapshotKey(Message):
+    """A snapshot's data key, wrapped for an escrow. It is released like that of a `Shard`."""
+
+    order: EscrowKey
+    checkpoint: str  #: `Snapshot.name`
+    rank: Count
+    wrapped_key: str = ""
+
+
+class SnapshotOffer(Message):
+    """A node's request for the key of a snapshot that it has fetched."""
+
+    offer: str  #: see `Terms`
+    key: SnapshotKey
 
 
 class Protection(Message):
@@ -57,6 +88,7 @@ class Protection(Message):
     resuming: bool = False  #: it waits for a checkpoint before it trains
     tenant: str = DEFAULT_TENANT
     portion: int = 0  #: its micro-batches per step, while they are split unevenly
+    encrypts: bool = False  #: it and its agent can encrypt snapshots
     short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
     tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word
 

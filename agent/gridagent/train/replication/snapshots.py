@@ -15,6 +15,8 @@ import torch
 from torch import Tensor
 
 from gridagent import wire
+from gridagent.checkpoint import snapshot_file
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.train.agent_link import LinkError
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
@@ -22,6 +24,7 @@ from gridagent.train.state.inventory import Entry, StateError, digests
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
+from gridagent.wire.protection import EscrowKey, SnapshotKey
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
@@ -53,6 +56,7 @@ class Snapshots:
         self.replication: wire.Replication | None = None
         self._runtime = runtime
         self._folder = Path()
+        self._keys = snapshot_file.WriterKeys()
         self._copying: threading.Thread | None = None
         self.last_error = ""  #: why the last snapshot was not stored as configured
 
@@ -75,8 +79,8 @@ class Snapshots:
         draft = self._folder / f"{runtime.rank}.draft"
         try:
             draft.unlink(missing_ok=True)  # a slow agent may still be reading the old file
-            with draft.open("xb") as file:
-                size_bytes = write(file, taken, partial.live_inventory(runtime.state))
+            with draft.open("xb") as file, self._encrypting(file, taken, replication) as content:
+                size_bytes = write(content, taken, partial.live_inventory(runtime.state))
         except Exception as error:  # memory is full, or a registered object's own code fails
             draft.unlink(missing_ok=True)
             self._set_error(str(error))
@@ -96,11 +100,24 @@ class Snapshots:
             path = _folder(wanted.series) / f"{wanted.rank}.wanted"
             with path.open("rb") as file:
                 path.unlink()
-                return read(file, wanted)
-        except (OSError, StateError) as error:
+                return read(self._decrypting(file), wanted)
+        except (OSError, StateError, CheckpointError, LinkError) as error:
             raise StateError(
                 f"rank {wanted.rank}'s snapshot of step {wanted.step} is unusable: {error}"
             ) from None
+
+    def _encrypting(self, file: BinaryIO, taken: wire.Snapshot, order: wire.Replication) -> BinaryIO:
+        if not order.escrow:
+            return file
+        about = SnapshotKey(EscrowKey(order.tenant, order.escrow), taken.name, taken.rank)
+        return self._keys.encrypting(file, about)
+
+    def _decrypting(self, file: BinaryIO) -> BinaryIO:
+        if (header := snapshot_file.read_header(file)) is None:
+            return file
+        assert CONTEXT.link is not None
+        key = self._keys.key_of(header) or bytes.fromhex(CONTEXT.link.request("snapshot_key", {}, _TIMEOUT_S))
+        return snapshot_file.decrypting(file, header, key)
 
     def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
         assert CONTEXT.link is not None
