@@ -25,6 +25,7 @@ MEANINGS: dict[str, str] = {
     "unknown-tenant": "there is no such tenant, or this home has no escrow for it",
     "no-tenant": "the job's tenant cannot be told, so its state is not moved",
     "other-tenant": "the node, the spare or the checkpoint is another tenant's",
+    "key-locked": "the escrow key is split among people, and waits for their shares",
     "no-key": "this home cannot decrypt the checkpoint: its key is foreign, stale or unreadable",
     "slurm-away": "Slurm does not answer: its state is unknown, and a change may or may not have been made",
     "slurm-refused": "Slurm rejected the request",
