@@ -8,9 +8,7 @@ import asyncio
 import contextlib
 import os
 import re
-import socket
 import statistics
-import struct
 import sys
 import time
 from collections import deque
@@ -27,6 +25,7 @@ from gridagent.framing import Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_name_error
 from gridagent.telemetry.spool import Spool
+from gridagent.users.rights import is_guest, peer_of
 from gridagent.wire import (
     WIRE_VERSION,
     Answer,
@@ -36,6 +35,7 @@ from gridagent.wire import (
     Gpu,
     Hello,
     Message,
+    Owner,
     Phase,
     Progress,
     RankStatus,
@@ -67,7 +67,8 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 class Session:
     """One training process or parked spare."""
 
-    def __init__(self, hello: Hello, pid: int) -> None:
+    def __init__(self, hello: Hello, pid: int, owner: Owner | None = None) -> None:
+        self.owner = owner
         self.id = hello.session
         self.pid = pid
         self.writer: asyncio.StreamWriter | None = None
@@ -125,6 +126,7 @@ class Session:
             digests=self.digests,
             protection=self.protection,
             seat=self.seat,
+            owner=self.owner,
         )
 
     def as_spare(self) -> SpareStatus:
@@ -139,6 +141,7 @@ class Session:
             following=self.following,
             seat=self.seat,
             gpus=self.gpus,
+            owner=self.owner,
         )
 
 
@@ -329,14 +332,14 @@ class Sessions:
         self.exits.starts.read()  # `gridagent exec` connects, and may be gone before the next sweep
         session: Session | None = None
         try:
-            pid, uid = _peer(writer)
-            if uid not in (0, os.getuid()):
-                raise WireError(f"a process of user {uid} may not be a session of this agent")
+            pid, owner = peer_of(writer.get_extra_info("socket"))
+            if is_guest(owner):
+                raise WireError(f"a process of {owner} may not be a session of this agent")
             unframer = Unframer(at_agent=True)
             async with asyncio.timeout(HELLO_S) as hello_timeout:
                 while data := await reader.read(READ_BYTES):
                     for message in unframer.feed(data):
-                        session = self._admit(session, message, pid, writer)
+                        session = self._admit(session, message, pid, owner, writer)
                         hello_timeout.reschedule(None)
                         self._handle_message(session, message)
         except TimeoutError:
@@ -358,7 +361,7 @@ class Sessions:
             _warn(why)
 
     def _admit(
-        self, session: Session | None, message: Message, pid: int, writer: asyncio.StreamWriter
+        self, session: Session | None, message: Message, pid: int, owner: Owner, writer: asyncio.StreamWriter
     ) -> Session:
         """Return this connection's session. Raises `WireError` without a valid `Hello`."""
         if not isinstance(message, Hello):
@@ -376,11 +379,13 @@ class Sessions:
             _check_job(message.job, pid)
         if known and known.pid != pid:
             raise WireError(f"process {pid} claims the session of process {known.pid}")
-        return self._attach(known, message, pid, writer)
+        return self._attach(known, message, pid, owner, writer)
 
-    def _attach(self, known: Session | None, hello: Hello, pid: int, writer: asyncio.StreamWriter) -> Session:
+    def _attach(
+        self, known: Session | None, hello: Hello, pid: int, owner: Owner, writer: asyncio.StreamWriter
+    ) -> Session:
         if known is None or known.ended:
-            session = self._by_id[hello.session] = Session(hello, pid)
+            session = self._by_id[hello.session] = Session(hello, pid, owner)
             session.gpus = session.gpus or (known.gpus if known else [])
             if session.role == "spare" and self._launches.is_assigned(session.id):
                 session.state = "specialising"  # an earlier agent gave it a rank
@@ -528,13 +533,6 @@ def _session_fields(session: Session) -> dict[str, Any]:
 async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
     writer.write(frame(message))
     await writer.drain()
-
-
-def _peer(writer: asyncio.StreamWriter) -> tuple[int, int]:
-    """Return the (pid, uid) of the process at the other end, from SO_PEERCRED."""
-    connection: socket.socket = writer.get_extra_info("socket")
-    pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    return pid, uid
 
 
 def _alive(pid: int) -> bool:

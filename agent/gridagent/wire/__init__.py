@@ -67,6 +67,7 @@ from gridagent.wire.node import (
     SpareStatus,
     StreamRecord,
 )
+from gridagent.wire.owner import Owner
 from gridagent.wire.protection import TIERS, Cadence, Following, Protection, Replication, Snapshot
 from gridagent.wire.session import (
     BACKEND_MEMORY_BYTES,
@@ -158,6 +159,7 @@ __all__ = [
     "NodeStatus",
     "OpRequest",
     "OpStatus",
+    "Owner",
     "Phase",
     "PodRef",
     "Portions",

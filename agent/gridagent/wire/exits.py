@@ -25,3 +25,4 @@ class RankExit(Message):
     signal: str = ""  #: the signal that ended or stopped it, e.g. "SIGKILL"
     code: int | None = None  #: its exit status; None: it died of a signal, or nobody saw the status
     detail: str = ""  #: the exception, or the reason for a stop or a requeue
+    uid: int | None = None  #: of a user other than root and the agent's

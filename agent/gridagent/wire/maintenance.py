@@ -59,6 +59,7 @@ class SupervisorStatus(Message):
     job: str
     pid: int  #: 0: it runs in a pod
     seat: Seat
+    uid: int | None = None  #: as in RankExit
 
 
 class Portions(Message):

@@ -5,6 +5,7 @@ from typing import Any
 from gridagent.wire.exits import RankExit
 from gridagent.wire.maintenance import PowerCap, Seat, SupervisorStatus
 from gridagent.wire.message import WIRE_VERSION, Message
+from gridagent.wire.owner import Owner
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.rehearsal import RehearsalStatus
 from gridagent.wire.session import MeetRequest
@@ -35,6 +36,7 @@ class RankStatus(Message):
     digests: dict[str, str] = {}  #: of a finished session
     protection: Protection = Protection()
     seat: Seat = Seat()
+    owner: Owner | None = None  #: None: an older agent, which serves only root and its own user
 
 
 class SpareStatus(Message):
@@ -50,6 +52,7 @@ class SpareStatus(Message):
     following: Following | None = None
     seat: Seat = Seat()
     tenant: str = ""  #: set by the controller: the only tenant that it may serve
+    owner: Owner | None = None  #: as in RankStatus
 
 
 class OpStatus(Message):
@@ -172,7 +175,7 @@ class OpRequest(Message):
     checkpoint|probe|resume (args: see `Command`, plus `session`), rank.kill {session, step},
     snapshot.list|expect|fetch|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
-    releases the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
+    releases the node), spare.park {count, gpus, owner}, job.describe {session}, evidence.collect {incident}
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
     node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
     supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`).

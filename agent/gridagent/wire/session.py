@@ -7,6 +7,7 @@ import msgspec
 from gridagent.wire.checkpoint import Hash
 from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import WIRE_VERSION, Message
+from gridagent.wire.owner import Owner
 from gridagent.wire.protection import Following, Protection, Snapshot
 
 # ---- Unix socket: training process (or parked spare) -> agent
@@ -206,6 +207,7 @@ class LaunchSpec(Message):
     local_rank: int = 0
     gpus: list[int] = []  #: device indices on the node; [] on CPU
     python: str = ""  #: sys.version of the interpreter
+    owner: Owner | None = None  #: of a user other than root and the agent's; the agent sets it
 
 
 class Specialise(Message):
