@@ -12,6 +12,7 @@ import hashlib
 import select
 import socket
 import struct
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -152,7 +153,7 @@ def _parse_header(header: bytearray) -> tuple[int, bool]:
 
 
 class EncryptedSocket:
-    """Frames over a connected TCP socket. One thread may send while another receives."""
+    """Frames over a connected TCP socket. Any threads may send, while one receives."""
 
     def __init__(
         self, sock: socket.socket, send_key: bytes, receive_key: bytes, handover: str, key_id: str = ""
@@ -164,6 +165,7 @@ class EncryptedSocket:
         self._sock = sock
         self._out = _Direction(send_key, handover.encode())
         self._in = _Direction(receive_key, handover.encode())
+        self._sending = threading.Lock()  #: guards the buffer, and the counter from which nonces are made
         self._send_buffer = bytearray()
         self._receive_buffer = bytearray()
         self._header = bytearray(5)
@@ -178,16 +180,17 @@ class EncryptedSocket:
         size = sum(memoryview(piece).nbytes for piece in pieces) + TAG_BYTES
         if size > FRAME_BYTES_MAX:
             raise ChannelError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
-        if len(self._send_buffer) < size + 5:
-            self._send_buffer = bytearray(size + 5)
-        frame = memoryview(self._send_buffer)[: size + 5]
-        _HEADER.pack_into(frame, 0, size)
-        frame[4] = last
-        self._out.encrypt_into(pieces, frame[5:], last)
-        try:
-            self._sock.sendall(frame)
-        except OSError as error:
-            raise ChannelError(f"the peer is gone: {error}") from None
+        with self._sending:
+            if len(self._send_buffer) < size + 5:
+                self._send_buffer = bytearray(size + 5)
+            frame = memoryview(self._send_buffer)[: size + 5]
+            _HEADER.pack_into(frame, 0, size)
+            frame[4] = last
+            self._out.encrypt_into(pieces, frame[5:], last)
+            try:
+                self._sock.sendall(frame)
+            except OSError as error:
+                raise ChannelError(f"the peer is gone: {error}") from None
         return size + 5
 
     def receive_frame(self) -> tuple[bytearray, bool]:

@@ -3,6 +3,7 @@
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
@@ -47,6 +48,14 @@ def test_frames_arrive_both_ways(frames: list[bytes]) -> None:
             far.send(frame[::-1], last=True)
         assert [far.receive() for _ in frames] == frames
         assert [near.receive() for _ in frames] == [frame[::-1] for frame in frames]
+
+
+def test_two_threads_send_at_once() -> None:
+    """A donor replica's training thread sends its metrics while the driver's thread answers."""
+    frames = [bytes([number]) * 100_000 for number in range(200)]
+    with ThreadPoolExecutor(2) as pool, channel() as (near, far):
+        pool.map(near.send, frames)
+        assert sorted(far.receive() for _ in frames) == frames
 
 
 @pytest.mark.parametrize(("handover", "purpose"), [("ho-2", "state"), (HANDOVER, "star")])
