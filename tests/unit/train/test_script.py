@@ -173,3 +173,24 @@ def test_a_sample_of_a_large_value_reads_little_and_sees_both_ends() -> None:
     assert first.same(digest_value(value, sampled=True))
     rows[-1][0] = -1
     assert not first.same(digest_value(value, sampled=True))
+
+
+def test_an_object_with_the_address_of_a_freed_part_is_not_taken_for_registered(run: Run) -> None:
+    loop = """
+totals["window"] = [[] for _ in range(200)]
+test_loader = torch.utils.data.DataLoader(range(3))
+for batch in session.batches(loader):
+    session.end_step(train(batch))
+    losses = [evaluate() + x for x in test_loader]
+"""
+    found = []
+
+    def ask(session: Session) -> None:
+        if session.step == 2:
+            held = [[] for _ in range(1000)]  # so that the next lists can only take the freed addresses
+            session.state.trees["totals"]["window"].clear()
+            found.append(session.script.report(session.step, stalled=False).blockers)
+            held.clear()
+
+    run(loop, ask)
+    assert found == [[]]

@@ -70,23 +70,32 @@ class Registered:
     """The objects that move with a rank, or that a framework's adapter takes care of."""
 
     def __init__(self, state: RankState, managed: Iterable[Any] = ()) -> None:
-        dicts = [tree for tree in state.trees.values() if isinstance(tree, dict)]
+        self._state = state
         self.managed = {id(obj) for obj in managed}
         wrapped = (part for loader in state.loaders.values() for part in _parts(loader, 1))
         stock = [part for part in wrapped if isinstance(part, torch.utils.data.DataLoader)]
         self.loaders = {id(loader) for loader in (*state.loaders.values(), *stock)}
-        self.ids = {*state._known, *self.managed, *map(id, state.replicas)}
-        self.ids.update(id(part) for root in (*dicts, *state.loaders.values()) for part in _parts(root, 3))
+        self._wrappers: list[Any] = []
+        self.ids: set[int] = set()
+        self.refresh()
         parameters = (p for module in state.modules.values() for p in module.parameters())
         self._communicating: dict[int, bool] = {}
         self._matrices = {tuple(p.shape) for p in parameters if p.dim() > 1}
+
+    def refresh(self) -> None:
+        """Read the ids again: training replaces parts, and any new object may get a freed one's id."""
+        state = self._state
+        dicts = [tree for tree in state.trees.values() if isinstance(tree, dict)]
+        self.ids = {*state._known, *self.managed, *map(id, (*state.replicas, *self._wrappers))}
+        self.ids.update(id(part) for root in (*dicts, *state.loaders.values()) for part in _parts(root, 3))
 
     def __contains__(self, obj: Any) -> bool:
         kind = type(obj)
         wrapper = kind.__name__ in ("Accelerator", "AcceleratedOptimizer")
         if issubclass(kind, nn.Module) and id(obj) not in self.ids:  # such as torch.compile's
             wrapper = {id(parameter) in self.ids for parameter in obj.parameters()} == {True}
-        if wrapper:
+        if wrapper and id(obj) not in self.ids:
+            self._wrappers.append(obj)
             self.ids.add(id(obj))
         return id(obj) in self.ids
 

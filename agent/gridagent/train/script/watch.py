@@ -79,6 +79,7 @@ class ScriptWatch:
             return Report(unverified=[findings.not_analysed(self._failure)])
         if self._registered is None:
             return Report()  # no step has ended: a new process starts with the same variables
+        self._registered.refresh()
         self._compare([p for p in self._first if not (stalled and p in self._counters)], step)
         self._reported = set(self._changed)
         report = self._report(self._reported, step, stalled=stalled)
@@ -88,8 +89,9 @@ class ScriptWatch:
 
     def objection(self, step: int) -> str:
         """Return why a rank must not leave at this boundary although its last report allowed it; else ""."""
-        if self._reported is None:
+        if self._reported is None or self._registered is None:
             return ""
+        self._registered.refresh()
         self._compare([p for p in self._first if max(self._reach(p)) > Reach.OUTPUT], step)
         before = self._report(self._reported, step, stalled=False)
         now = self._report(set(self._changed), step, stalled=False)

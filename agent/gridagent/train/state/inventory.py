@@ -106,6 +106,8 @@ class RankState:
         given = {name: value for name, value in (objects or {}).items() if value is not None}
         #: ids of everything that is transferred in its own right, wherever else it is referenced
         self._known = {part_id for value in given.values() for part_id in _ids(value)}
+        #: `load_state_dict` replaces these. Kept, so that no other list or dict gets a known id
+        self._first_groups: list[Any] = []
         for name, value in given.items():
             self.register(name, value)
 
@@ -119,6 +121,7 @@ class RankState:
             self.attributes[name] = Attributes(value, self._known)
         elif isinstance(value, torch.optim.Optimizer):
             self.optimizers[name] = value
+            self._first_groups.append(value.param_groups)
             self.attributes[name] = Attributes(value, self._known)
         elif isinstance(value, torch.Generator):
             self.generators[name] = value
