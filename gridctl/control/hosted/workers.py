@@ -57,7 +57,7 @@ class Workers:
                     await asyncio.sleep(0)
         finally:
             work.cancel()
-            await asyncio.wait([work])
+            await _finish(work)
 
     async def _produce(self, name: str, arguments: bytes, who: str, send: Send) -> None:
         terms = CALLS[name]
@@ -94,7 +94,8 @@ class Workers:
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     worker.kill()
-                await worker.communicate()  # `wait` alone never returns while output is unread
+                # `wait` alone never returns while output is unread.
+                await _finish(asyncio.create_task(worker.communicate()))
         finally:
             await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
 
@@ -115,6 +116,15 @@ class _Slots:
                     text = f"the controller is busy with {whose} queries: try again when one has ended"
                     raise Refused("busy", text) from None
             yield
+
+
+async def _finish(task: asyncio.Task[object]) -> None:
+    """Wait for a clean-up. A cancellation takes effect after it, or the worker's pipes would stay open."""
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        await _finish(task)
+        raise
 
 
 async def _relay(worker: asyncio.subprocess.Process, arguments: bytes, send: Send) -> bytes:
