@@ -114,7 +114,7 @@ def test_keys_navigate_the_console_and_the_shell_works_afterwards(tmux: Tmux) ->
     tmux.keys("j", "Enter")
     tmux.sees(r"Node n2")
     tmux.keys("Escape")
-    tmux.sees(r"2 of 2")
+    tmux.sees(r"(?s)VERDICT.*2 of 2")  # a key right after Escape would be read as Alt and that key
     tmux.keys("/")
     tmux.sees(r"\n/")
     tmux("send-keys", "-l", "n1")
