@@ -14,6 +14,7 @@ from gridctl.actions import (
     runs,
     safety,
     slurm,
+    tenants,
 )
 from gridctl.actions.verb import Verb
 from gridctl.errors import UsageError
@@ -29,6 +30,7 @@ VERBS: tuple[Verb[Any], ...] = (
     *checkpoints.VERBS,
     *slurm.VERBS,
     *notify.VERBS,
+    *tenants.VERBS,
     *safety.VERBS,
 )
 

@@ -7,6 +7,7 @@ the scheduler.
 from typing import NamedTuple
 
 from gridagent.wire import DEFAULT_TENANT, PodRef
+from gridctl.model.attestation import MinVersions
 from gridctl.model.kubernetes import KubePod
 from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmJob
@@ -32,8 +33,10 @@ def why_no_guests(policy: Policy) -> str:
     """Return why no state may go to another tenant's node; "" if an attested one may get it."""
     if not policy.allow_cross_tenant:
         return "policy.toml does not set allow_cross_tenant"
-    if not policy.require_attestation:
+    if policy.attestation_mode != "require":
         return "policy.toml does not require attestation"
+    if policy.attestation.min_versions == MinVersions():
+        return "policy.toml has no [attestation.min_versions] by which to call it patched"
     return ""
 
 

@@ -39,6 +39,7 @@ jobs = _completer("jobs", "name")
 plans = _completer("plans", "id")
 runs = _completer("runs", "id")
 incidents = _completer("incidents", "id")
+tenants = _completer("tenants", "name")
 rehearsals = _completer("rehearsals", "id")
 
 

@@ -8,14 +8,17 @@ import msgspec
 
 from gridagent.toml_hints import OR_COMMAS, OR_LIST
 from gridagent.wire import DEFAULT_TENANT
-from gridagent.wire.checkpoint import Name
 from gridctl.model import hostlist
+from gridctl.model.plans import Gate
 
 #: The tenant of a process that cannot be attributed. It is no valid name, so it has no key and no people.
 UNKNOWN = "?"
 REHEARSAL = "rehearsal"
 #: The fields of a `Tenant` that list what belongs to it.
 KINDS = ("users", "accounts", "namespaces", "nodes", "racks")
+LISTS = (*KINDS, "restores_from")
+#: As for a certificate or an escrow key.
+_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _WORD = re.compile(r"[^\s,*?]([^,*?]{0,251}[^\s,*?])?")
 
 
@@ -32,26 +35,55 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def __post_init__(self) -> None:
         for name in (self.name, *self.restores_from):
-            try:
-                msgspec.convert(name, Name)
-            except msgspec.ValidationError:
+            if not _NAME.fullmatch(name):
                 raise ValueError(
                     f"invalid tenant name {name[:80]!a}: use letters and digits, with . _ - only inside"
-                ) from None
+                )
         if self.name == REHEARSAL:
             raise ValueError(
                 f"the tenant name {REHEARSAL} is reserved for `gridctl rehearse`: choose another"
             )
         for kind in KINDS:
             for word in self.members(kind):
-                if not (_WORD.fullmatch(word) and word.isprintable()):
-                    raise ValueError(f"invalid {kind[:-1]} {word[:80]!a}: list each by its exact name")
+                spaced = " " in word and kind != "racks"
+                if spaced or not (_WORD.fullmatch(word) and word.isprintable()):
+                    raise ValueError(f"invalid {kind[:-1]} {word[:80]!a}: list exact names, with commas")
 
     def members(self, kind: str) -> list[str]:
-        """Return what it has of one of `KINDS`. Slurm ignores the case of accounts."""
+        """Return what it has of one of `LISTS`. Slurm ignores the case of accounts."""
         if kind == "nodes":
             return hostlist.expand(self.nodes)
         return [word.lower() if kind == "accounts" else word for word in getattr(self, kind)]
+
+
+class TenantRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """POST /v1/tenants/VERB"""
+
+    name: str
+    gate: Gate
+    lists: dict[str, list[str]] = {}  #: by the names in `LISTS`
+    drop: bool = False  #: take these away
+
+
+class TenantRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A tenant as it is defined, and what it has now."""
+
+    name: str
+    users: list[str]
+    accounts: list[str]
+    namespaces: list[str]
+    nodes: list[str]
+    racks: list[str]
+    restores_from: list[str]
+    owns: list[str]  #: its nodes in the fleet, by name or by rack
+    jobs: dict[str, str]  #: live job -> what its tenant follows from
+    spares: int  #: parked ones that no tenant rule keeps from it
+    warnings: list[str]
+
+    @property
+    def who(self) -> list[str]:
+        named = [*(f"account {a}" for a in self.accounts), *(f"namespace {n}" for n in self.namespaces)]
+        return self.users + named
 
 
 class Tenants:

@@ -17,6 +17,7 @@ from gridctl.tui.views.registry import PLACES
 SHOWN_BY = {
     "runbook": "run attach, recover apply, swap now",
     "node": "risk",
+    "tenants": "tenant show",
     "checkpoints": "checkpoint show",
     "policy": "policy show, policy status, config validate",
     "audit": "audit verify, journal verify",

@@ -68,6 +68,7 @@ def with_ranks(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[NodeRanks]:
 
 
 _WIDE = (
+    Column("tenant", lambda h: h.node.tenant),
     Column("url", lambda entry: entry.node.url),
     Column("version", lambda entry: entry.node.status and entry.node.status.version),
     Column("attestation", lambda entry: entry.node.status and entry.node.status.attestation),
@@ -292,6 +293,7 @@ def jobs(
         if job is None:
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
         facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]
+        facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
         facts += _protection(job)
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)

@@ -19,6 +19,7 @@ TASKS = {
     },
     "Work as a team": {
         "team": ("team:app", "Invite colleagues to this controller, and list them."),
+        "tenant": ("tenant:app", "Assign users, accounts, namespaces and nodes to tenants."),
         "context": ("contexts:app", "Choose which controller your commands go to."),
         "approvals": ("team:approvals", "List the actions that wait for a second person."),
         "approve": ("team:approve", "Approve a colleague's action, as the second person."),

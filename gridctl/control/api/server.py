@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import devices, hosted, kubernetes, metrics, team
+from gridctl.control.api import devices, hosted, kubernetes, metrics, team, tenants
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.live import LIVE_S, PictureBuilder
@@ -30,6 +30,7 @@ from gridctl.control.api.routes import (
 from gridctl.control.archive import taps
 from gridctl.control.checkpoints.manager import VERBS
 from gridctl.control.controller import Controller
+from gridctl.control.fleet import tenant_admin
 from gridctl.control.fleet.freezes import freeze
 from gridctl.control.fleet.role import NotLeader
 from gridctl.control.incidents import actions
@@ -92,6 +93,7 @@ class Service:
             *kubernetes.routes(controller.fleet),
             *metrics.routes(controller, self._since_unix_s),
             *team.routes(controller),
+            *tenants.routes(controller.fleet),
             *hosted.routes(controller),
         ]
 
@@ -196,6 +198,7 @@ class Service:
             "runs": state.all_runs,
             "rehearsals": lambda: list(state.rehearsals.values())[-_limit(request) :],
             "risk": controller.assessor.all_risks,
+            "tenants": lambda: tenant_admin.rows(controller.fleet),
             "places": lambda: placement.node_places(controller.fleet),
         }
         view = views.get(request.match_info["what"])

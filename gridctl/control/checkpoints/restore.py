@@ -152,7 +152,7 @@ def _for_tenant(
         theirs, verb = found[0].tenant, "change" if job.tenant in tenants.by_name else "add"
         raise Refused(
             "other-tenant",
-            f"{found[0].id} belongs to tenant {theirs}, and the job {job.name} to {job.tenant}: run the job as"
+            f"{found[0].id} belongs to tenant {theirs}, and job {job.name} to {job.tenant}: run the job as"
             f" {theirs}, or have an admin use `gridctl tenant {verb} {job.tenant} --restores-from {theirs}`",
         )
     return own

@@ -70,6 +70,7 @@ _PLACES = (
     Place("doctor", "operations.site:DoctorView", "checks of the set-up", "doctor"),
     Place("config", "operations.site:ConfigView", "each setting and its origin", "config show"),
     Place("team", "operations.site:TeamView", "colleagues and their roles", "team list"),
+    Place("tenants", "operations.tenants:TenantsView", "whose jobs and nodes are whose", "tenant list"),
     Place("controllers", "operations.site:ControllersView", "the leader and its standbys", "ha status"),
     # Others
     Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),

@@ -70,6 +70,7 @@ ELSEWHERE = {
     *(f"kube {what}" for what in ("nodes", "jobs")),
     *("maintain apply", "maintain replan", "quarantine return", "degrade shares", "degrade power"),
     *("ha status", "backup create", "backup verify", "backup restore", "approvals", "checkpoint export"),
+    *("tenant add", "tenant change", "tenant list", "tenant show"),
     "standby add",
     "standby drop",
     "standby list",

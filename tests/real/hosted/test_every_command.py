@@ -84,6 +84,7 @@ SUCCEED = """
     incident close {incident} --verdict unknown !; reset plan n2 --reboot > reset
     reset apply {reset} --dry-run; uncordon n2 !; freeze {job} !; thaw {job} !
     maintain plan --nodes n2 --window now+4h > window; maintain list; maintain show {window}
+    tenant list
     quarantine list; notify status; notify silence node=n1 --for 1h ! > silence; notify unsilence {silence} !
     audit checkpoint; history compact; history retain; history export all.duckdb
     incident record {incident} --out incident.jsonl.gz
@@ -104,7 +105,7 @@ REFUSED = """
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
-    cordon none !; swap now none !
+    cordon none !; swap now none !; tenant show none
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
 """
 #: These refuse under a context, for this reason.
@@ -132,6 +133,7 @@ _TEAM = "tests/real/cli/test_team.py runs it from a laptop"
 OTHERWISE = {
     "tui": "see `the_console_and_completion_work`",
     "notify test": "see `no_secret_leaves`",
+    **dict.fromkeys(("tenant add", "tenant change", "tenant remove"), "see tests/real/cli/test_tenant.py"),
     "backup verify": "reads only the file that it is given",
     "demo": "runs a fleet of its own, whatever the context",
     **dict.fromkeys(("context add", "context use", "context remove"), "manages the laptop's own files"),

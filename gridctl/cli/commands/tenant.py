@@ -1,0 +1,140 @@
+"""`gridctl tenant`: say whose jobs and nodes are whose."""
+
+from typing import Annotated, Any
+
+import typer
+
+from gridctl.actions.tenants import ADD, CHANGE, REMOVE, tenants
+from gridctl.actions.verb import Verb
+from gridctl.cli import complete
+from gridctl.cli.confirm import consent
+from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
+from gridctl.errors import Refused
+from gridctl.model.hostlist import compress
+from gridctl.model.tenants import LISTS, TenantRow
+
+app = typer.Typer(no_args_is_help=True, help="Assign users, accounts, namespaces and nodes to tenants.")
+
+Name = Annotated[str, typer.Argument(help="Specify the tenant.", autocompletion=complete.tenants)]
+Users = Annotated[list[str] | None, typer.Option("--users", "--user", help="List Unix users or uids.")]
+Accounts = Annotated[list[str] | None, typer.Option("--accounts", "--account", help="List Slurm accounts.")]
+Namespaces = Annotated[
+    list[str] | None, typer.Option("--namespaces", "--namespace", help="List Kubernetes namespaces.")
+]
+Nodes = Annotated[list[str] | None, typer.Option("--nodes", "--node", help="List nodes, such as gpu[01-08].")]
+Racks = Annotated[list[str] | None, typer.Option("--racks", "--rack", help="List racks.")]
+RestoresFrom = Annotated[list[str] | None, typer.Option(help="Let its jobs load these tenants' checkpoints.")]
+
+TENANTS = (
+    Column("name", lambda row: row.name),
+    Column("users", lambda row: row.users),
+    Column("accounts", lambda row: row.accounts),
+    Column("namespaces", lambda row: row.namespaces),
+    Column("racks", lambda row: row.racks),
+    Column("nodes", lambda row: compress(row.owns)),
+    Column("spares", lambda row: row.spares),
+    Column("jobs", lambda row: list(row.jobs), wraps=True),
+)
+_DETAILS = (
+    *TENANTS[:-1],
+    Column("restores_from", lambda row: row.restores_from),
+    Column("jobs", lambda row: "; ".join(f"{job} ({by})" for job, by in row.jobs.items())),
+)
+
+
+@app.command("list")
+def list_(
+    context: typer.Context, where: Annotated[str, where_option(TENANTS)] = "", output: Output = Format.table
+) -> None:
+    """List the tenants, with their nodes, usable spares and jobs."""
+    rows = tenants(Console.of(context).controller)
+    present(listing(rows, TENANTS, "no tenant is defined: see `gridctl tenant add --help`", where), output)
+    _warn(rows)
+
+
+@app.command()
+def show(context: typer.Context, tenant: Name, output: Output = Format.table) -> None:
+    """Show a tenant, and why each of its jobs is its own."""
+    _warn([_present(tenants(Console.of(context).controller), tenant, output)])
+
+
+@app.command()
+def add(
+    context: typer.Context,
+    tenant: Name,
+    users: Users = None,
+    accounts: Accounts = None,
+    namespaces: Namespaces = None,
+    nodes: Nodes = None,
+    racks: Racks = None,
+    restores_from: RestoresFrom = None,
+    yes: Yes = False,
+    reason: Reason = "",
+    output: Output = Format.table,
+) -> None:
+    """Add a tenant.
+
+    From the first one on, a job's tenant follows from who runs it. Separate several values with commas.
+    """
+    lists = _texts(users, accounts, namespaces, nodes, racks, restores_from)
+    _present(_call(context, ADD, tenant, reason, yes=yes, **lists), tenant, output)
+
+
+@app.command()
+def change(
+    context: typer.Context,
+    tenant: Name,
+    drop: Annotated[bool, typer.Option("--drop", help="Take away what is listed.")] = False,
+    users: Users = None,
+    accounts: Accounts = None,
+    namespaces: Namespaces = None,
+    nodes: Nodes = None,
+    racks: Racks = None,
+    restores_from: RestoresFrom = None,
+    yes: Yes = False,
+    reason: Reason = "",
+    output: Output = Format.table,
+) -> None:
+    """Give a tenant more users, nodes and so on, or drop some.
+
+    This applies to running jobs too.
+    """
+    lists = _texts(users, accounts, namespaces, nodes, racks, restores_from)
+    _present(_call(context, CHANGE, tenant, reason, yes=yes, drop=drop, **lists), tenant, output)
+
+
+@app.command()
+def remove(context: typer.Context, tenant: Name, yes: Yes = False, reason: Reason = "") -> None:
+    """Remove a tenant; its nodes become shared.
+
+    Its keys and checkpoints are kept.
+    """
+    print_notice(REMOVE.result(tenant, _call(context, REMOVE, tenant, reason, yes=yes)))
+
+
+def _texts(*options: list[str] | None) -> dict[str, str]:
+    return {kind: ",".join(words) for kind, words in zip(LISTS, options, strict=True) if words}
+
+
+def _call(
+    context: typer.Context, verb: Verb[list[TenantRow]], name: str, reason: str, *, yes: bool, **values: Any
+) -> list[TenantRow]:
+    console = Console.of(context)
+    console.require_writable("change a tenant")
+    gate = to_gate(consent(name, yes=yes, reason=reason))
+    _warn(rows := verb.call(console.controller, name, gate, **values))
+    return rows
+
+
+def _present(rows: list[TenantRow], name: str, output: Format) -> TenantRow:
+    if (row := next((row for row in rows if row.name == name), None)) is None:
+        raise Refused("unknown-tenant", f"no tenant {name[:80]!a} is defined: see `gridctl tenant list`")
+    present(Page(to_full_builtins(row), _DETAILS, [row], vertical=True), output)
+    return row
+
+
+def _warn(rows: list[TenantRow]) -> None:
+    for text in (text for row in rows for text in row.warnings):
+        print_notice(f"warning: {text}")
