@@ -32,6 +32,7 @@ from gridagent.sessions import Sessions
 from gridagent.telemetry.batching import batches
 from gridagent.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
 from gridagent.telemetry.spool import Spool
+from gridagent.tpm.device import Tpm
 from gridagent.wire import (
     DeviceReport,
     FreezeReply,
@@ -44,6 +45,7 @@ from gridagent.wire import (
     Refusal,
     Snapshot,
 )
+from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
 from gridagent.wire.batches import CONTENT_TYPE
 
 T = TypeVar("T")
@@ -63,6 +65,7 @@ class Node(Protocol):
     home: Home
     spool: Spool
     samples: Samples
+    tpm: Tpm
     sessions: Sessions
     launches: Launches
     lease: Lease
@@ -127,6 +130,7 @@ class Service:
                 web.post(
                     "/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for_roles(NODE, self._hook)
                 ),
+                web.post("/v1/tpm/{what:identity|activate|quote}", self._for_roles(OPERATOR, self._tpm)),
                 web.post("/v1/probe", self._for_roles(OPERATOR, self._probe)),
                 web.put("/v1/controllers", self._for_roles(OPERATOR, self._controllers)),
                 web.get("/v1/crl", self._for_roles(OPERATOR, self._get_crl)),
@@ -272,6 +276,14 @@ class Service:
             "note", {"text": "{moment} of Slurm job {job}".format_map(request.match_info)}
         )
         return _json(status)
+
+    async def _tpm(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        tpm, what = self._node.tpm, request.match_info["what"]
+        if what == "identity":
+            return _json(await tpm.identity(await _body(request, TpmRequest)))
+        if what == "activate":
+            return _json(await tpm.activate(await _body(request, Credential)))
+        return _json(await tpm.quote(await _body(request, QuoteRequest), self._node.status()))
 
     async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         target, host = request.query.get("node", ""), request.query.get("host", "")

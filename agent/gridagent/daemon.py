@@ -47,6 +47,7 @@ from gridagent.telemetry.heartbeat import Heartbeat
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
+from gridagent.tpm.device import Tpm
 from gridagent.wire import Ask, DeviceReport, NodeStatus
 
 HOUSEKEEPING_S = 1.0
@@ -79,6 +80,7 @@ class Daemon:
             if isinstance(source, Polled):
                 source.stored = self.spool.stored
         self.samples = Samples()
+        self.tpm = Tpm(config)
         self._recent = RecentDevices()
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()

@@ -151,6 +151,7 @@ class Controller:
             ("following node streams", self._follow),
             ("watching Kubernetes", self.fleet.kubernetes.tick),
             ("finding the tenants of jobs", self.fleet.tenancy.tick),
+            ("attesting nodes", self.fleet.attestor.tick),
             ("watching for dead jobs", self.job_deaths.tick),
             ("maintaining certificates", self._maintain_trust),
             (
@@ -195,6 +196,7 @@ class Controller:
             self._trust_task.cancel()
             await asyncio.gather(self._trust_task, return_exceptions=True)
         await self.fleet.tenancy.close()
+        await self.fleet.attestor.close()
         await self.fleet.poll.close()
         await self.peer_probes.close()
         await self.preconnector.close()

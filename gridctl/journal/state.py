@@ -26,6 +26,7 @@ from gridctl.assess.rates import tables
 from gridctl.detect.job.dead_ranks import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
+from gridctl.journal.attestations import AttestationRecords
 from gridctl.journal.continuity import Continuity
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.job_ends import JobEnds
@@ -82,6 +83,7 @@ class JournalState:
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
         self.marks = Marks()
+        self.attestations = AttestationRecords()
         self.waiting_drains = WaitingDrains()
         self.rehearsals: dict[str, Rehearsal] = {}  #: by id, oldest first
         self.maintenance = MaintenanceRecords()
@@ -243,6 +245,7 @@ class JournalState:
             self.runs[data["run"]] = (plan_id, state)
         elif record.kind == "audit":
             self._take_audit(data)
+            self.attestations.take(data)
             self.maintenance.take(data, record.t_unix_s)
         elif record.kind == "facts":
             self.facts[data["node"]] = data

@@ -27,7 +27,7 @@ class TpmIdentity(Message):
     intermediates: Annotated[list[_Blob], Meta(max_length=16)] = []  #: CAs that the maker stored beside them
 
 
-class Credential(TpmRequest):
+class Credential(TpmRequest, kw_only=True):
     """POST /v1/tpm/activate: a secret that a TPM reveals only if it holds both keys."""
 
     index: int  #: of the endorsement key's certificate
@@ -40,7 +40,7 @@ class Activated(Message):
     secret: _Blob
 
 
-class QuoteRequest(TpmRequest):
+class QuoteRequest(TpmRequest, kw_only=True):
     """POST /v1/tpm/quote"""
 
     nonce: Annotated[bytes, Meta(min_length=16, max_length=64)]

@@ -98,6 +98,7 @@ class FailoverController(Controller):
 
     async def _stand_by(self) -> None:
         self._watch_nodes()
+        await self.fleet.attestor.tick()  # so that it has verdicts when it takes over
         with suppress(Refused):
             self.monitor.tick()
         if self._leadership.leader:

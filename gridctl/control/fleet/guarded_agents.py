@@ -13,9 +13,10 @@ from gridagent.wire import (
     OpRequest,
     OpStatus,
 )
+from gridagent.wire.attestation import TpmRequest
 from gridctl.control.fleet.role import Role
 from gridctl.errors import Refused
-from gridctl.ports.agents import AgentRefused, Agents
+from gridctl.ports.agents import READ_S, AgentRefused, Agents, T
 
 
 class GuardedAgents(Agents):
@@ -44,6 +45,11 @@ class GuardedAgents(Agents):
     async def devices(self, url: str) -> DeviceReport:
         """Return the node's recent readings. An agent of an earlier release refuses."""
         return await self._call("GET", f"{url}/v1/devices", DeviceReport)
+
+    async def tpm(self, url: str, what: str, request: TpmRequest, answer: type[T]) -> T:
+        """Ask the node's TPM, which changes nothing. An agent of an earlier release refuses."""
+        read_s = request.timeout_s + READ_S
+        return await self._call("POST", f"{url}/v1/tpm/{what}", answer, body=request, read_s=read_s)
 
     def _check_leads(self) -> None:
         try:

@@ -76,6 +76,7 @@ class Poll:
         self._listed: list[FleetNode] = []
         self._pacer = Pacer()
         self.lag = Lag()
+        self.judge: Callable[[Node], Node] = lambda node: node  #: sets a node's attestation
         self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
         self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
         self.label: Callable[[FleetNode, Node], Node] = lambda member, node: node  #: sets the tenants
@@ -215,6 +216,7 @@ class Poll:
         return self._store(member, node)
 
     def _store(self, member: FleetNode, node: Node) -> Node:
+        node = self.judge(node)
         if not node.reachable:
             self.resume(member.name)
         elif (before := self.nodes.get(member.name)) and (gone := missed(before, node, self.nodes.values())):

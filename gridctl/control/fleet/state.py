@@ -8,6 +8,7 @@ from typing import Any
 from gridagent.journal import Writer
 from gridctl.config import holder_name, load_fleet, load_policy, load_tenants
 from gridctl.config_check import config_problems
+from gridctl.control.fleet.attestor import Attestor
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.control.fleet.poller import Poll
@@ -73,6 +74,9 @@ class FleetState:
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
         self.tenancy.define(tenants, self.policy)
+        self.attestor = Attestor(
+            self.agents, self.poll, self.state, self.role, lambda: self.policy, home.config
+        )
         self.slurm = SlurmView()  #: what Slurm reported last
         self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
@@ -134,6 +138,7 @@ class FleetState:
         """
         self._reread_files()
         self._check_files()
+        self.attestor.refresh()
         self.poll.set_members(self.config.node)
 
     def check_may_act(self) -> None:

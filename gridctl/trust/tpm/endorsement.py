@@ -1,0 +1,128 @@
+"""Check that an endorsement key's certificate chains to a CA that the site names."""
+
+import contextlib
+import hashlib
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import lru_cache
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.x509 import verification
+from cryptography.x509.verification import Criticality, ExtensionPolicy
+
+from gridctl.trust.tpm.credential import SUITES, EndorsementKey
+from gridctl.trust.tpm.structures import NotAttested
+
+PEM = "-----BEGIN"
+EK_PURPOSE = x509.ObjectIdentifier("2.23.133.8.1")
+TPM_MAKER = x509.ObjectIdentifier("2.23.133.2.1")
+_ENDINGS = (".pem", ".crt", ".cer", ".der")
+_UNREADABLE = (
+    ValueError,
+    TypeError,
+    KeyError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+
+
+def load_authorities(source: str, folder: Path) -> list[x509.Certificate]:
+    """Return the CAs in PEM text, or in a file or folder relative to `folder`. Raises `NotAttested`."""
+    where: object = "endorsement_ca"
+    try:
+        if PEM in source:
+            return list(_parse(source.encode()))
+        where = path = folder / source
+        found: list[x509.Certificate] = []
+        for file in sorted(path.iterdir()) if path.is_dir() else [path]:
+            if file == path or file.suffix.lower() in _ENDINGS:
+                where = file
+                found += _parse(file.read_bytes())
+        if found:
+            return found
+        flaw = "holds no certificate"
+    except OSError as error:
+        flaw = f"cannot be read ({error.strerror})"
+    except _UNREADABLE:
+        flaw = "is not certificates in PEM or DER"
+    raise NotAttested("no-ca", f"{where} {flaw}: put the CA certificates of your TPMs' makers there")
+
+
+@lru_cache(maxsize=1024)
+def _parse(content: bytes) -> Sequence[x509.Certificate]:
+    if PEM.encode() in content:
+        return x509.load_pem_x509_certificates(content)
+    return [x509.load_der_x509_certificate(content)]
+
+
+def certified_key(
+    certificate: bytes, intermediates: list[bytes], authorities: list[x509.Certificate], now_unix_s: float
+) -> EndorsementKey:
+    """Return the key of an endorsement certificate, if its chain is valid. Raises `NotAttested`."""
+    try:
+        leaf = x509.load_der_x509_certificate(certificate)
+        key, issuer, is_endorsement = leaf.public_key(), leaf.issuer.rfc4514_string(), _is_endorsement(leaf)
+    except _UNREADABLE as error:
+        raise NotAttested("unknown-ek", f"its endorsement certificate is unreadable: {error}") from None
+    what = f"the certificate of its endorsement key, from {issuer[:200]!a},"
+    if not is_endorsement:
+        raise NotAttested("unknown-ek", f"{what} was issued for another purpose")
+    if not isinstance(key, EndorsementKey) or key.key_size not in SUITES:
+        raise NotAttested("unknown-ek", f"{what} has an unsupported type of key")
+    now, begin, end = (
+        datetime.fromtimestamp(now_unix_s, UTC),
+        leaf.not_valid_before_utc,
+        leaf.not_valid_after_utc,
+    )
+    if not begin <= now <= end:
+        raise NotAttested("unknown-ek", f"{what} is valid only from {begin:%Y-%m-%d} to {end:%Y-%m-%d}")
+    untrusted = []
+    for content in intermediates:
+        with contextlib.suppress(*_UNREADABLE):
+            untrusted.append(x509.load_der_x509_certificate(content))
+    try:
+        _verifier(authorities, now).verify(leaf, untrusted)
+    except (verification.VerificationError, *_UNREADABLE):
+        advice = "if that is its maker, add the CA and its intermediates to endorsement_ca"
+        raise NotAttested("unknown-ek", f"{what} has no valid chain to a known CA: {advice}") from None
+    return key
+
+
+def fingerprint(key: EndorsementKey) -> str:
+    """Return the SHA-256 of a public key in DER."""
+    return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+
+
+def _verifier(authorities: list[x509.Certificate], now: datetime) -> verification.ClientVerifier:
+    """Validate paths without the web's rules for extensions, which TPM makers do not follow."""
+    either = Criticality.AGNOSTIC
+    leaf = ExtensionPolicy.permit_all()
+    issuer = leaf.require_present(x509.BasicConstraints, either, None)
+    issuer = issuer.may_be_present(x509.KeyUsage, either, _check_signs_certificates)
+    builder = verification.PolicyBuilder().store(verification.Store(authorities)).time(now)
+    return builder.extension_policies(ca_policy=issuer, ee_policy=leaf).build_client_verifier()
+
+
+def _check_signs_certificates(policy: object, issuer: x509.Certificate, usage: x509.KeyUsage | None) -> None:
+    if usage and not usage.key_cert_sign:
+        raise ValueError("the issuer may not sign certificates")
+
+
+def _is_endorsement(leaf: x509.Certificate) -> bool:
+    """A CA may also certify keys that lie outside any TPM, and those could answer every credential."""
+    found = {type(extension.value): extension.value for extension in leaf.extensions}
+    if (constraints := found.get(x509.BasicConstraints)) and constraints.ca:
+        return False
+    if (usage := found.get(x509.KeyUsage)) and not (usage.key_encipherment or usage.key_agreement):
+        return False
+    if x509.ExtendedKeyUsage in found:
+        return EK_PURPOSE in found[x509.ExtendedKeyUsage]
+    names = found.get(x509.SubjectAlternativeName, x509.SubjectAlternativeName([]))
+    return any(
+        name.get_attributes_for_oid(TPM_MAKER) for name in names.get_values_for_type(x509.DirectoryName)
+    )
