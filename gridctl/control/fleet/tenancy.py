@@ -149,15 +149,18 @@ class Tenancy:
             return Attribution(REHEARSAL, "its name")
         if (owner := process.owner) is None:
             return Attribution(UNKNOWN, f"the agent of {node.name} reports no user: upgrade gridctl-agent")
-        runner, session = Runner(owner.uid, owner.name, node.name), (node.name, process.session)
-        if claimed := process.seat.pod:
+        runner, session = Runner(owner.uid, owner.user, node.name), (node.name, process.session)
+        if self.tenants.lists("namespaces") and (claimed := process.seat.pod):
             if pod := self._cluster.pods.get((claimed.namespace, claimed.name)):
                 self._pods[pod.namespace, pod.name, pod.uid] = pod
             pod = self._pods.get((claimed.namespace, claimed.name, claimed.uid))
             return by_namespace(self.tenants, runner, claimed, pod)
+        inherited = Attribution(self._records.served.get(session, ""), "the rank that it replaced")
         if not (self.tenants.lists("accounts") and (number := self._allocation(node, process))):
-            return by_user(self.tenants, runner)
-        if number not in self._jobs and (served := self._records.served.get(session)):
-            return Attribution(served, "the rank that it replaced")
+            user, before = by_user(self.tenants, runner), self.tenants.by_name.get(inherited.tenant)
+            left_pod = before and before.namespaces and user.tenant == DEFAULT_TENANT
+            return inherited if left_pod else user
+        if number not in self._jobs and inherited.tenant:  # that Slurm job may have ended
+            return inherited
         moved = session in self._records.allocations
         return by_account(self.tenants, runner, number, self._jobs.get(number), moved=moved)
