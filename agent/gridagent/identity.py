@@ -305,11 +305,16 @@ def write_file(path: Path, data: bytes, mode: int) -> None:
 
 def replace_pair(trust_dir: Path, name: str, chain_pem: bytes, key_pem: bytes) -> None:
     """Replace NAME.crt and NAME.key together, even if the process dies midway."""
+    replace_together(trust_dir, {f"{name}.key": key_pem, f"{name}.crt": chain_pem})
+
+
+def replace_together(trust_dir: Path, files: dict[str, bytes]) -> None:
+    """Replace all of these files or none."""
     staging, ready = trust_dir / "next.part", trust_dir / "next"
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(mode=0o700)
-    write_file(staging / f"{name}.key", key_pem, 0o600)
-    write_file(staging / f"{name}.crt", chain_pem, 0o644)
+    for name, content in files.items():
+        write_file(staging / name, content, 0o600 if name.endswith(".key") else 0o644)
     finish_replacement(trust_dir)
     os.rename(staging, ready)
     sync_folder(trust_dir)

@@ -31,7 +31,7 @@ from gridctl.ha_settings import load_settings
 from gridctl.history.storage import catalog
 from gridctl.home import Home
 from gridctl.trust import rootkey
-from gridctl.trust.escrow import Escrow
+from gridctl.trust.escrow import Escrow, tenants_with_keys
 from gridctl.trust.revocations import locked
 
 ENDING = ".gridbackup"
@@ -105,6 +105,9 @@ def _manifest(home: Home, keys: dict[str, str], passphrase: str, who: str) -> Ma
                     del missing[what]
     if (home.trust / rootkey.ENCRYPTED_FILE).exists():
         notes.append("the root key stays encrypted under its own passphrase: keep that too")
+    for tenant in tenants_with_keys(home.trust):
+        if split := Escrow(home.trust, tenant).split:
+            notes.append(f"tenant {tenant}'s key also needs the shares of {split} (split {split.public[:8]})")
     if load_settings(home):
         notes.append("this backup restores as a single controller, without the database")
     listen = last.listen if last else ""  # a restored home may not have listened yet

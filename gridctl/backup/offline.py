@@ -18,6 +18,7 @@ from gridctl.backup.contents import unpack
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, ExportGrant
+from gridctl.trust import shares
 from gridctl.trust.escrow import Escrow, grant_export
 
 _NEEDED = ("config/trust/ca.crt", "config/trust/crl.pem", "config/trust/escrow/", "state/journal/")
@@ -27,7 +28,8 @@ _BUCKET_S = 60.0
 class OfflineSource:
     """Like `ControllerSource`, for the unpacked home of a backup. Raises `Refused` or `OSError`."""
 
-    def __init__(self, home: Home, stores: Sequence[Folder | Bucket]) -> None:
+    def __init__(self, home: Home, stores: Sequence[Folder | Bucket], given: Sequence[str] = ()) -> None:
+        self._given = given  #: people's shares
         self._home, self._stores = home, {str(store): store for store in stores}
         self._urls: dict[str, str] = {}  #: holder -> its store
         self._marks = Marks()
@@ -43,9 +45,13 @@ class OfflineSource:
             text = f"no checkpoint {request.name} is in {', '.join(self._stores)}; found {there}"
             raise Refused("unknown-checkpoint", text)
         chosen = to_export(Catalog(found), request.name, force=request.force)
-        known = Escrow(self._home.trust, chosen.tenant).generations
-        if any(shard.order.escrow not in known for shard in chosen.shards):
+        escrow = Escrow(self._home.trust, chosen.tenant)
+        if any(shard.order.escrow not in escrow.generations for shard in chosen.shards):
             raise Refused("no-key", f"the backup lacks the escrow key of {chosen.id}: use a newer backup")
+        if escrow.split and any(escrow.why_locked(shard.order.escrow) for shard in chosen.shards):
+            if not self._given:
+                raise Refused("key-locked", f"the key is split: pass --share FILE for {escrow.split}")
+            escrow.unlock(shares.combine(escrow.split, self._given))
         return chosen
 
     def grant(self, request: CheckpointRequest) -> ExportGrant:
@@ -90,8 +96,10 @@ def stores_at(places: Sequence[str]) -> list[Folder | Bucket]:
 
 
 @contextlib.contextmanager
-def opened(backup: Path, passphrase: str, stores: Sequence[Folder | Bucket]) -> Iterator[OfflineSource]:
+def opened(
+    backup: Path, passphrase: str, stores: Sequence[Folder | Bucket], given: Sequence[str] = ()
+) -> Iterator[OfflineSource]:
     """Yield a source with the backup's escrow keys, which are in a private temporary folder meanwhile."""
     with tempfile.TemporaryDirectory() as folder:
         unpack(backup, passphrase, Home.at(folder), _NEEDED)
-        yield OfflineSource(Home.at(folder), stores)
+        yield OfflineSource(Home.at(folder), stores, given)

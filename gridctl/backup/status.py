@@ -43,8 +43,11 @@ def key_ids(home: Home) -> dict[str, str]:
         found[AUDIT_KEY] = signature.key
     for path in sorted(home.trust.glob("escrow/*.json")):
         if path.stem != "rehearsal":  # its checkpoints end with the rehearsal
-            for public in Escrow(home.trust, path.stem).generations:
-                found[f"the escrow key of tenant {path.stem}"] = public
+            escrow = Escrow(home.trust, path.stem)
+            # A backup opens only with the shares of its time, which people discard when the split changes.
+            split = f" split {escrow.split.public[:8]}" if escrow.split else ""
+            for public in escrow.generations:
+                found[f"the escrow key of tenant {path.stem}"] = public + split
     return found
 
 

@@ -19,6 +19,7 @@ from gridctl.home import Home
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.fleet import Node
+from gridctl.model.keys import KeyRequest, KeyStatus
 from gridctl.model.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.model.live import Live
 from gridctl.model.maintenance import MaintenanceRequest
@@ -221,6 +222,14 @@ class Client:
     def kube_jobs(self) -> list[KubeJobRow]:
         """Return the Jobs of Kubernetes."""
         return self.call("GET", "/v1/kube/jobs", list[KubeJobRow], None, 2 * PLAN_S)
+
+    def key_statuses(self) -> list[KeyStatus]:
+        """Return the state of each tenant's escrow."""
+        return self.call("GET", "/v1/keys", list[KeyStatus])
+
+    def change_key(self, verb: str, request: KeyRequest) -> KeyStatus:
+        """Split, unlock, lock or merge a tenant's escrow key."""
+        return self.call("POST", f"/v1/keys/{verb}", KeyStatus, request)
 
     def kube_checks(self) -> list[tuple[str, str]]:
         """Check the controller's access to Kubernetes; return each check's state and text."""

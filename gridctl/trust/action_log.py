@@ -17,7 +17,16 @@ from gridctl.trust.errors import TrustError
 FILE = "acts.jsonl"
 
 ActionKind = Literal[
-    "init", "renew-issuer", "enroll", "grant", "invite", "revoke", "backup", "ha-invite", "ha-join"
+    "init",
+    "renew-issuer",
+    "replace-issuer",
+    "enroll",
+    "grant",
+    "invite",
+    "revoke",
+    "backup",
+    "ha-invite",
+    "ha-join",
 ]
 
 

@@ -30,7 +30,7 @@ from gridagent import identity
 from gridagent.enrolment import JoinToken
 from gridagent.identity import Peer, write_file
 from gridctl.model import team
-from gridctl.trust import certificates, list_tokens, people, rootkey, tokens
+from gridctl.trust import certificates, list_tokens, people, revocations, rootkey, tokens
 from gridctl.trust.errors import NotIssued, NotUsable, TrustError
 
 #: Revocation reasons, spelled as in RFC 5280, 5.3.1.
@@ -279,12 +279,15 @@ class Authority:
         return certificates.pem(leaf) + certificates.pem(issuer)
 
     def tend(self) -> list[str]:
-        """Renew the local operator's certificate once a third of its lifetime is left.
+        """Renew the local operator's certificate once a third of its lifetime is left, or its issuer revoked.
 
         An unattended controller calls this periodically, and reloads its TLS contexts after a renewal.
         Returns one line per action taken.
         """
-        if not identity.renewal_due(self.trust_dir, time.time()):
+        if not (
+            identity.renewal_due(self.trust_dir, time.time())
+            or revocations.has_revoked_issuer(self.trust_dir)
+        ):
             return []
         own = identity.own_identity(self.trust_dir)
         days = (own.not_after_unix_s - own.not_before_unix_s) // 86400
@@ -313,10 +316,11 @@ class Authority:
             "name": name,
             "addresses": list(addresses),
             "not_after_unix_s": leaf.not_valid_after_utc.timestamp(),
+            "issuer": f"{issuer.serial_number:x}",
         }
         if invited_as:
             role, _, tenant = invited_as.partition("@")
-            record |= {"role": role, "invited": True, "issuer": f"{issuer.serial_number:x}"}
+            record |= {"role": role, "invited": True}
             record |= {"tenant": tenant} if tenant else {}
         with (self.trust_dir / "issued.jsonl").open("a") as issued_file:
             issued_file.write(json.dumps(record) + "\n")
@@ -365,29 +369,32 @@ class Authority:
     def renew_issuer(self, ask: rootkey.Prompt | None, *, compromised: bool = False) -> None:
         """Sign a new issuer with the root key, when its 90 days are nearly over or its key was stolen.
 
-        `compromised` also revokes the old issuer and thus every certificate it signed: all nodes and
+        `compromised` also revokes all earlier issuers and thus every certificate: all nodes and
         operators must enrol again. Raises `TrustError` if the root key is unavailable.
         """
         root_key = rootkey.load(self.trust_dir, self.ca, ask)
         with self.locked():
+            identity.finish_replacement(self.trust_dir)
             now, lists = time.time(), self._lists()
-            old_issuer, _ = self._issuer()
             key = certificates.new_key()
             issuer = certificates.issuer_certificate(self.ca, root_key, key.public_key(), now)
             by_issuer, by_root = map(x509.load_pem_x509_crl, identity.crl_blocks(self.crl_pem()))
-            by_issuer = certificates.revocation_list(issuer, key, lists.number + 1, list(by_issuer), now)
+            revoked = list(by_issuer)
             if compromised:
-                entry = certificates.revocation(
-                    old_issuer.serial_number, x509.ReasonFlags.key_compromise, now
-                )
-                by_root = certificates.revocation_list(
-                    self.ca, root_key, lists.root_number + 1, [*by_root, entry], now
-                )
-            # Write the list first: if the process dies between the writes, a rerun repairs everything.
-            write_file(self.trust_dir / "crl.pem", _bundle(issuer, by_issuer, by_root), 0o644)
-            identity.replace_pair(
-                self.trust_dir, "issuer", certificates.pem(issuer), certificates.key_pem(key)
-            )
+                # Nobody knows when the key was taken, and a renewal leaves the earlier issuer valid.
+                issuers, persons = revocations.signed_so_far(self.trust_dir)
+                entries = [*by_root, *_compromised(issuers - lists.revoked_issuers, now)]
+                by_root = certificates.revocation_list(self.ca, root_key, lists.root_number + 1, entries, now)
+                revoked += _compromised(persons - lists.revoked, now)
+                for token in self.trust_dir.glob("tokens/*"):  # the thief may have made them, as an admin
+                    token.unlink(missing_ok=True)
+            by_issuer = certificates.revocation_list(issuer, key, lists.number + 1, revoked, now)
+            files = {
+                "crl.pem": _bundle(issuer, by_issuer, by_root),
+                "issuer.crt": certificates.pem(issuer),
+                "issuer.key": certificates.key_pem(key),
+            }
+            identity.replace_together(self.trust_dir, files)
         own = identity.own_identity(self.trust_dir)
         self.write_identity(self.trust_dir, own.role, own.name)
 
@@ -442,6 +449,11 @@ class Authority:
         with (self.trust_dir / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
+
+
+def _compromised(serials: set[str], now_unix_s: float) -> list[x509.RevokedCertificate]:
+    reason = x509.ReasonFlags.key_compromise
+    return [certificates.revocation(int(serial, 16), reason, now_unix_s) for serial in sorted(serials)]
 
 
 def _bundle(

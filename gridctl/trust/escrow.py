@@ -17,7 +17,7 @@ from gridagent.checkpoint import keys
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.fsync import make_folder
 from gridagent.identity import NAME, write_file
-from gridagent.wire import Release, Shard, Terms
+from gridagent.wire import Release, Shard, SnapshotKey, Terms
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import EXPORTER, Checkpoint, ExportGrant
 from gridctl.model.keys import Split
@@ -74,7 +74,7 @@ class Escrow:
         with self._changing():
             self.generations |= dict.fromkeys(older, "")
 
-    def release(self, shards: Sequence[Shard], terms: Terms) -> str:
+    def release(self, shards: Sequence[Shard | SnapshotKey], terms: Terms) -> str:
         """Return the shards' data keys, wrapped for `terms.offer`, as `Release.wrapped_keys`."""
         return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.key_purpose(terms))
 
@@ -100,7 +100,7 @@ class Escrow:
             raise Refused("no-key", text) from None
         return key
 
-    def _data_key(self, shard: Shard) -> bytes:
+    def _data_key(self, shard: Shard | SnapshotKey) -> bytes:
         order, name = shard.order, shard.checkpoint
         if order.tenant != self.tenant:
             raise Refused(

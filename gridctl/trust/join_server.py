@@ -45,7 +45,7 @@ Audit = Callable[[dict[str, Any]], object]
 PATHS = ("/v1/ca", "/v1/join", "/v1/renew")
 JOIN_URL_FILE = "join.url"
 BODY_BYTES_MAX = 64 << 10
-_REFRESH_S = 60.0
+_REFRESH_S = 2.0
 #: A whole fleet may join at once.
 _BACKLOG = 4096
 

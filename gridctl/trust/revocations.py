@@ -1,10 +1,12 @@
-"""Take over what the nodes know of certificates: a home that was restored from a backup is behind them."""
+"""What was issued and revoked, also by what the nodes know: a restored home is behind them."""
 
 import fcntl
 import json
+import ssl
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from cryptography import x509
@@ -13,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from gridagent import identity
 from gridctl.trust import certificates
+from gridctl.trust.action_log import read_acts
 
 
 @contextmanager
@@ -57,6 +60,41 @@ def _union(trust: Path, newer: bytes, older: bytes, number: int) -> bytes:
     entries = {entry.serial_number: entry for entry in (*first, *second)}
     by_issuer = certificates.revocation_list(issuer, key, number, list(entries.values()), time.time())
     return certificates.pem(issuer) + certificates.pem(by_issuer) + certificates.pem(by_root)
+
+
+def names_node(tls: ssl.SSLObject, node: str) -> bool:
+    """Return whether the peer's certificate is this node's, even if it is revoked."""
+    try:
+        peer = identity.read_peer(x509.load_der_x509_certificate(tls.getpeercert(True) or b""))
+    except (ValueError, identity.IdentityError):
+        return False
+    return (peer.role, peer.name) == ("node", node)
+
+
+def has_revoked_issuer(trust: Path) -> bool:
+    """Return whether the home's own certificate is known to be from an issuer that was replaced."""
+    try:
+        return identity.is_revoked(replace(identity.own_identity(trust), serial=""), trust)
+    except identity.IdentityError:
+        return False
+
+
+def signed_so_far(trust: Path) -> tuple[set[str], set[str]]:
+    """Return the serials of all issuers that the home knows of, and of people's unexpired certificates."""
+    present = (
+        x509.load_pem_x509_certificate((trust / name).read_bytes()) for name in ("issuer.crt", "crl.pem")
+    )
+    issuers, people = {f"{issuer.serial_number:x}" for issuer in present}, set()
+    for _, act in read_acts(trust):
+        if act.what in ("init", "renew-issuer", "replace-issuer"):
+            issuers.update(act.serials[:1])
+    for line in (trust / "issued.jsonl").read_bytes().splitlines():
+        with suppress(ValueError, KeyError):  # cut short by a full disk, so it was never handed out
+            record = json.loads(line)
+            issuers.add(record.get("issuer", ""))
+            if record["role"] != "node" and record["not_after_unix_s"] > time.time():
+                people.add(record["serial"])
+    return issuers - {""}, people
 
 
 def make_revocable(trust: Path, peers: Iterable[identity.Peer]) -> None:

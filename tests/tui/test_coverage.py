@@ -28,7 +28,8 @@ REASONS = {
     "chooses the console's controller": "context add, context use, context list, context remove",
     "handles a secret or a key, which a shared screen must not": "enroll, grant, revoke, team invite,"
     " backup create, backup verify, backup restore, checkpoint export, checkpoint rotate,"
-    " checkpoint retire, audit key, audit checkpoint",
+    " checkpoint retire, keys split, keys unlock, keys lock, keys merge, keys replace-issuer,"
+    " audit key, audit checkpoint",
     "sets up the controllers themselves": "ha enable, ha invite, ha join, ha forget, ha disable,"
     " deploy systemd, deploy prometheus",
     "writes files or streams for other programs": "record, incident record, audit export, history export",

@@ -47,6 +47,7 @@ def certify(
     # Kept until the end: if the answer is lost, the same key shows that this is not a second join.
     write_file(pending, enrolment.key_pem(key), 0o600)
     with enrolment.verified_controller(url, ca, min(timeout_s, enrolment.TIMEOUT_S)) as connection:
+        _refuse_revoked(home, ca, url, connection.sock.getpeercert(True))
         connection.sock.settimeout(timeout_s)
         body = {**proof, **vars(wish), "csr": csr, "source": connection.sock.getsockname()[0]}
         answer = enrolment.request_json(connection, "POST", "/v1/join", body)
@@ -70,6 +71,16 @@ def certify(
     pending.unlink()
     sync_folder(home.root)
     return peer
+
+
+def _refuse_revoked(home: Home, ca: x509.Certificate, url: str, certificate: bytes) -> None:
+    """Keep the token from whoever has a stolen issuer key."""
+    try:
+        lists = identity.read_lists((home.trust / "crl.pem").read_bytes(), ca)
+    except (OSError, IdentityError):
+        return  # it has no list of this fleet yet
+    if lists.revokes(identity.read_peer(x509.load_der_x509_certificate(certificate))):
+        raise enrolment.NotNow(f"{url} has a certificate of a revoked issuer; the token was not sent")
 
 
 def root_of(home: Home) -> x509.Certificate | None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from gridctl.actions import checkpoints
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
+from gridctl.cli.commands.keys import read_share
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes, to_gate
@@ -239,6 +240,10 @@ def export(
         ),
     ] = None,
     passphrase_file: PassphraseFile = "",
+    share: Annotated[
+        list[str] | None,
+        typer.Option(metavar="FILE", help="With --backup: read a share of a split key (- asks); repeatable."),
+    ] = None,
     force: Annotated[
         bool, typer.Option("--force", help="Export despite a rejection or a revoked signer.")
     ] = False,
@@ -254,7 +259,7 @@ def export(
     from gridctl.backup import export as exporting
     from gridctl.backup import offline
 
-    if bool(backup) != bool(places) or (passphrase_file and not backup):
+    if bool(backup) != bool(places) or ((passphrase_file or share) and not backup):
         raise UsageError("an offline export needs both --backup FILE and --from FOLDER or URL")
     if module and form is ExportFormat.dcp:
         raise UsageError("--module needs --format safetensors: a DCP folder has all modules")
@@ -267,8 +272,10 @@ def export(
     with contextlib.ExitStack() as cleanup:
         source: offline.OfflineSource | exporting.ControllerSource
         if backup and places:
-            stores = offline.stores_at(places)
-            source = cleanup.enter_context(offline.opened(backup, read_passphrase(passphrase_file), stores))
+            stores, given = offline.stores_at(places), [read_share(path) for path in share or ()]
+            source = cleanup.enter_context(
+                offline.opened(backup, read_passphrase(passphrase_file), stores, given)
+            )
         else:
             source = exporting.ControllerSource(console.controller)
         found = source.find(request)
@@ -346,7 +353,10 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
     console.require_writable("rotate a key")
     request = CheckpointRequest(name=tenant, gate=to_gate(consent(tenant, yes=yes, reason=reason)))
     for job in console.controller.checkpoint("rotate", request, list[str]):
-        print_notice(f"to switch {job} to the new key, run `gridctl checkpoint start {job}`")
+        print_notice(
+            f"to switch {job} to the new key, run `gridctl checkpoint start {job}`,"
+            f" and `gridctl replicate {job}` for snapshots"
+        )
     print_notice("no backup has the new key yet: run `gridctl backup create`")
 
 
@@ -357,12 +367,16 @@ def retire(
     yes: Yes = False,
     reason: Reason = "",
     dry_run: PreviewOnly = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Also give up pinned checkpoints, a job's last ones, and unseen ones."),
+    ] = False,
 ) -> None:
     """Destroy all but the newest escrow key of a tenant.
 
     Checkpoints encrypted under the destroyed keys can never be read again.
     """
-    console, request = Console.of(context), CheckpointRequest(name=tenant)
+    console, request = Console.of(context), CheckpointRequest(name=tenant, force=force)
     unreadable = console.controller.checkpoint("retire", request, list[str])
     page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
     if not dry_run:

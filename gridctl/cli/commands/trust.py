@@ -89,13 +89,7 @@ def init(
     home = console.home
     if listen:
         _check_listen(listen, renew_issuer=renew_issuer)
-    get_passphrase = (
-        passphrase_from_file(passphrase_file)
-        if passphrase_file
-        else prompt_passphrase
-        if sys.stdin.isatty()
-        else None
-    )
+    get_passphrase = root_key_prompt(passphrase_file)
     with admissions.trust_errors():
         from gridctl.trust import Authority
 
@@ -274,6 +268,13 @@ def revoke(
         f"{plural(len(done.serials), 'certificate')} newly revoked by {done.who}: {confirmation.reason}"
     )
     emit("".join(f"{serial}\n" for serial in done.serials))
+
+
+def root_key_prompt(passphrase_file: str) -> Callable[[str], str] | None:
+    """Return what supplies the root key's passphrase; None if nothing can."""
+    if passphrase_file:
+        return passphrase_from_file(passphrase_file)
+    return prompt_passphrase if sys.stdin.isatty() else None
 
 
 def prompt_passphrase(prompt: str) -> str:

@@ -1,4 +1,4 @@
-"""Journal each release of a checkpoint's keys, and each refusal."""
+"""Journal each release of a checkpoint's keys, each refusal, and each change of an escrow."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,6 +8,15 @@ from gridctl.errors import Refused
 from gridctl.journal.state import JournalState
 from gridctl.model.checkpoints import Checkpoint
 from gridctl.model.plans import Gate
+
+
+def audit_key_change(
+    state: JournalState, what: str, tenant: str, gate: Gate, text: str, /, **more: object
+) -> None:
+    """Journal an action on a tenant's escrow. Raises `Refused`."""
+    record = {"what": f"key-{what}", "id": tenant, "who": gate.who, "reason": gate.reason, **more}
+    text = f"escrow of tenant {tenant}: {text}" + f": {gate.reason}" * bool(gate.reason)
+    state.append("audit", {**record, "text": text})
 
 
 @contextmanager

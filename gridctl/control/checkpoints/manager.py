@@ -13,13 +13,15 @@ from gridagent.wire import Item
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.checkpoints import differences, named, reason_unusable, removals
 from gridctl.control.checkpoints import export, restore
+from gridctl.control.checkpoints.custody import Custody
+from gridctl.control.checkpoints.rotation import Rotation
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal
-from gridctl.model.fleet import active_ranks, jobs, join_names
+from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal, Trial
+from gridctl.model.fleet import jobs
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
@@ -55,6 +57,8 @@ class CheckpointManager:
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._last_progress: dict[str, set[tuple[str, int]]] = {}
+        self._rotation = Rotation(fleet)
+        self.custody = Custody(fleet, on_unlocked=self._last_progress.clear)  # a job may wait for the key
 
     async def handle(self, verb: str, request: CheckpointRequest) -> Any:
         """Handle one of `VERBS`."""
@@ -69,22 +73,30 @@ class CheckpointManager:
             case "diff":
                 return await self._diff(await self._find(request.name), await self._find(request.other))
             case "verify":
-                return await restore.verify(self._fleet, request)
+                with self._rotation.reading(request.name):
+                    return await restore.verify(self._fleet, request)
             case "export":
                 return await export.export(self._fleet, request)
             case "file":
                 return await export.relay_file(self._fleet, request)
-            case "rotate" | "retire":
-                return await self._change_keys(verb, request)
+            case "rotate":
+                return await self._rotation.rotate(request)
+            case "retire":
+                return await self._rotation.retire(request)
         async with self._locks[request.name.partition("@")[0]]:
             if verb == "gc":
                 return await self._gc(request)
             if verb in ("pin", "unpin"):
                 return await self._pin(verb, request)
+            return await self._restore(request)
+
+    async def _restore(self, request: CheckpointRequest) -> list[Trial]:
+        with self._rotation.reading(request.name):
             return await restore.restore(self._fleet, request)
 
     async def tick(self) -> None:
         """Start a task for each job that has written a new checkpoint or begun to wait for one."""
+        self.custody.forget_expired()
         progress = defaultdict(set)
         for node in self._fleet.nodes.values():
             for rank in node.status.ranks if node.status else []:
@@ -102,6 +114,7 @@ class CheckpointManager:
                 self._last_progress[job], self._tasks[job] = latest, asyncio.create_task(self._maintain(job))
 
     async def close(self) -> None:
+        self.custody.close()
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
@@ -135,17 +148,22 @@ class CheckpointManager:
             return
         if why := fleet.state.rollout.why_not_armed(fleet.policy, name, {rank.node for rank in job.ranks}):
             self._request_operator(name, job.ranks[0].session, why)
+        elif why := Escrow(fleet.home.trust, complete[0].tenant).why_locked(
+            complete[0].shards[0].order.escrow
+        ):
+            self._request_operator(name, job.ranks[0].session, why, "It is then restored")
         else:
-            await restore.restore(
-                fleet, CheckpointRequest(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
+            await self._restore(
+                CheckpointRequest(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
             )
 
-    def _request_operator(self, job: str, session: str, why: str) -> None:
-        """Journal once for each start of a job that the rollout holds its restore back."""
+    def _request_operator(self, job: str, session: str, why: str, then: str = "") -> None:
+        """Journal once for each start of a job what holds its restore back."""
         state, key = self._fleet.state, ["unarmed", job, session]
         if tuple(key) not in state.journaled_keys:
             incident = next((i.id for i in reversed(state.incidents.open()) if i.job == job), "")
-            text = f"operator needed: {job} is not restored: {why}. Run `gridctl checkpoint restore {job}`"
+            then = then or f"Run `gridctl checkpoint restore {job}`"
+            text = f"operator needed: {job} is not restored: {why}. {then}"
             state.append("note", {"incident": incident, "job": job, "text": text, "key": key})
 
     async def _find(self, name: str) -> Checkpoint:
@@ -172,12 +190,12 @@ class CheckpointManager:
             await agents.items(nodes[c.holder].url, c.tier, c.shard.path) for _, c in sorted(nearest.items())
         ]
 
-    def _audit(self, what: str, name: str, gate: Gate | None, text: str, **more: Any) -> None:
+    def _audit(self, what: str, name: str, gate: Gate | None, text: str) -> None:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
         gates.check_confirmed(name.partition("@")[0], gate)
         record = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._fleet.state.append("audit", {**record, **more, "text": f"{text}: {gate.reason}"})
+        self._fleet.state.append("audit", {**record, "text": f"{text}: {gate.reason}"})
 
     async def _pin(self, verb: str, request: CheckpointRequest) -> Checkpoint:
         self._fleet.check_may_act()
@@ -233,36 +251,3 @@ class CheckpointManager:
                 (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
             ):
                 journal_checkpoint(fleet, checkpoint, "removed", who=who)
-
-    async def _change_keys(self, verb: str, request: CheckpointRequest) -> list[str]:
-        """Rotate or retire a tenant's keys; return the jobs (rotate) or checkpoints (retire) on old keys."""
-        fleet, tenant = self._fleet, request.name
-        nodes, catalog = await fleet.survey(set()), await catalog_of(fleet, "")
-        escrow = Escrow(fleet.home.trust, tenant)
-        if not escrow.generations:
-            raise Refused("unknown-tenant", f"{escrow.path} not found; `gridctl checkpoint start` creates it")
-        old = [
-            key
-            for key in list(escrow.generations)[: None if verb == "rotate" else -1]
-            if escrow.generations[key]
-        ]
-        ranks = (rank for node in nodes.values() for rank in active_ranks(node))
-        writing = sorted(
-            {r.job for r in ranks if r.protection.saving and r.protection.saving.order.escrow in old}
-        )
-        if verb == "retire" and writing:
-            raise Refused(
-                "not-now",
-                f"an older key is still in use by {join_names(writing)}; run `gridctl checkpoint start JOB`",
-            )
-        if request.gate is not None:
-            fleet.check_may_start("fleet")
-            self._audit(f"key-{verb}", tenant, request.gate, f"escrow of tenant {tenant}", keys=old)
-            (escrow.rotate if verb == "rotate" else escrow.retire)()
-            if verb == "retire":  # only now: the keys still work until the file is written
-                self._audit(
-                    "key-retired", tenant, request.gate, f"{plural(len(old), 'key')} destroyed", keys=old
-                )
-        on_old_keys = [c for c in catalog.checkpoints if any(shard.order.escrow in old for shard in c.shards)]
-        closed = [f"{c.id} ({c.kept or c.state})" for c in on_old_keys]
-        return writing if verb == "rotate" else [*closed, *(f"possibly more: {why}" for why in catalog.blind)]

@@ -92,7 +92,8 @@ class TlsIdentity:
 
     async def tick(self, agents: Agents, nodes: Iterable[Node], *, read_only: bool) -> None:
         """Renew the certificate if due and distribute the revocation list. Call periodically."""
-        if time.monotonic() - self._renew_checked_s > RENEW_CHECK_S and (self._trust / "issuer.key").exists():
+        due = time.monotonic() - self._renew_checked_s > RENEW_CHECK_S
+        if (due or revocations.has_revoked_issuer(self._trust)) and (self._trust / "issuer.key").exists():
             self._renew_checked_s = time.monotonic()
             self._renew()
         if not read_only:

@@ -37,6 +37,7 @@ VALUES = {
     "count": "1",
     "every": "5",
     "minutes": "5",
+    "holders": "ann,bob",
     "tenant": "default",
     "plan": "{plan}",
     "run": "r-0",

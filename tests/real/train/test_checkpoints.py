@@ -193,7 +193,8 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         it.home.policy_file.write_text("require_attestation = true\n")
         assert "not_attested" in refused(it, "verify")
         it.home.policy_file.write_text("")
-        assert checkpoint.id in refused(it, "retire", *YES, name="acme", code=Exit.OK)
+        assert "no lasting checkpoint under the newest key" in refused(it, "retire", *YES, name="acme")
+        assert checkpoint.id in refused(it, "retire", "--force", *YES, name="acme", code=Exit.OK)
         assert "stale key" in refused(it, "verify", code=Exit.NOT_VERIFIED)
         assert {r.data["state"] for r in read(it.home.journal) if r.data.get("what") == "key-release"} == {
             "refused"
