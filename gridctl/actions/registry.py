@@ -4,6 +4,7 @@ from shlex import split
 from typing import Any
 
 from gridctl.actions import (
+    attestation,
     cadence,
     checkpoints,
     incidents,
@@ -28,6 +29,7 @@ VERBS: tuple[Verb[Any], ...] = (
     *incidents.VERBS,
     *cadence.VERBS,
     *checkpoints.VERBS,
+    *attestation.VERBS,
     *slurm.VERBS,
     *notify.VERBS,
     *tenants.VERBS,

@@ -12,6 +12,7 @@ from gridctl.control.hosted.checks import Check, check_files, guarded
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.home import Home
 from gridctl.model import hostlist
+from gridctl.model.attestation import Attestations, Selection, by_text
 from gridctl.model.fleet import Node, unmonitored
 from gridctl.model.lag import lag_warning
 from gridctl.model.rollout import RolloutStatus
@@ -50,6 +51,8 @@ def _live(home: Home) -> Iterator[Check]:
         with contextlib.suppress(Refused):  # an older controller knows no Kubernetes
             for state, text in controller.kube_checks():
                 yield Check(what="kubernetes", state=state, text=text)
+        with contextlib.suppress(Refused):  # nor attestation
+            yield from _attestation(controller.call("POST", "/v1/attest/status", Attestations, Selection()))
         notices = controller.notify()
         if notices.read_only:
             text = f"NOBODY IS NOTIFIED of incidents by this controller: {notices.read_only}"
@@ -79,6 +82,19 @@ def version_skew(controller: str, nodes: list[Node]) -> Iterator[Check]:
             yield Check(
                 what="versions", state="warn", text=f"{text}, but the controller is {controller}: {advice}"
             )
+
+
+def _attestation(found: Attestations) -> Iterator[Check]:
+    if found.mode == "off":
+        return
+    if attested := sum(verdict.attested for verdict in found.nodes):
+        text = f"{attested} of {plural(len(found.nodes), 'node')} attested, mode {found.mode}"
+        yield Check(what="attestation", state="ok", text=text)
+    failed = [verdict for verdict in found.nodes if verdict.t_unix_s and not verdict.attested]
+    for text in by_text(failed):
+        yield Check(what="attestation", state="fail" if found.mode == "require" else "warn", text=text)
+    for text in by_text([verdict for verdict in found.nodes if not verdict.t_unix_s]):
+        yield Check(what="attestation", state="unknown", text=text)
 
 
 def _rollout(status: RolloutStatus) -> Iterator[Check]:

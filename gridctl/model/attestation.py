@@ -7,10 +7,18 @@ import msgspec
 from msgspec import Meta
 
 from gridagent.toml_hints import OR_LIST
+from gridctl.model import hostlist
 from gridctl.model.name_patterns import matches, split
 from gridctl.model.plans import Gate
 
 ATTESTED, NOT_ATTESTED = "attested", "not_attested"
+#: What a person types to confirm new reference values.
+BASELINE = "baseline"
+MODES = {
+    "off": "quotes are taken only on request; set mode under [attestation] in policy.toml",
+    "warn": "nodes that are not attested still get ranks, snapshots and keys",
+    "require": "only attested nodes get ranks, snapshots and keys",
+}
 #: Any program can reset PCRs 16 and 23, so they prove nothing.
 USABLE_PCRS = frozenset(range(23)) - {16}
 #: Why a node is not attested; docs/attestation.md explains each.
@@ -57,6 +65,18 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def values(self) -> dict[int, str]:
         """The PCRs in one spelling: tpm2_pcrread prints 0x and capitals."""
         return {index: value.strip().lower().removeprefix("0x") for index, value in self.pcrs.items()}
+
+    def as_toml(self) -> str:
+        """Return the table for the end of policy.toml."""
+        minimums = msgspec.structs.asdict(self.min_versions)
+        keys = {
+            "name": self.name,
+            "nodes": self.nodes,
+            **{f"pcrs.{index}": value for index, value in sorted(self.values.items())},
+            **{f"min_versions.{name}": version for name, version in minimums.items() if version},
+        }
+        lines = (f"{key} = {msgspec.json.encode(value).decode()}\n" for key, value in keys.items())
+        return "[[attestation.reference]]\n" + "".join(lines)
 
 
 def check_pcrs(pcrs: list[int]) -> None:
@@ -120,6 +140,18 @@ class Attestation(msgspec.Struct, frozen=True, kw_only=True):
     def attested(self) -> bool:
         return self.state == ATTESTED
 
+    @property
+    def versions_text(self) -> str:
+        return ", ".join(f"{name} {'/'.join(found)}" for name, found in self.versions.items())
+
+
+def by_text(verdicts: list[Attestation]) -> list[str]:
+    """Return a line for each distinct explanation, led by its nodes."""
+    nodes: dict[str, list[str]] = {}
+    for verdict in verdicts:
+        nodes.setdefault(verdict.text, []).append(verdict.node)
+    return [f"{hostlist.compress(names)}: {text}" for text, names in nodes.items()]
+
 
 class Attestations(msgspec.Struct, frozen=True, kw_only=True):
     """Verdicts, and what the policy does with them."""
@@ -138,11 +170,22 @@ class Baseline(msgspec.Struct, frozen=True, kw_only=True):
     """The reference values that the policy lacks for some nodes as they are now."""
 
     references: list[Reference]
-    failed: list[Attestation] = []  #: nodes that gave no usable quote
+    failed: list[Attestation] = []  #: nodes that are left out
+    changed: list[Attestation] = []  #: nodes that it covers although they depart from their references
+
+    def notes(self) -> list[str]:
+        """Return what a person should know before accepting it."""
+        lines = [f"this accepts a change on {line}" for line in by_text(self.changed)]
+        for other in self.references[1:]:
+            first = self.references[0]
+            if differing := [str(index) for index, value in other.pcrs.items() if first.pcrs.get(index) != value]:
+                lines.append(f"{other.nodes} booted unlike {first.nodes}: PCR {', '.join(differing)}")
+        lines += [f"left out {line}" for line in by_text(self.failed)]
+        return lines if lines or self.references else ["nothing to add: no node lacks a matching reference"]
 
 
 class BaselineApproval(msgspec.Struct, frozen=True, kw_only=True):
     """Reference values that a person has seen, to be added to policy.toml."""
 
-    references: list[Reference]
+    references: Annotated[list[Reference], Meta(min_length=1)]
     gate: Gate

@@ -57,6 +57,7 @@ TASKS = {
     "Maintain nodes": {
         "maintain": ("maintain:app", "Plan and run a maintenance window."),
         "quarantine": ("quarantine:app", "Keep nodes out of service until they pass a test."),
+        "attest": ("attest:app", "Check with each node's TPM what it has booted."),
         "cordon": ("cordons:cordon", "Keep new work off a node."),
         "uncordon": ("cordons:uncordon", "Return a repaired node to service."),
         "slurm": ("slurm:app", "Query and change Slurm's nodes, jobs and reservations."),

@@ -17,6 +17,7 @@ from gridctl.client.spawn import BACKGROUND, mark_stopped
 from gridctl.control.api import devices, hosted, kubernetes, metrics, team, tenants
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
+from gridctl.control.api.attestation import AttestationRoutes
 from gridctl.control.api.live import LIVE_S, PictureBuilder
 from gridctl.control.api.routes import (
     ADMISSION,
@@ -89,6 +90,7 @@ class Service:
         self.routes = [
             *self._own_routes(),
             *self._approvals.routes(),
+            *AttestationRoutes(controller.fleet).routes(),
             *devices.routes(controller),
             *kubernetes.routes(controller.fleet),
             *metrics.routes(controller, self._since_unix_s),

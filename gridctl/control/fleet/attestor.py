@@ -98,6 +98,11 @@ class Attestor:
         kept = self._current(node)
         return kept.verdict if kept else Attestation(node=node.name, text="it has given no current quote")
 
+    def show(self, name: str) -> None:
+        """Bring the attestation in a node's status up to date."""
+        if node := self._poll.nodes.get(name):
+            self._poll.nodes[name] = self._judged(node)
+
     def refresh(self) -> None:
         """Drop the verdicts that a changed policy or CA outdates."""
         if self._kept or self._policy().attestation_mode != "off":
@@ -192,8 +197,7 @@ class Attestor:
         if name in self._kept and self._kept[name].asked_s > kept.asked_s and not verdict.changed_pcrs:
             return  # overtaken by a later quote
         self._kept[name] = kept
-        if node := self._poll.nodes.get(name):
-            self._poll.nodes[name] = self._judged(node)
+        self.show(name)
         gist = {"code": verdict.cause, "reference": verdict.reference, "changed_pcrs": verdict.changed_pcrs}
         if self._state.attestations.verdicts.get(name) != list(gist.values()):
             record = {"what": CHANGED, "node": name, "state": verdict.state, "text": verdict.text}

@@ -30,12 +30,8 @@ def at_least(version: str, minimum: str, *, vbios: bool = False) -> bool | None:
     if vbios and any(map(_HEX_VBIOS.fullmatch, texts)):
         return texts[0] >= texts[1] if all(map(_HEX_VBIOS.fullmatch, texts)) else None
     ours, theirs = (re.findall("[0-9]+|[a-z]+", text) for text in texts)
-    if (
-        not ours
-        or ("." in version and "." not in minimum and len(theirs) > 1)
-        or ("." in minimum and "." not in version)
-    ):
-        return None  # such as a build number against 2.4
+    if not ours or ("." in minimum and "." not in version) or _model(texts[0]) != _model(texts[1]):
+        return None
     for at, (has, needs) in enumerate(zip_longest(ours, theirs, fillvalue="")):
         if not needs:
             return not any(word in _PRERELEASE for word in ours[at:])
@@ -46,3 +42,9 @@ def at_least(version: str, minimum: str, *, vbios: bool = False) -> bool | None:
             is_suffix = at == len(theirs) - 1 and re.fullmatch("[a-z]? [a-z]", f"{has} {needs}")  # 2.4a
             return has > needs if is_suffix else None
     return True
+
+
+def _model(version: str) -> str:
+    """Return the name of a board that precedes its version, as in "U46 v2.72" or "113-M3000100-102"."""
+    found = re.match(r"[^.]*[a-z][^.]*?[ ._-](?=v?[0-9])", version)
+    return found[0] if found else ""

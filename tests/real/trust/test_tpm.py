@@ -198,7 +198,7 @@ def test_certificates_and_stored_keys_from_swtpms_own_ca(tpms: Tpms, options: st
     root = tpms.root
     (root / "n1").mkdir()
     (root / "ca.conf").write_text(
-        f"statedir = {root}\nsigningkey = {root}/key\nissuercert = {root}/issuer\ncertserial = {root}/serial\n"
+        f"statedir = {root}\nsigningkey = {root}/key\nissuercert = {root}/issuer\ncertserial = {root}/next\n"
     )
     (root / "setup.conf").write_text(
         f"create_certs_tool = swtpm_localca\ncreate_certs_tool_config = {root}/ca.conf\n"

@@ -1,0 +1,81 @@
+"""Verify nodes, record their reference values, and forget a replaced TPM."""
+
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from gridctl.actions.nodes import unknown_node
+from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, Verb
+from gridctl.errors import Refused
+from gridctl.model.attestation import BASELINE, Attestations, Baseline, BaselineApproval, Reference, Selection
+from gridctl.model.plans import Gate
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+#: For the quotes of a whole fleet.
+_QUOTES_S = 900.0
+
+
+def status(client: "Client", nodes: str = "") -> Attestations:
+    """Return the current verdicts."""
+    return client.call("POST", "/v1/attest/status", Attestations, Selection(nodes=nodes))
+
+
+def verify(client: "Client", nodes: str) -> Attestations:
+    """Return the verdicts on fresh quotes."""
+    return client.call("POST", "/v1/attest/verify", Attestations, Selection(nodes=nodes), _QUOTES_S)
+
+
+def measure(client: "Client", nodes: str) -> Baseline:
+    """Return the reference values that the nodes lack."""
+    return client.call("POST", "/v1/attest/baseline", Baseline, Selection(nodes=nodes), _QUOTES_S)
+
+
+def save(client: "Client", references: list[Reference], gate: Gate) -> str:
+    """Add reference values to policy.toml."""
+    return client.call("POST", "/v1/attest/save", str, BaselineApproval(references=references, gate=gate))
+
+
+def _record(client: "Client", nodes: str, gate: Gate) -> str:
+    found = measure(client, nodes)
+    if found.failed:
+        raise Refused("not-attested", f"{found.failed[0].node}: {found.failed[0].text}")
+    return save(client, found.references, gate) if found.references else "; ".join(found.notes())
+
+
+VERIFY = Verb(
+    "attest",
+    "v",
+    "tpm",
+    "verify: judge a fresh quote",
+    READ_ONLY,
+    "attest verify {name}",
+    lambda client, name, _: verify(client, name),
+    lambda _, found: "\n".join(f"{one.node} is {one.state}: {one.text}" for one in found.nodes),
+    unknown_node,
+    reason_label="",
+)
+RECORD = Verb(
+    "baseline",
+    "b",
+    "tpm",
+    "baseline: accept its present boot as good",
+    DISRUPTIVE,
+    "attest baseline {name} --save",
+    _record,
+    lambda _, text: text,
+    unknown_node,
+    preview=lambda client, name, _: measure(client, name).notes(),
+    confirms=lambda *_: BASELINE,
+)
+FORGET = Verb(
+    "forget",
+    "x",
+    "tpm",
+    "forget its TPM: the board was replaced",
+    DISRUPTIVE,
+    "attest forget {name}",
+    lambda client, name, gate: client.call("POST", f"/v1/attest/{quote(name, safe='')}/forget", str, gate),
+    lambda _, text: text,
+)
+VERBS = (VERIFY, RECORD, FORGET)
