@@ -10,6 +10,7 @@ from gridctl.config import PLACES, Fleet, check_fleet, check_policy, check_tenan
 from gridctl.errors import ConfigError
 from gridctl.home import CONFIG_ENDINGS, Home
 from gridctl.model.maintenance import TICKETS
+from gridctl.model.policy import Policy
 from gridctl.notify.check import route_warnings
 from gridctl.notify.config import Config
 
@@ -45,7 +46,8 @@ def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Probl
             if path == home.fleet_file:
                 fleet, warnings = check_fleet(home)
             elif path == home.policy_file:
-                warnings = check_policy(home)[1]
+                policy, warnings = check_policy(home)
+                warnings += _attestation_warnings(home, policy)
             elif path == home.tenants_file:
                 warnings = check_tenants(home, fleet)[1]
             else:
@@ -61,6 +63,23 @@ def incident_kinds() -> set[str]:
     from gridctl.rules.listing import all_rows  # reads every table
 
     return {*(row.kind for row in all_rows()), *TICKETS, *_OTHER_KINDS}
+
+
+def _attestation_warnings(home: Home, policy: Policy) -> Iterator[str]:
+    if (rules := policy.attestation).mode == "off":
+        return
+    from gridctl.trust.tpm.endorsement import load_authorities
+    from gridctl.trust.tpm.structures import NotAttested
+
+    where = toml_file.document(home.policy_file).where("attestation", "mode")
+    if rules.mode != policy.attestation_mode:
+        yield f"{where}: require_attestation = true overrides this mode; remove one of them"
+    try:
+        load_authorities(rules.endorsement_ca, home.config)
+    except NotAttested as error:
+        yield f"{where}: no node can be attested: {error}"
+    if not rules.reference:
+        yield f"{where}: no node can be attested without reference values: run `gridctl attest baseline`"
 
 
 def _notify_warnings(home: Home, fleet: Fleet | None, reported: Mapping[str, str]) -> list[str]:

@@ -12,6 +12,7 @@ def kinds() -> dict[str, Any]:
     """Return the type of each described command's output."""
     from gridctl.control.hosted.checks import Check
     from gridctl.control.hosted.settings import Setting
+    from gridctl.model.attestation import Attestation
     from gridctl.model.fleet import Job, Node, Spare
     from gridctl.model.plans import Plan
     from gridctl.model.runs import Incident, Run
@@ -23,6 +24,7 @@ def kinds() -> dict[str, Any]:
             ("swap now", "swap apply", "reset apply", "recover apply", "run show", "run attach"), Run
         ),
         **dict.fromkeys(("doctor", "config validate"), list[Check]),
+        **dict.fromkeys(("attest status", "attest verify"), list[Attestation]),
         "jobs": list[Job],
         "spares": list[Spare],
         "incidents": list[Incident],

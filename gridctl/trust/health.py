@@ -32,9 +32,8 @@ def version_warnings(local: str, remote: Mapping[str, str]) -> list[str]:
 
 
 def attestation_state(node: str) -> str:
-    """Return whether a node has proven its boot state: always "not_attested".
+    """Return "not_attested", the state of a node without a verdict.
 
-    Attestation (a quote of the node's TPM against known measurements) is not implemented yet, so a policy
-    with `require_attestation` refuses every node.
+    Kept for compatibility. Only a controller has verdicts: see `gridctl attest status`.
     """
     return "not_attested"

@@ -9,10 +9,10 @@ from gridctl.actions import attestation
 from gridctl.cli import complete
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.confirm import check_can_confirm, consent
-from gridctl.cli.context import Console, Reason, Where, Yes, to_gate
+from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, print_notice
-from gridctl.cli.page import Output, age, listing, present
+from gridctl.cli.page import Output, age, listing, present, where_option
 from gridctl.errors import UsageError
 from gridctl.model.attestation import BASELINE, MODES, Attestations
 
@@ -29,7 +29,10 @@ VERDICTS = (
     Column("checked_unix_s", lambda v: v.t_unix_s or None, age),
     Column("text", lambda v: v.text, wraps=True),
 )
-_WIDE = (Column("versions", lambda v: v.versions_text), Column("endorsement_key", lambda v: v.endorsement_key))
+_WIDE = (
+    Column("versions", lambda v: v.versions_text),
+    Column("endorsement_key", lambda v: v.endorsement_key),
+)
 _REFERENCES = (
     Column("name", lambda r: r.name),
     Column("nodes", lambda r: r.nodes),
@@ -38,7 +41,12 @@ _REFERENCES = (
 
 
 @app.command()
-def status(context: typer.Context, nodes: Nodes = None, where: Where = "", output: Output = Format.table) -> None:
+def status(
+    context: typer.Context,
+    nodes: Nodes = None,
+    where: Annotated[str, where_option(VERDICTS)] = "",
+    output: Output = Format.table,
+) -> None:
     """Show which nodes are attested, and why the others are not."""
     _present(attestation.status(Console.of(context).controller, " ".join(nodes or ())), output, where)
 

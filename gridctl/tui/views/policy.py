@@ -90,6 +90,8 @@ def _settings(head: str, configured: msgspec.Struct) -> Iterator[Row]:
     for field in msgspec.structs.fields(configured):
         name, value = field.name, getattr(configured, field.name)
         default = None if field.default is msgspec.NODEFAULT else field.default
+        if field.default_factory is not msgspec.NODEFAULT:
+            default = field.default_factory()
         if isinstance(value, msgspec.Struct):
             yield from _settings(f"{head}{name}.", value)
         elif name != "xid":
@@ -105,6 +107,8 @@ def _settings(head: str, configured: msgspec.Struct) -> Iterator[Row]:
 def _word(value: Any) -> str:
     if value is None:
         return "none"
+    if isinstance(value, list):
+        return ", ".join(str(getattr(item, "name", item)) for item in value) or "none"
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value) or "none"
 
 

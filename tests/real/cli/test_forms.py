@@ -71,6 +71,7 @@ ELSEWHERE = {
     *("maintain apply", "maintain replan", "quarantine return", "degrade shares", "degrade power"),
     *("ha status", "backup create", "backup verify", "backup restore", "approvals", "checkpoint export"),
     *("tenant add", "tenant change", "tenant list", "tenant show"),
+    *("attest status", "attest verify", "attest baseline"),
     "standby add",
     "standby drop",
     "standby list",

@@ -90,7 +90,7 @@ SUCCEED = """
     incident record {incident} --out incident.jsonl.gz
     simulate --nodes 2 --hours 0.5 --out made.jsonl; detect score made.jsonl; help exit-codes; version
     controller status; team list; context list; approvals
-    gpus; config schema; help schema; help man pages
+    attest status; gpus; config schema; help schema; help man pages
 """
 #: These only call the API, and need what this fleet lacks. The controller refuses them in the same words.
 REFUSED = """
@@ -105,6 +105,7 @@ REFUSED = """
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
+    attest verify none; attest baseline none
     cordon none !; swap now none !; tenant show none
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
 """
@@ -134,6 +135,7 @@ OTHERWISE = {
     "tui": "see `the_console_and_completion_work`",
     "notify test": "see `no_secret_leaves`",
     **dict.fromkeys(("tenant add", "tenant change", "tenant remove"), "see tests/real/cli/test_tenant.py"),
+    "attest forget": "only calls the API, as an admin: see tests/real/trust/test_attest_commands.py",
     "backup verify": "reads only the file that it is given",
     "demo": "runs a fleet of its own, whatever the context",
     **dict.fromkeys(("context add", "context use", "context remove"), "manages the laptop's own files"),
