@@ -24,6 +24,7 @@ class Home:
     state: Path
     #: Set if the controller is on another machine. The folders are then the context's, and hold no fleet.
     context: contexts.Context | None = None
+    tenant: str = ""  #: set in a worker that answers a person who is limited to this tenant
 
     @classmethod
     def at(cls, root: Path | str) -> "Home":

@@ -74,6 +74,11 @@ def node_row(
     )
 
 
+def node_why(node: Node, findings: Sequence[Finding]) -> str:
+    """Return the main reason for a node's state or verdict."""
+    return _why(node, state_of(node), findings)[:_WHY_CHARS_MAX]
+
+
 def _why(node: Node, state: str, findings: Sequence[Finding]) -> str:
     if state == "unreachable":
         return node.error

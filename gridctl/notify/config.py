@@ -15,7 +15,7 @@ from gridctl.model import name_patterns
 from gridctl.model.findings import SEVERITIES
 
 #: The labels that routes, groups and silences may use.
-LABELS = ("incident", "kind", "severity", "node", "rack", "job", "owner")
+LABELS = ("incident", "kind", "severity", "node", "rack", "job", "owner", "tenant")
 
 Kind = Literal["alertmanager", "pagerduty", "slack", "webhook", "mail"]
 Labels = dict[str, str]
@@ -94,9 +94,13 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         severe_enough = SEVERITIES.index(labels["severity"]) >= SEVERITIES.index(self.severity_min)
         return severe_enough and matches(self.match, labels)
 
+    def is_for(self, tenant: str) -> bool:
+        """Return whether the route is a tenant's, whose receivers must learn nothing of other tenants."""
+        return bool(tenant) and "tenant" in self.match and name_patterns.matches(self.match["tenant"], tenant)
+
     def group(self, labels: Labels) -> tuple[str, ...]:
         """Return the key shared by incidents that are reported together."""
-        return (self.name, *(labels[name] for name in self.group_by))
+        return (self.name, *(labels.get(name, "") for name in self.group_by))
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -128,6 +132,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Return an incident's route, or None if nobody is notified."""
         return next((route for route in self.route if route.accepts(labels)), None)
 
+    def limit_of(self, labels: Labels) -> str:
+        """Return the tenant to which an incident's receivers are limited; "" if they are the site's."""
+        tenant = labels.get("tenant", "")
+        return tenant if tenant and (route := self.route_for(labels)) and route.is_for(tenant) else ""
+
     def owner_of(self, job: str) -> str:
         """Return a job's owner, or "" if none is configured."""
         owners = (entry.owner for entry in self.owner if job and name_patterns.matches(entry.job, job))
@@ -139,7 +148,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 def matches(patterns: dict[str, str], labels: Labels) -> bool:
     """Return whether each label in `patterns` matches one of its patterns."""
-    return all(name_patterns.matches(choices, labels[name]) for name, choices in patterns.items())
+    return all(name_patterns.matches(choices, labels.get(name, "")) for name, choices in patterns.items())
 
 
 def load(path: Path) -> Config:

@@ -206,6 +206,7 @@ def alert_labels(notice: Notice, incident: Subject) -> dict[str, str]:
     fixed = {
         name: one_line(incident.labels[name]) for name in ("incident", "kind", "node", "rack", "job", "owner")
     }
+    fixed["tenant"] = incident.labels.get("tenant", "")
     return {"alertname": "gridctl_incident", "route": notice.route, **{k: v for k, v in fixed.items() if v}}
 
 

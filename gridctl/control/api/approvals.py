@@ -52,6 +52,8 @@ class Approvals:
         """Return what a console shows of the team; None on a single machine."""
         if not person.remote and not people.members(self._controller.fleet.home.trust):
             return None
+        if person.tenant:  # approvals guard the fleet, on which they cannot act
+            return Seat(caller=person, second_person=False)
         pending = [approval for approval in self._open() if approval.state == "pending"]
         return Seat(caller=person, second_person=self._required(person), pending=pending)
 

@@ -42,7 +42,7 @@ def routes(controller: Controller) -> list[Route]:
         with suppress(ConnectionError, TimeoutError):  # the client has gone
             if incomplete:
                 await response.write(frame("warning", _NO_LEADER))
-            await workers.answer(name, arguments or b"{}", who, response.write)
+            await workers.answer(name, arguments or b"{}", who, response.write, caller(request).tenant)
         return response
 
     return [

@@ -71,6 +71,14 @@ def _signed(value: T, admission: Admission) -> T:
     return msgspec.structs.replace(value, **fields)
 
 
+def whole_number(request: web.Request, name: str) -> int:
+    """Return a parameter of the query, or 0. Raises `Refused`."""
+    try:
+        return int(request.query.get(name, "0"))
+    except ValueError:
+        raise Refused("bad-request", f"{name} must be a whole number") from None
+
+
 def json_response(value: Any, status: int = 200) -> web.Response:
     """Return a response with `value` as JSON."""
     return web.Response(body=msgspec.json.encode(value), content_type="application/json", status=status)

@@ -23,6 +23,7 @@ class Terms(NamedTuple):
     light: bool = False  #: needs little memory, so it does not wait for queries
     changes: bool = False  #: refused by a standby and by a read-only controller
     telemetry: bool = False  #: may read the spool, which only the leader has
+    limited: bool = False  #: honours `Home.tenant`; else it is closed to people who are limited to a tenant
 
     @property
     def method(self) -> str:
@@ -33,23 +34,23 @@ class Terms(NamedTuple):
 #: "module.function" in this package. Nothing else can be called.
 CALLS = {
     "checks.check_files": Terms(deadline_s=SCAN_S),
-    "config.policy": Terms(light=True),
-    "config.problems": Terms(light=True),
+    "config.policy": Terms(light=True, limited=True),
+    "config.problems": Terms(light=True, limited=True),
     "controllers.members": Terms(light=True),
     "evidence.archive": Terms(OPERATOR, SCAN_S, light=True),
     "journal.export": Terms(deadline_s=None, light=True),
     "journal.verify": Terms(deadline_s=SCAN_S),
     "notify.send_test": Terms(OPERATOR, SCAN_S, light=True, changes=True),
-    "queries.actions": Terms(),
-    "queries.ask": Terms(telemetry=True),
-    "queries.export": Terms(deadline_s=SCAN_S, telemetry=True),
-    "queries.questions": Terms(light=True),
-    "queries.schema": Terms(),
-    "queries.select": Terms(telemetry=True),
-    "reports.incident_sources": Terms(telemetry=True),
-    "reports.review": Terms(telemetry=True),
+    "queries.actions": Terms(limited=True),
+    "queries.ask": Terms(telemetry=True, limited=True),
+    "queries.export": Terms(deadline_s=SCAN_S, telemetry=True, limited=True),
+    "queries.questions": Terms(light=True, limited=True),
+    "queries.schema": Terms(limited=True),
+    "queries.select": Terms(telemetry=True, limited=True),
+    "reports.incident_sources": Terms(telemetry=True, limited=True),
+    "reports.review": Terms(telemetry=True, limited=True),
     "reports.skills": Terms(deadline_s=SCAN_S),
-    "reports.write_recording": Terms(deadline_s=SCAN_S, telemetry=True),
+    "reports.write_recording": Terms(deadline_s=SCAN_S, telemetry=True, limited=True),
     "settings.settings": Terms(light=True),
     "settings.validate": Terms(light=True),
     "signatures.public_key": Terms(light=True),

@@ -1,5 +1,7 @@
 """The configuration, as far as it holds no secrets: the policy, and what is wrong in the files."""
 
+from msgspec.structs import replace
+
 from gridctl.config import load_policy
 from gridctl.control.hosted.calls import hosted
 from gridctl.home import Home
@@ -9,7 +11,11 @@ from gridctl.model.policy import Policy
 @hosted
 def policy(home: Home) -> Policy:
     """Return policy.toml, or the defaults. Raises `ConfigError`."""
-    return load_policy(home)
+    found = load_policy(home)
+    if not home.tenant:
+        return found
+    rollout = found.rollout and replace(found.rollout, canary_jobs=found.rollout.canary_jobs and "(hidden)")
+    return replace(found, rollout=rollout, history=replace(found.history, store=""))
 
 
 @hosted
@@ -18,4 +24,6 @@ def problems(home: Home) -> list[str]:
     from gridctl.backup.status import console_warnings
     from gridctl.config_check import config_problems
 
+    if home.tenant:  # they quote the files
+        return []
     return [text for texts in config_problems(home) for text in texts] + console_warnings(home)

@@ -2,12 +2,13 @@
 
 import signal
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from gridctl.config import load_policy
+from gridctl.config import load_policy, load_tenants
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.errors import UsageError
@@ -37,7 +38,13 @@ class Answer(msgspec.Struct, frozen=True):
 def open_history(home: Home) -> History:
     """Return the home's history. Raises `ConfigError` if no controller has ever run there."""
     journal_of(home)
-    return History.of(home, load_policy(home).history)
+    whole = History.of(home, load_policy(home).history)
+    if not home.tenant:
+        return whole
+    from gridctl.history.query.limited import LimitedHistory
+    from gridctl.journal.tenant_share import TenantShare
+
+    return LimitedHistory(whole, TenantShare(home.tenant, load_tenants(home)))
 
 
 @hosted
@@ -73,7 +80,7 @@ def export(home: Home, sql: str, out: Path) -> int:
 @hosted
 def schema(home: Home) -> list[views.ViewColumn]:
     """Return the columns of all views."""
-    return views.schema(open_history(home))
+    return views.schema(open_history(replace(home, tenant="")))  # no rows, so none need copying
 
 
 @hosted

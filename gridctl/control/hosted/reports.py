@@ -52,7 +52,8 @@ def write_recording(home: Home, incident: str, out: Path) -> tuple[int, list[str
 
     history = open_history(home)
     source = read(history, incident)
-    spooled, unread = _read_spool(source, home.evidence)
+    # An evidence archive holds what all jobs of its node did.
+    spooled, unread = ([], []) if home.tenant else _read_spool(source, home.evidence)
     made = excerpt(history, source, spooled)
     recorder = Recorder(out, made.header, made.start_unix_s)
     try:

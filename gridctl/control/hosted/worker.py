@@ -1,4 +1,4 @@
-"""Run one hosted function: `python -m gridctl.control.hosted.worker CONFIG STATE SCRATCH NAME`.
+"""Run one hosted function: `python -m gridctl.control.hosted.worker CONFIG STATE SCRATCH NAME [TENANT]`.
 
 Its arguments are a line of JSON on stdin, and its frames go to stdout. The worker ends when stdin closes.
 """
@@ -9,6 +9,7 @@ import logging
 import os
 import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,8 +19,9 @@ import msgspec
 
 from gridagent.nesting import shallow
 from gridctl.client.frames import END, error_frame, frame
-from gridctl.errors import GridctlError, Refused
+from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
+from gridctl.model.masking import CONFIG_HIDDEN
 
 _PART_BYTES = 192 << 10
 
@@ -39,17 +41,20 @@ class _Output(logging.Handler):
         self._file.flush()
 
 
-def main(config: str, state: str, scratch: str, name: str) -> None:
+def main(config: str, state: str, scratch: str, name: str, tenant: str = "") -> None:
     """Answer one call. The controller has checked `name` and the caller's role."""
     os.nice(10)  # detection and runs come first
+    tempfile.tempdir = scratch  # which is removed even if this process is killed
     output = _Output(os.fdopen(os.dup(1), "wb"))
     os.dup2(2, 1)  # what a library prints is no frame
     logging.getLogger("gridctl").addHandler(output)
     given = sys.stdin.buffer.readline()
     threading.Thread(target=_end_with_controller, args=(scratch,), daemon=True).start()
     try:
-        for line in _frames(Home(Path(config), Path(state)), Path(scratch), name, given):
+        for line in _frames(Home(Path(config), Path(state), tenant=tenant), Path(scratch), name, given):
             output.send(line)
+    except ConfigError as error:
+        output.send(error_frame(ConfigError(CONFIG_HIDDEN) if tenant else error))
     except GridctlError as error:
         output.send(error_frame(error))
     except OSError as error:

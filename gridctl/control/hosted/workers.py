@@ -40,10 +40,10 @@ class Workers:
         self._home, self._stderr = home, stderr
         self._slots = {False: _Slots(WORKERS_MAX), True: _Slots(LIGHT_WORKERS_MAX)}
 
-    async def answer(self, name: str, arguments: bytes, who: str, write: Send) -> None:
+    async def answer(self, name: str, arguments: bytes, who: str, write: Send, tenant: str = "") -> None:
         """Write the frames of one call. Ends its worker when `write` raises, and passes that error on."""
         lines: asyncio.Queue[bytes] = asyncio.Queue(1)
-        work = asyncio.create_task(self._produce(name, arguments, who, lines.put))
+        work = asyncio.create_task(self._produce(name, arguments, who, tenant, lines.put))
         try:
             line = b""
             while not (is_last(line) or (work.done() and lines.empty())):
@@ -59,12 +59,12 @@ class Workers:
             work.cancel()
             await _finish(work)
 
-    async def _produce(self, name: str, arguments: bytes, who: str, send: Send) -> None:
+    async def _produce(self, name: str, arguments: bytes, who: str, tenant: str, send: Send) -> None:
         terms = CALLS[name]
         try:
             async with (
-                self._slots[terms.light].taken(who),
-                self._worker(name) as worker,
+                self._slots[terms.light].taken(f"@{tenant}" if tenant else who),
+                self._worker(name, tenant) as worker,
                 asyncio.timeout(terms.deadline_s),
             ):
                 last = await _relay(worker, arguments, send)
@@ -77,12 +77,12 @@ class Workers:
         await send(last)
 
     @contextlib.asynccontextmanager
-    async def _worker(self, name: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    async def _worker(self, name: str, tenant: str) -> AsyncIterator[asyncio.subprocess.Process]:
         scratch = tempfile.mkdtemp(prefix="gridctl-")
         try:
             worker = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "gridctl.control.hosted.worker"),
-                *(self._home.config, self._home.state, scratch, name),
+                *(self._home.config, self._home.state, scratch, name, tenant),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=self._stderr,

@@ -20,6 +20,7 @@ from gridctl.control.incidents.job_notices import last_death, own_news, settling
 from gridctl.control.incidents.pages import subjects_to_notify
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.findings import SEVERITIES
+from gridctl.model.masking import foreign_jobs, masked
 from gridctl.model.notices import (
     NotifyStatus,
     PendingNotice,
@@ -30,7 +31,7 @@ from gridctl.model.notices import (
 )
 from gridctl.model.runs import Incident
 from gridctl.notify import messages
-from gridctl.notify.config import LABELS, Config, load
+from gridctl.notify.config import LABELS, Config, Labels, load
 from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due
 from gridctl.notify.send import DeliveryError, send
 
@@ -134,8 +135,8 @@ class Notifier:
             self._refreshed_s = loop_s
             self._begin((), self._refresh(subjects))
 
-    def silence(self, request: SilenceRequest) -> Silence:
-        """Silence matching notifications until the given time. Raises `Refused`."""
+    def silence(self, request: SilenceRequest, within: Labels | None = None) -> Silence:
+        """Silence what matches both the request and `within`, until the given time. Raises `Refused`."""
         now_unix_s = time.time()
         if unknown := sorted(set(request.match) - set(LABELS)):
             raise Refused(
@@ -151,12 +152,12 @@ class Notifier:
             )
         silence = Silence(
             id=f"s-{secrets.token_hex(4)}",
-            match=request.match,
+            match=request.match | (within or {}),
             until_unix_s=request.until_unix_s,
             who=request.who,
             reason=request.reason,
         )
-        text = f"{request.who} silenced {format_matchers(request.match)}: {request.reason}"
+        text = f"{request.who} silenced {format_matchers(silence.match)}: {request.reason}"
         self._fleet.state.append("audit", {"what": "silence", "text": text, **msgspec.to_builtins(silence)})
         return silence
 
@@ -301,7 +302,7 @@ class Notifier:
             for found in last_death(incident) or (incident.decision, *incident.findings[:1])
             for line in found.get("why", [])
         ]
-        return Subject(
+        subject = Subject(
             labels={
                 "incident": incident.id,
                 "kind": incident.kind,
@@ -310,6 +311,7 @@ class Notifier:
                 "rack": node.rack if node else "",
                 "job": incident.job,
                 "owner": self._config.owner_of(incident.job),
+                **({"tenant": incident.tenant} if incident.tenant else {}),
             },
             title=incident.title,
             why=list(dict.fromkeys(why)),
@@ -319,6 +321,16 @@ class Notifier:
             closed=incident.state != "open",
             outcome=next((m.what for m in reversed(incident.timeline) if m.kind == "incident"), ""),
         )
+        tenant = self._config.limit_of(subject.labels)
+        return self._limited(subject, tenant) if tenant else subject
+
+    def _limited(self, subject: Subject, tenant: str) -> Subject:
+        """Return a subject without the names of other tenants' jobs."""
+        is_foreign = foreign_jobs(self._fleet.nodes, tenant).__contains__
+        shown = masked(msgspec.to_builtins(subject), is_foreign)
+        if is_foreign(subject.labels["job"]):  # a guest on the tenant's node
+            shown["labels"] |= {"job": "", "owner": ""}
+        return msgspec.convert(shown, Subject)
 
     def _reread(self) -> None:
         path = self._fleet.home.notify_file

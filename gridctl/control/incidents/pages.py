@@ -55,12 +55,13 @@ def subjects_to_notify(
             if name in audible and routes[name] not in reached:
                 reached.add(routes[name])
                 speakers.append(name)
-        chosen |= {name: _speaking_for(cause, subjects[name]) for name in speakers}
+        chosen |= {name: _speaking_for(cause, subjects[name], config) for name in speakers}
     for name, death in incidents.items():
         if death.kind != JOB_DIED or death.state != "open" or not (fault := incidents.get(death.part_of)):
             continue
         cause = incidents.get(fault.part_of)
         kin = [other for other in (fault.id, *(cause.members if cause else ())) if other in routes]
+        kin = [other for other in kin if config.limit_of(subjects[other].labels) in ("", death.tenant)]
         heard = [other for other in kin if not history.silenced(subjects[other].labels, now_unix_s)]
         unsent = [other for other in heard if other in audible and not subjects[other].acked_by]
         carriers = [other for other in heard if other in told] or [o for o in unsent if o in chosen] or unsent
@@ -79,12 +80,17 @@ def _receivers(config: Config, subject: Subject) -> set[str]:
     return set(route.receivers if route else ())
 
 
-def _speaking_for(cause: Incident, member: Subject) -> Subject:
+def _speaking_for(cause: Incident, member: Subject, config: Config) -> Subject:
     """Return a member's subject with the state of the whole cause. It keeps its id: receivers know it."""
+    if config.limit_of(member.labels):
+        cause = replace(cause, title=member.title)
+        first = "one cause, which other nodes or jobs share: see `gridctl incidents`"
+    else:
+        first = f"one cause, incident {cause.id}: {compress(cause.nodes) or 'several jobs'}"
     return replace(
         member,
         title=cause.title,
-        why=[f"one cause, incident {cause.id}: {compress(cause.nodes) or 'several jobs'}", *member.why],
+        why=[first, *member.why],
         acked_by=member.acked_by or cause.acked_by,
         closed=False,
     )

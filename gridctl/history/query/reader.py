@@ -184,6 +184,7 @@ class History:
                 self._database, self._last_stamp, self._created = self._load(), seen, set()
             for name, statement in needed(sql, self._statements).items():
                 if name not in self._created:  # lazily: creating a view costs as much as a small read
+                    self._prepare(name)
                     self._database.execute(statement)
                     self._created.add(name)
             cursor = self._database.cursor()
@@ -195,6 +196,9 @@ class History:
                 self._active_cursors.discard(cursor)
             cursor.close()
 
+    def _prepare(self, name: str) -> None:
+        """Called before a table or view is first used."""
+
     def _stamp(self) -> object:
         sizes = [(s.name, (stat := s.stat()).st_size, stat.st_mtime_ns) for s in segments(self._folder)]
         return self._store.stamp(), sizes, [path.name for path in spooled(self._spool)]
@@ -203,13 +207,7 @@ class History:
         database, self._statements, files, sealed_seq = self._connect()
         load_tail(database, segments(self._folder, sealed_seq), sealed_seq, exact=False)
         self._statements |= view_statements()
-        # Even for few rows, an ASOF join by nested loop takes twice as long as by sorting.
-        database.execute("SET GLOBAL asof_loop_join_threshold = 0")
-        database.execute("SET parquet_metadata_cache = true")  # most queries read a file several times
-        database.execute(f"SET memory_limit = {quoted(MEMORY_MAX)}")
-        # Not their folders: a site may keep other files there, even the home with its keys.
-        database.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
-        database.execute(_LOCK)
+        lock_down(database, files)
         return database
 
     def unlocked(self) -> "duckdb.DuckDBPyConnection":
@@ -231,8 +229,6 @@ class History:
 
     def _connect(self) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str], list[str], int]":
         """Return a database, the statements for all tables but `tail`, their files, and where these end."""
-        import duckdb
-
         catalog, error = self._catalog()
         bad = [
             file
@@ -242,7 +238,7 @@ class History:
         if any(file.table == RECORDS for file in bad):
             kept = tuple(file for file in catalog.files if file.table in TELEMETRY)
             catalog = Catalog(files=kept, spooled=catalog.spooled, risen=catalog.risen)
-        database = duckdb.connect(":memory:", config=_SANDBOX_CONFIG)
+        database = sandbox()
         self._store.attach(database)
         self._check_tail(catalog)
         paths = spooled(self._spool, catalog.spooled)
@@ -299,6 +295,24 @@ class History:
 
     def _archived_select(self, found: list[File]) -> str:
         return f"FROM {parquet([self._store.url(file.path) for file in found])}" if found else ""
+
+
+def sandbox() -> "duckdb.DuckDBPyConnection":
+    """Return an empty database that loads no extension."""
+    import duckdb
+
+    return duckdb.connect(":memory:", config=_SANDBOX_CONFIG)
+
+
+def lock_down(database: "duckdb.DuckDBPyConnection", files: list[str]) -> None:
+    """Fix the settings for queries, which can then read no files but these."""
+    # Even for few rows, an ASOF join by nested loop takes twice as long as by sorting.
+    database.execute("SET GLOBAL asof_loop_join_threshold = 0")
+    database.execute("SET parquet_metadata_cache = true")  # most queries read a file several times
+    database.execute(f"SET memory_limit = {quoted(MEMORY_MAX)}")
+    # Not their folders: a site may keep other files there, even the home with its keys.
+    database.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
+    database.execute(_LOCK)
 
 
 @contextmanager

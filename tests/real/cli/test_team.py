@@ -181,7 +181,12 @@ def test_from_invitation_to_revocation(fleet: SwapFleet, team: Team) -> None:
     home = Home.at(cat).in_context()
     first = identity.own_identity(home.trust).serial
     contexts.save(home.config, replace(contexts.load(cat, "prod"), renew_unix_s=0.0))
-    assert data(cat, "controller", "status")["caller"] == {"name": "cat", "role": "viewer", "remote": True}
+    assert data(cat, "controller", "status")["caller"] == {
+        "name": "cat",
+        "role": "viewer",
+        "remote": True,
+        "tenant": "",
+    }
     renewed = identity.own_identity(home.trust).serial
     stream = connect(home).events()
     next(stream)

@@ -1,0 +1,1 @@
+"""The API for people who are limited to a tenant (docs/team.md)."""

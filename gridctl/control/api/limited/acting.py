@@ -1,0 +1,177 @@
+"""The routes with which a limited person may act, each with the check that it concerns only their tenant."""
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.control.api.limited.call import Call, Rule, beyond
+from gridctl.control.api.limited.reading import own_plan, plan_of_run
+from gridctl.control.api.routes import read_body
+from gridctl.control.fleet.checkpoint_catalog import catalog_of
+from gridctl.errors import Refused
+from gridctl.journal.tenant_share import AFFECTED, FLEET, OWN
+from gridctl.model.checkpoints import CheckpointRequest
+from gridctl.model.fleet import Node, active_ranks, join_names, ranks_of
+from gridctl.model.notices import Silence, SilenceRequest
+from gridctl.model.plans import Plan, Request
+from gridctl.model.runbooks import HANDOVER_RUNBOOKS
+from gridctl.model.runs import Incident, IncidentAction
+from gridctl.trust import people
+
+#: Those that act on one job. A reset or a power cap acts on whoever uses the node.
+_JOB_RUNBOOKS = (*HANDOVER_RUNBOOKS, *"fence standby-add standby-drop replicate checkpoint shares".split())
+#: What an incident must be to the tenant. Whether a shared node is sound again is for the site to say.
+_STAKES = dict.fromkeys(("note", "link", "ack", "assign"), AFFECTED) | dict.fromkeys(
+    ("close", "reopen", "merge"), OWN
+)
+
+
+class _Subject(msgspec.Struct):
+    plan: str = ""
+    scope: str = FLEET
+
+
+async def _plan(call: Call) -> Plan:
+    sight, fleet, runs = call.sight, call.controller.fleet, call.controller.runs
+    request = await read_body(call.request, Request)
+    _check_runbook(call, request.runbook)
+    for name in filter(None, (request.node, request.to)):
+        sight.node(name)
+    if request.node and not request.job:
+        request = replace(request, job=_only_job(sight.node(request.node), sight.tenant))
+    sight.check_job(request.job)
+    if request.incident:  # the run will close it
+        about = sight.incident(request.incident).node
+        if about != request.node or request.runbook not in HANDOVER_RUNBOOKS:
+            _check_stake(call, request.incident, OWN)
+    previews = fleet.read_only or call.request.path == "/v1/preview"
+    plan = await (runs.preview(request) if previews else runs.plan(request))
+    sight.check_job(plan.job)  # planning has polled the nodes again
+    sight.share.plans.add(plan.id)  # a preview is not in the journal
+    return plan
+
+
+def _only_job(node: Node, tenant: str) -> str:
+    found = {rank.job for rank in active_ranks(node)}
+    found = found or {rank.job for rank in ranks_of(node) if rank.state in ("lost", "unknown")}
+    if not found:
+        raise Refused("nothing-to-move", f"{node.name} runs no rank of tenant {tenant}: see `gridctl jobs`")
+    if len(found) > 1:
+        raise Refused("bad-request", f"{node.name} runs {join_names(found)}: choose one with --job")
+    return found.pop()
+
+
+def _check_runbook(call: Call, runbook: str) -> None:
+    if runbook not in _JOB_RUNBOOKS:
+        raise beyond(call.request, f"the runbook {runbook[:40]!a} does not act on one job")
+
+
+def _check_stake(call: Call, incident: str, needed: int) -> None:
+    node = call.sight.incident(incident).node
+    if call.sight.share.incidents[incident] < needed:
+        raise beyond(call.request, f"{incident} is about {node}, which others may use too")
+
+
+async def _apply(call: Call) -> object:
+    plan = own_plan(call, (await read_body(call.request, _Subject)).plan)
+    _check_runbook(call, plan.runbook)
+    call.sight.check_job(plan.job)  # its user may have been given to another tenant since
+    return await call.answer(object)
+
+
+async def _control_run(call: Call) -> object:
+    _check_runbook(call, plan_of_run(call).runbook)
+    return await call.answer(object)
+
+
+async def _incident(call: Call) -> Incident:
+    verb = call.request.match_info["verb"]
+    _check_stake(call, call.name, _STAKES[verb])
+    if verb == "merge":
+        _check_stake(call, (await read_body(call.request, IncidentAction)).value, OWN)
+    cause = call.controller.fleet.state.incidents.get(call.controller.fleet.state.incident(call.name).part_of)
+    others = cause and any(call.sight.share.incidents.get(name, 0) < AFFECTED for name in cause.members)
+    if verb == "ack" and others and cause and not cause.acked_by:
+        raise beyond(
+            call.request, f"{call.name} shares its cause with others, whose alerts an ack would stop"
+        )
+    await call.answer(object)
+    await call.sight.catch_up()
+    return call.sight.incident(call.name)
+
+
+def _check_set_by_tenant(call: Call, who: str, what: str) -> None:
+    """Keep a tenant from lifting what the site has imposed, and from replacing it to lift it then."""
+    members = people.members(call.controller.fleet.home.trust)
+    if not any((member.name, member.tenant) == (who, call.sight.tenant) for member in members):
+        raise beyond(call.request, f"{what} by {who}")
+
+
+async def _freeze(call: Call) -> list[dict[str, str]]:
+    scope, fleet = (await read_body(call.request, _Subject)).scope, call.controller.fleet
+    if scope == FLEET:
+        raise beyond(call.request, "without a job's name this concerns the whole fleet")
+    call.sight.check_job(scope)
+    last = fleet.state.freezes.get(scope)
+    freezers = {last["who"]} if last and last["what"] == "freeze" else set()
+    for node in fleet.nodes.values():  # it may have been frozen while no controller ran
+        if node.reachable and node.status and (by := node.status.frozen_by.get(scope)):
+            freezers.add(by.partition(" (")[0])
+    for who in sorted(freezers):
+        _check_set_by_tenant(call, who, f"{scope} was frozen")
+    return [answer for answer in await call.answer(list[dict[str, str]]) if call.sight.sees(answer["node"])]
+
+
+async def _cordon(call: Call) -> Node:
+    if call.sight.node(call.name).tenant != call.sight.tenant:
+        raise beyond(call.request, f"others may use {call.name} too")
+    return call.sight.nodes([await call.answer(Node)])[0]
+
+
+async def _checkpoint(call: Call) -> object:
+    sight, verb = call.sight, call.request.match_info["verb"]
+    request = await read_body(call.request, CheckpointRequest)
+    for name in (request.name, request.other) if verb == "diff" else (request.name,):
+        job = name.partition("@")[0]
+        found = (await catalog_of(call.controller.fleet, job)).checkpoints if job else []
+        if sight.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
+            raise sight.unknown("checkpoint", name, "checkpoint ls")
+        if len(tenants) > 1:  # a restore falls back to older ones, and gc removes them
+            raise beyond(call.request, f"another tenant also has checkpoints under the name {job}")
+    if verb == "restore":
+        sight.check_job(request.other or request.name.partition("@")[0])
+    elif verb == "verify" and request.other:
+        sight.node(request.other)
+    return await call.answer(object)
+
+
+async def _silence(call: Call) -> Silence:
+    call.controller.fleet.check_may_act()
+    request, tenant = await read_body(call.request, SilenceRequest), call.sight.tenant
+    if request.match.get("tenant", tenant) != tenant:
+        raise beyond(call.request, "this would silence other tenants")
+    return call.controller.notifier.silence(request, {"tenant": tenant})
+
+
+async def _unsilence(call: Call) -> object:
+    found = call.controller.notifier.history.silences.get(call.name)
+    if found is None or found.match.get("tenant") != call.sight.tenant:
+        raise call.sight.unknown("silence", call.name, "notify status")
+    return await call.answer(object)
+
+
+RULES: dict[str, Rule] = {
+    "POST /v1/plan": _plan,
+    "POST /v1/preview": _plan,
+    "POST /v1/apply": _apply,
+    **{f"POST /v1/run/{{id}}/{verb}": _control_run for verb in ("abort", "rollback", "resume")},
+    **{f"POST /v1/incident/{{id}}/{verb}": _incident for verb in _STAKES},
+    "POST /v1/freeze": _freeze,
+    "POST /v1/thaw": _freeze,
+    "POST /v1/node/{name}/cordon": _cordon,
+    "POST /v1/node/{name}/uncordon": _cordon,
+    **{
+        f"POST /v1/checkpoint/{verb}": _checkpoint for verb in "show diff verify restore pin unpin gc".split()
+    },
+    "POST /v1/silence": _silence,
+    "POST /v1/silence/{id}/end": _unsilence,
+}

@@ -1,0 +1,49 @@
+"""The console's picture of the fleet, for one tenant."""
+
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.control.api.limited.sight import Sight
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import WAITING, active_ranks, jobs, spares
+from gridctl.model.live import NodeRow, Picture
+from gridctl.model.rows import incident_row, job_row, node_why
+
+
+def limited_picture(whole: Picture, sight: Sight, findings: Callable[[str], list[Finding]]) -> Picture:
+    """Return a picture that takes only the machines' readings from `whole`."""
+    nodes, share = [node for node in sight.nodes() if node.name in whole.nodes], sight.share
+    saved = {
+        job.name: job.saved
+        for job in whole.jobs
+        if job.saved and share.owns_job(job.name) and job.saved.t_unix_s > share.since_unix_s.get(job.name, 0)
+    }
+    health = whole.health
+    picture = Picture(
+        t_unix_s=whole.t_unix_s,
+        health=health
+        and replace(health, journal_seq=sight.seq, rollout=health.rollout and sight.rollout(health.rollout)),
+        jobs=[job_row(job, saved.get(job.name)) for job in jobs(nodes)],
+        spares=spares(nodes),
+        incidents=[incident_row(incident) for incident in sight.incidents.recent(whole.t_unix_s)],
+        runs=[run for run in whole.runs if run.id in share.runs],
+    )
+    whys = [node_why(node, sight.findings(findings(node.name))) for node in nodes]
+    shown, whys = sight.masked((picture, whys))
+    waiting = {spare.node: spare.state for spare in picture.spares if spare.state in WAITING}
+    incidents = {incident.node: incident.id for incident in sight.incidents.open()}
+    rows: dict[str, NodeRow] = {}
+    for node, why in zip(nodes, whys, strict=True):
+        ranks = active_ranks(node)
+        rows[node.name] = replace(
+            whole.nodes[node.name],
+            why=why,
+            incident=incidents.get(node.name, ""),
+            ranks=[f"{rank.job}/{rank.rank}" for rank in ranks],
+            spare=waiting.get(node.name, ""),
+            step_s=round(max((rank.step_s_median for rank in ranks), default=0.0), 3),
+            frozen=node.status.frozen if node.status else [],
+        )
+    return replace(msgspec.convert(shown, Picture), nodes=rows)

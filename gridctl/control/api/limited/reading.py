@@ -1,0 +1,206 @@
+"""The routes that a limited person may read, each with what is left of its answer."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import replace
+
+from gridagent.wire.devices import GpuProcess
+from gridctl.control.api.limited.call import Call, Rule
+from gridctl.control.api.limited.sight import BATCH
+from gridctl.control.api.routes import whole_number
+from gridctl.journal.tenant_share import FLEET, TenantShare
+from gridctl.model.checkpoints import Catalog
+from gridctl.model.devices import NodeDevices
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import Job, Node, jobs, spares
+from gridctl.model.masking import CONFIG_HIDDEN
+from gridctl.model.notices import NotifyStatus
+from gridctl.model.plans import Plan
+from gridctl.model.rollout import RolloutStatus
+from gridctl.model.runs import Incident
+from gridctl.model.team import Member
+
+_Data = dict[str, Any]
+#: Of /v1/health.
+_OF_THE_CONTROLLER = """
+    pid background role leader controllers problem lag_s samples_shed url caller version fleet mode holder
+    lease fence since_unix_s
+""".split()
+
+
+def own_plan(call: Call, name: str) -> Plan:
+    """Return a plan or a preview of the tenant. Raises `Refused`."""
+    if name not in call.sight.share.plans:
+        raise call.sight.unknown("plan", name, "incidents")
+    return call.controller.fleet.state.plan(name)
+
+
+def plan_of_run(call: Call) -> Plan:
+    """Return the plan of the run that the path names. Raises `Refused` unless it is the tenant's."""
+    if call.name not in call.sight.share.runs:
+        raise call.sight.unknown("run", call.name, "run list")
+    return own_plan(call, call.controller.fleet.state.run(call.name).plan)
+
+
+async def _health(call: Call) -> _Data:
+    found, sight = await call.answer(_Data), call.sight
+    return {key: found[key] for key in _OF_THE_CONTROLLER} | {
+        "journal_seq": sight.seq,
+        "journal_owed": [scope for scope in found["journal_owed"] if scope == FLEET or sight.owns_job(scope)],
+        "nodes_reachable": sum(node.reachable for node in sight.nodes()),
+        "followed": {node: seq for node, seq in found["followed"].items() if sight.sees(node)},
+        "runs_in_hand": [run for run in found["runs_in_hand"] if run in sight.share.runs],
+    }
+
+
+async def _nodes(call: Call) -> list[Node]:
+    return call.sight.nodes(await call.answer(list[Node]))
+
+
+async def _list(call: Call) -> object:
+    sight, state = call.sight, call.controller.fleet.state
+    match call.request.match_info["what"]:
+        case "jobs":
+            return jobs(sight.nodes())
+        case "spares":
+            return spares(sight.nodes())
+        case "incidents":
+            return sight.incidents.all(max(0, whole_number(call.request, "limit")))
+        case "open-incidents":
+            return sight.incidents.open()
+        case "plans":
+            return [plan for plan in state.plans.values() if plan.id in sight.share.plans]
+    return [state.run(run) for run in state.runs if run in sight.share.runs]
+
+
+async def _rows_by_node(call: Call) -> list[_Data]:
+    return [row for row in await call.answer(list[_Data]) if call.sight.sees(row["node"])]
+
+
+async def _tenants(call: Call) -> list[_Data]:
+    rows = await call.answer(list[_Data])  # a warning may name another tenant's users
+    return [row | {"warnings": []} for row in rows if row["name"] == call.sight.tenant]
+
+
+async def _incident(call: Call) -> Incident:
+    return call.sight.incident(call.name)
+
+
+async def _plan(call: Call) -> Plan:
+    return own_plan(call, call.name)
+
+
+async def _run(call: Call) -> _Data:
+    plan_of_run(call)
+    return await call.answer(_Data)
+
+
+async def _risk(call: Call) -> _Data:
+    call.sight.node(call.name)
+    return await call.answer(_Data)
+
+
+async def _findings(call: Call) -> list[Finding]:
+    call.sight.node(call.name)
+    return call.sight.findings(await call.answer(list[Finding]))
+
+
+async def _job(call: Call) -> Job:
+    await call.controller.fleet.survey(set())
+    for job in jobs(call.sight.nodes()):
+        if job.name == call.name:
+            return job
+    raise call.sight.unknown("job", call.name, "jobs")
+
+
+async def _steps(call: Call) -> object:
+    share = call.sight.share
+    if not (call.sight.owns_job(call.name) and share.owns_job(call.name)):
+        return []
+    steps = call.controller.fleet.steps.newest(call.name)  # kept by name, which may have changed hands
+    return [step for step in steps if step.t_unix_s > share.since_unix_s.get(call.name, 0.0)]
+
+
+async def _devices(call: Call) -> NodeDevices:
+    status = call.sight.node(call.name).status
+    own = {rank.pid for rank in status.ranks if rank.connected} if status else set()
+    own |= {spare.pid for spare in status.spares if spare.connected} if status else set()
+    found = await call.answer(NodeDevices)
+    for device in found.report.devices.values():
+        if processes := device.processes:  # a GPU that somebody else uses must not look free
+            processes[:] = [p if p.pid in own else GpuProcess(0, p.mem_used_mib) for p in processes]
+    return found
+
+
+async def _rollout(call: Call) -> RolloutStatus:
+    return call.sight.rollout(await call.answer(RolloutStatus))
+
+
+async def _team(call: Call) -> list[Member]:
+    return [member for member in await call.answer(list[Member]) if member.tenant in ("", call.sight.tenant)]
+
+
+async def _checkpoints(call: Call) -> Catalog:
+    found = await call.answer(Catalog)
+    blind = ["a node or a store did not answer"] if found.blind else []
+    return Catalog([one for one in found.checkpoints if one.tenant == call.sight.tenant], [], blind)
+
+
+async def _notify(call: Call) -> NotifyStatus:
+    found, sight = await call.answer(NotifyStatus), call.sight
+    routes = [r for r in call.controller.notifier.current_config().route if r.is_for(sight.tenant)]
+    own = {name for route in routes for level in (route, *route.escalate) for name in level.receivers}
+    told = [replace(r, threads=list(filter(sight.share.incidents.get, r.threads))) for r in found.receivers]
+    return replace(
+        found,
+        error=found.error and CONFIG_HIDDEN,
+        receivers=[receiver for receiver in told if receiver.name in own or receiver.threads],
+        late=[replace(n, why="not delivered") for n in found.late if sight.share.incidents.get(n.thread)],
+        silences=[silence for silence in found.silences if silence.match.get("tenant") == sight.tenant],
+    )
+
+
+async def _events(call: Call) -> web.StreamResponse:
+    after, share = (
+        whole_number(call.request, "after"),
+        TenantShare(call.sight.tenant, call.sight.share.tenants),
+    )
+    response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
+    await response.prepare(call.request)
+    with suppress(ConnectionError):
+        async for record in call.controller.fleet.state.events(0):  # earlier ones tell whose a record is
+            if call.request.transport is None:
+                break
+            if (shown := share.take(record)) and record.seq > after:
+                await response.write(msgspec.json.encode(shown) + b"\n")
+            if record.seq % BATCH == 0:
+                await asyncio.sleep(0)
+    return response
+
+
+RULES: dict[str, Rule] = {
+    "GET /v1/health": _health,
+    "GET /v1/view/nodes": _nodes,
+    "GET /v1/view/judged-nodes": _nodes,
+    **{f"GET /v1/view/{what}": _list for what in "jobs spares incidents open-incidents plans runs".split()},
+    "GET /v1/view/risk": _rows_by_node,
+    "GET /v1/view/places": _rows_by_node,
+    "GET /v1/view/tenants": _tenants,
+    "GET /v1/incident/{id}": _incident,
+    "GET /v1/plan/{id}": _plan,
+    "GET /v1/run/{id}": _run,
+    "GET /v1/risk/{id}": _risk,
+    "GET /v1/findings/{id}": _findings,
+    "GET /v1/job/{id}": _job,
+    "GET /v1/steps/{id}": _steps,
+    "GET /v1/devices/{node}": _devices,
+    "GET /v1/rollout": _rollout,
+    "GET /v1/team": _team,
+    "GET /v1/notify": _notify,
+    "GET /v1/events": _events,
+    "POST /v1/checkpoint/ls": _checkpoints,
+}

@@ -1,0 +1,129 @@
+"""What one tenant sees of the running fleet."""
+
+import asyncio
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.journal import Tail
+from gridagent.wire import NodeStatus, RankStatus
+from gridctl.control.fleet.state import FleetState
+from gridctl.errors import Refused
+from gridctl.journal.incidents import Incidents
+from gridctl.journal.tenant_share import FLEET, TenantShare
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import Node
+from gridctl.model.masking import foreign_jobs, masked
+from gridctl.model.rollout import RolloutStatus
+from gridctl.model.runs import Incident
+
+#: Records that are read between two turns of the event loop.
+BATCH = 100
+#: The fields of a status that describe the machine. Others, later ones too, keep their defaults.
+_OF_THE_MACHINE = """
+    node url serial boot_id version now_unix_s rack nvlink_domain cooling_zone gpus gpu_model driver cordoned
+    cordon_reason cordon_owner quarantined fence lease_holder lease_left_s cert_not_after_unix_s attestation
+    complete resets power_caps wire gpu_serials sources unmonitored disk
+""".split()
+
+
+class NotTheirs(Refused):
+    """Quotes only the name that was asked for. Masking that would tell that it exists."""
+
+
+class Sight:
+    """Its own nodes, the shared ones and those that run its ranks, each with only its own processes."""
+
+    def __init__(self, fleet: FleetState, tenant: str) -> None:
+        self.tenant, self._fleet = tenant, fleet
+        self.share = TenantShare(tenant, fleet.tenancy.tenants)
+        self.incidents = Incidents()
+        self.seq = 0  #: of the newest record that it sees
+        self._tail, self._reading = Tail(fleet.home.journal), asyncio.Lock()
+
+    async def catch_up(self) -> None:
+        """Read the new records of the journal; all of them the first time."""
+        async with self._reading:
+            records = self._tail.new()
+            while batch := list(islice(records, BATCH)):
+                for shown in filter(None, map(self.share.take, batch)):
+                    self.incidents.take(shown)
+                    self.seq = shown.seq
+                await asyncio.sleep(0)
+
+    def masked(self, value: Any) -> Any:
+        """Return JSON data whose sentences name no job of another tenant."""
+        running = foreign_jobs(self._fleet.nodes, self.tenant)  # the journal learns of a job a moment later
+        return masked(msgspec.to_builtins(value), lambda word: word in running or self.share.is_foreign(word))
+
+    def sees(self, name: str) -> bool:
+        """Return whether it sees a node."""
+        if (node := self._fleet.nodes.get(name)) is None:
+            return False
+        ranks = node.status.ranks + node.missed if node.status else node.missed
+        return node.tenant in ("", self.tenant) or bool(self._own(ranks))
+
+    def nodes(self, nodes: Iterable[Node] | None = None) -> list[Node]:
+        """Return those that it sees, by default of the whole fleet, by name."""
+        found = sorted(self._fleet.nodes.values() if nodes is None else nodes, key=lambda node: node.name)
+        return [self._stripped(node) for node in found if self.sees(node.name)]
+
+    def node(self, name: str) -> Node:
+        """Raises `Refused`, alike for a hidden node and for none. So do the other lookups."""
+        if not self.sees(name):
+            raise self.unknown("node", name, "nodes")
+        return self._stripped(self._fleet.nodes[name])
+
+    def owns_job(self, name: str) -> bool:
+        """Return whether the job that the agents report under this name is the tenant's."""
+        return self._fleet.tenancy.of_job(name) == self.tenant
+
+    def check_job(self, name: str) -> None:
+        if not self.owns_job(name):
+            raise self.unknown("job", name, "jobs")
+
+    def incident(self, name: str) -> Incident:
+        if (found := self.incidents.get(name)) is None:
+            raise self.unknown("incident", name, "incidents")
+        return found
+
+    def unknown(self, what: str, name: str, command: str) -> Refused:
+        """Return the refusal of something that does not exist, or not for this tenant."""
+        text = f"tenant {self.tenant} has no {what} {name[:80]!a}: see `gridctl {command}`"
+        return NotTheirs(f"unknown-{what}", text)
+
+    def findings(self, found: Iterable[Finding]) -> list[Finding]:
+        return [finding for finding in found if not finding.job or self.share.owns_job(finding.job)]
+
+    def rollout(self, status: RolloutStatus) -> RolloutStatus:
+        """Return whether `auto` is armed, without the jobs and swaps that decide it."""
+        why = status.why if status.state == "off" else status.why and "the site's operators can tell why"
+        scope = status.scope if status.stage == "all" else status.scope and "a part of the fleet"
+        return RolloutStatus(state=status.state, stage=status.stage, scope=scope, why=why)
+
+    def _own(self, ranks: Iterable[RankStatus]) -> list[RankStatus]:
+        return [rank for rank in ranks if rank.protection.tenant == self.tenant]
+
+    def _stripped(self, node: Node) -> Node:
+        node = replace(node, missed=self._own(node.missed))
+        if (status := node.status) is None:
+            return node
+        ranks = self._own(status.ranks)
+        sessions = {rank.session for rank in ranks + node.missed}
+        frozen = [scope for scope in status.frozen if scope == FLEET or self.share.owns_job(scope)]
+        shown = NodeStatus(
+            **{name: getattr(status, name) for name in _OF_THE_MACHINE},
+            ranks=ranks,
+            spares=[
+                spare
+                for spare in status.spares
+                if spare.tenant == self.tenant or not (spare.tenant or spare.following)
+            ],
+            exits=[end for end in status.exits if end.session in sessions],
+            frozen=frozen,
+            frozen_by={scope: by for scope, by in status.frozen_by.items() if scope in frozen},
+        )
+        return replace(node, status=shown)

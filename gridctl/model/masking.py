@@ -1,0 +1,43 @@
+"""Take the names of other tenants' jobs out of sentences, such as why a spare is not free."""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from gridctl.model.fleet import Node
+
+HIDDEN = "[hidden]"
+#: In place of an error that quotes a file of the site.
+CONFIG_HIDDEN = "a file of the controller has an error: ask an admin to fix it"
+_WORD = re.compile(r"[A-Za-z0-9_.:-]+")
+
+
+def foreign_jobs(nodes: Mapping[str, Node], tenant: str) -> set[str]:
+    """Return the names that stand only for jobs of other tenants."""
+    own: set[str] = set()
+    others: set[str] = set()
+    for node in nodes.values():
+        for rank in node.status.ranks + node.missed if node.status else ():
+            (own if rank.protection.tenant == tenant else others).add(rank.job)
+    return others - own - nodes.keys()
+
+
+def masked(value: Any, is_foreign: Callable[[str], bool]) -> Any:
+    """Return JSON data without foreign names in its sentences.
+
+    A single word stays, or a job called "open" would garble everybody else's data. So does a typed `reason`.
+    """
+    if isinstance(value, str):
+        return _WORD.sub(lambda found: _word(found[0], is_foreign), value) if " " in value else value
+    if isinstance(value, list | tuple):
+        return [masked(item, is_foreign) for item in value]
+    if isinstance(value, dict):
+        return {key: item if key == "reason" else masked(item, is_foreign) for key, item in value.items()}
+    return value
+
+
+def _word(word: str, is_foreign: Callable[[str], bool]) -> str:
+    for end in range(len(word), len(word.rstrip(".:")) - 1, -1):  # a name may itself end in punctuation
+        if end and is_foreign(word[:end]):
+            return HIDDEN + word[end:]
+    return word
