@@ -67,6 +67,7 @@ ELSEWHERE = {
     *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
     *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
     *(f"slurm {what}" for what in ("nodes", "jobs", "reservations")),
+    "keys status",
     *(f"kube {what}" for what in ("nodes", "jobs")),
     *("maintain apply", "maintain replan", "quarantine return", "degrade shares", "degrade power"),
     *("ha status", "backup create", "backup verify", "backup restore", "approvals", "checkpoint export"),

@@ -85,6 +85,7 @@ SUCCEED = """
     reset apply {reset} --dry-run; uncordon n2 !; freeze {job} !; thaw {job} !
     maintain plan --nodes n2 --window now+4h > window; maintain list; maintain show {window}
     tenant list
+    keys status
     quarantine list; notify status; notify silence node=n1 --for 1h ! > silence; notify unsilence {silence} !
     audit checkpoint; history compact; history retain; history export all.duckdb
     incident record {incident} --out incident.jsonl.gz
@@ -106,6 +107,7 @@ REFUSED = """
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
     attest verify none; attest baseline none
+    keys lock none !; keys merge none !
     cordon none !; swap now none !; tenant show none
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
 """
@@ -114,6 +116,7 @@ HOST_ONLY = {
     "init other": "creates the CA",
     "grant eve eve-trust !": "writes a key that nodes accept",
     **dict.fromkeys(("deploy systemd", "deploy prometheus"), "describes the host's own set-up"),
+    "keys replace-issuer !": "needs the root key",
     "watch": "is the controller",
     "controller start": "starts a process on the host",
     "history import all.duckdb": "needs a home in which no controller has run",
@@ -136,6 +139,7 @@ OTHERWISE = {
     "notify test": "see `no_secret_leaves`",
     **dict.fromkeys(("tenant add", "tenant change", "tenant remove"), "see tests/real/cli/test_tenant.py"),
     "attest forget": "only calls the API, as an admin: see tests/real/trust/test_attest_commands.py",
+    **dict.fromkeys(("keys split", "keys unlock"), "see tests/real/trust/test_keys.py"),
     "backup verify": "reads only the file that it is given",
     "demo": "runs a fleet of its own, whatever the context",
     **dict.fromkeys(("context add", "context use", "context remove"), "manages the laptop's own files"),
