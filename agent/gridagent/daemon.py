@@ -14,6 +14,7 @@ from aiohttp import web
 
 from gridagent import __version__, identity
 from gridagent.api import Service
+from gridagent.checkpoint.orders import Orders
 from gridagent.disk import DiskWatch
 from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
@@ -22,9 +23,9 @@ from gridagent.journal import JournalError
 from gridagent.launcher.registry import supervisors_in
 from gridagent.launcher.spec import Launches
 from gridagent.open_files import BACKLOG, make_room
-from gridagent.ops import Effect, checkpoints, maintenance, rehearsal
+from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
-from gridagent.ops.dispatcher import Dispatcher
+from gridagent.ops.dispatcher import Dispatcher, RunEnd
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
 from gridagent.ops.freeze import Freezes
@@ -113,9 +114,9 @@ class Daemon:
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
         self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
-        self.snapshots = Snapshots(
-            SnapshotStore(home, config), config.node, self.spool, self._client_tls, home.trust
-        )
+        self._orders, store = Orders(home), SnapshotStore(home, config)
+        self.snapshot_keys = snapshot_keys.SnapshotKeys(store, config.node)
+        self.snapshots = Snapshots(store, self._orders, config.node, self.spool, self._client_tls, home.trust)
         self.checkpoints = checkpoints.Checkpoints(home, config, self.sessions)
         self._rehearsal = rehearsal.NodeRehearsal(
             home, config, self.sessions, self._cordons, self.checkpoints, self._coverage
@@ -129,8 +130,14 @@ class Daemon:
 
     def _effects(self) -> dict[str, Effect]:
         relay = Relay(self.sessions, self.handovers)
+        access = state_access.StateAccess(
+            relay, self.sessions, self._orders, self.snapshots.snapshot_store, self.snapshot_keys
+        )
         return {
             **dict.fromkeys(RELAYED, relay),
+            **dict.fromkeys(state_access.KINDS, access),
+            **dict.fromkeys(snapshot_keys.KINDS, self.snapshot_keys),
+            "run.end": RunEnd(self.snapshot_keys.forget),
             "handover.specialise": SpecialiseSpare(
                 self.sessions, self.handovers, self.launches, self._cordons
             ),
@@ -191,7 +198,7 @@ class Daemon:
             lease_holder=self.lease.holder if self.lease.live else "",
             lease_left_s=self.lease.left_s,
             cert_not_after_unix_s=identity.own_identity(self.home.trust).not_after_unix_s,
-            ranks=self.sessions.ranks(),
+            ranks=list(map(self._orders.vetted, self.sessions.ranks())),
             spares=self.sessions.spares(),
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
@@ -306,6 +313,7 @@ class Daemon:
             self._maintenance.sweep()
             self.freezes.save()
             self.snapshots.sweep(self.sessions)
+            self.snapshot_keys.sweep()
             self.checkpoints.sweep()
             now_s = time.monotonic()
             if now_s >= renew_at_s:
@@ -334,6 +342,8 @@ class Daemon:
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
             case "shelf" | "snapshot":
                 return await self.snapshots.handle_request(session, ask)
+            case "snapshot_key":
+                return self.snapshot_keys.take(session)
             case "vault":
                 return self.checkpoints.ensure_server()
             case "saved":

@@ -99,9 +99,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def replication(self) -> Replication | None:
         """Return the series and cadence of the job's snapshots."""
-        return next(
-            filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES)), None
-        )
+        found = filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES))
+        return max(found, key=lambda order: bool(order.escrow), default=None)  # an older agent omits the key
 
     @property
     def checkpointing(self) -> Checkpointing | None:

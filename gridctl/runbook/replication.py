@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Node
+from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
@@ -47,7 +47,7 @@ def steps(
     """Return the idempotent steps that give nodes their senders, then ranks their buddies."""
     series, cadence = wanted.series, wanted.cadence
     names = {member.node for member in members}
-    buddy = buddies(names, nodes, tenant_domain.barred(tenant, names, nodes, encrypted=False))
+    buddy = buddies(names, nodes, tenant_domain.barred(tenant, names, nodes, encrypted=bool(wanted.escrow)))
     senders: dict[str, list[str]] = {}
     for name, other in sorted(buddy.items()):
         senders.setdefault(other, []).append(name)
@@ -75,9 +75,17 @@ def steps(
 
 
 def build(
-    job: Job, cadence: Cadence, nodes: Mapping[str, Node], report: SessionReport, series: str
+    job: Job,
+    cadence: Cadence,
+    nodes: Mapping[str, Node],
+    report: SessionReport,
+    series: str,
+    escrow: str = "",
 ) -> JobCommand:
-    """Build the job command. `report` is any rank's; `series` is for a job without one. Raises `Refused`."""
+    """Build the job command. `report` is any rank's; `series` is for a job without one.
+
+    `escrow` is the public key of the job's tenant. Raises `Refused`.
+    """
     members = members_of(job, nodes)
     every = cadence.memory_steps
     if not every and (cadence.disk_steps or cadence.remote_steps):
@@ -89,7 +97,11 @@ def build(
             "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
         )
     names = {member.node for member in members}
-    buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=False))
+    older = sorted({rank.node for rank in job.ranks if not rank.protection.encrypts})
+    before = job.replication or Replication(series, Cadence())
+    wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
+    encrypted = bool(wanted.escrow) and not older
+    buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
     size_mb = sum(report.state_bytes.values()) / 1e6
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
@@ -97,9 +109,12 @@ def build(
         f"every {plural(every, 'step')} each rank pauses to write and hash {size_mb:.1f} MB, and sends as"
         f" much; a node keeps up to {6 * size_mb:.1f} MB per rank in memory (two snapshots of its own, two of"
         " another node, two in transit)",
-        "snapshots are sent over mutual TLS and stored unencrypted, readable only by the agent's user",
+        f"snapshots are encrypted under the escrow key of tenant {job.tenant}: a recovery from them needs"
+        " this home, or its backup"
+        if encrypted
+        else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are of an older version",
     ]
-    notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=False)
+    notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=encrypted)
     if near:
         notes.append(
             f"no buddy in another rack for {near} of {plural(len(buddy), 'node')}: losing a rack loses both"
@@ -107,8 +122,7 @@ def build(
         )
     if not job.attempts:
         notes[0] = "the job does not use session.attempt(): it can be rolled back, but exits when a rank dies"
-    before = job.replication or Replication(series, Cadence())
-    if not job.replication:
+    if wanted.series == series:
         first = (job.step // every + 1) * every
         notes.insert(
             1, f"NOT protected until the first snapshot: at a multiple of {every}, step {first} or later"
@@ -116,8 +130,17 @@ def build(
     for tier in TIERS:
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
             notes.append(f"snapshots no longer go to {tier}: pass --{tier}-every to keep that tier")
-    wanted = replace(before, cadence=cadence)
     return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted, job.tenant), notes=notes)
+
+
+def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) -> Replication:
+    """Return the settings under this escrow key, if any. A series has the keys of one tenant only."""
+    if not escrow:
+        return settings
+    if settings.escrow and settings.tenant != tenant:
+        settings = Replication(new_series, settings.cadence)
+    former = [key for key in (*settings.former_escrows, settings.escrow) if key not in ("", escrow)]
+    return replace(settings, tenant=tenant, escrow=escrow, former_escrows=former)
 
 
 def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:

@@ -89,6 +89,13 @@ class Offers:
         self._node = node
         self._open: dict[str, X25519PrivateKey] = {}
 
+    def __contains__(self, offer: str) -> bool:
+        return offer in self._open
+
+    def clear(self) -> None:
+        """Withdraw all offers."""
+        self._open.clear()
+
     def make(self) -> str:
         """Create a key pair and return its public key."""
         key = X25519PrivateKey.generate()

@@ -69,15 +69,22 @@ def send(connection: socket.socket, verb_or_error: str, value: Any, files: Seque
     connection.sendall(body)
 
 
-def receive(connection: socket.socket) -> tuple[str, msgspec.Raw, list[int]]:
+def receive(connection: socket.socket, bytes_max: int = 1 << 32) -> tuple[str, msgspec.Raw, list[int]]:
     """Receive what `send` sent. Raises `OSError` or `EOFError`."""
     head, files, _, _ = socket.recv_fds(connection, 4, 1)
-    body = bytearray(int.from_bytes(head))
-    rest = memoryview(body)
-    while rest and (count := connection.recv_into(rest)):
-        rest = rest[count:]
-    if rest or not body:
+    with contextlib.ExitStack() as on_failure:
         for file in files:
-            os.close(file)
-        raise EOFError("connection closed")
-    return (*msgspec.msgpack.decode(body, type=tuple[str, msgspec.Raw]), files)
+            on_failure.callback(os.close, file)
+        if (size := int.from_bytes(head)) > bytes_max:
+            raise EOFError(f"a message of {size} bytes is too long")
+        rest = memoryview(body := bytearray(size))
+        while rest and (count := connection.recv_into(rest)):
+            rest = rest[count:]
+        if rest or not body:
+            raise EOFError("connection closed")
+        try:
+            verb_or_error, value = msgspec.msgpack.decode(body, type=tuple[str, msgspec.Raw])
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise EOFError(f"invalid message: {error}") from None
+        on_failure.pop_all()
+    return verb_or_error, value, files

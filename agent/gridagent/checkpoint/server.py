@@ -1,10 +1,14 @@
-"""The checkpoint server's socket, and the calls that the agent, ranks and sandboxes make on it."""
+"""The checkpoint server's socket, and the calls that the agent, ranks and sandboxes make on it.
+
+A guest may write the checkpoints that were ordered for it, and read one while the agent admits it.
+"""
 
 import contextlib
 import mmap
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, get_type_hints
 
@@ -12,15 +16,20 @@ import msgspec
 
 from gridagent.checkpoint import keys, manifest, rpc
 from gridagent.checkpoint.gc import Inventory
+from gridagent.checkpoint.orders import Orders
 from gridagent.checkpoint.reader import Reader
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.tiers import TierStores, coder
-from gridagent.checkpoint.writer import Writer
+from gridagent.checkpoint.writer import GuestMemory, Writer
 from gridagent.home import Home
 from gridagent.launcher.spec import Launches
-from gridagent.wire import Chunk, Holdings, Item, Manifest, Release, Schedule, Shard
+from gridagent.users.rights import is_guest, peer_of
+from gridagent.wire import Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
 
 _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
+_GUEST_VERBS = frozenset({"begin", "put", "commit", "manifests", "chunk", "launch"})
+GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX = 64, 32 << 20
+_RETRY_S = 0.1
 
 
 def _verb(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -37,32 +46,56 @@ class CheckpointServer:
         self.places, self.launches = TierStores(home, home.config()), Launches(home.launch)
         self.offers = keys.Offers(self.places.node)
         self.readers: dict[str, Reader] = {}  #: by offer
+        self.admitted: dict[str, list[int]] = {}  #: by offer: the uids that may read
+        self.orders = Orders(home)
+        self._slots: dict[int, threading.Semaphore] = {}  #: by uid
 
     def serve(self, listener: socket.socket) -> None:
         """Accept connections forever, with one thread each."""
         while True:
-            threading.Thread(target=_ClientConnection(self, listener.accept()[0]).serve, daemon=True).start()
+            try:
+                threading.Thread(target=self._serve_one, args=(listener.accept()[0],), daemon=True).start()
+            except (OSError, RuntimeError):  # out of descriptors or threads
+                time.sleep(_RETRY_S)
+
+    def _serve_one(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            _, owner = peer_of(connection)
+            slots = self._slots.setdefault(owner.uid, threading.Semaphore(GUEST_CONNECTIONS_MAX))
+            if not is_guest(owner):
+                _ClientConnection(self, connection, None).serve()
+            elif slots.acquire(blocking=False):
+                try:
+                    _ClientConnection(self, connection, owner).serve()
+                finally:
+                    slots.release()
 
 
 class _ClientConnection:
     """One connection. Its data key and the keys that it redeemed are dropped when it closes."""
 
-    def __init__(self, server: CheckpointServer, connection: socket.socket) -> None:
+    def __init__(self, server: CheckpointServer, connection: socket.socket, guest: Owner | None) -> None:
         self._server, self._places, self._connection = server, server.places, connection
         self._writer = Writer(server.places)
-        self._memory, self._inode = memoryview(b""), 0
+        self._guest, self._inode = guest, 0
+        self._memory: memoryview | GuestMemory = memoryview(b"")
+        self._schedule = Schedule()
         self._launch, self._redeemed = b"", ""
 
     def serve(self) -> None:
+        bytes_max = GUEST_MESSAGE_BYTES_MAX if self._guest else 1 << 32
         with self._connection, contextlib.suppress(OSError, EOFError):
             while True:
-                rpc.send(self._connection, *self._dispatch(*rpc.receive(self._connection)))
+                rpc.send(self._connection, *self._dispatch(*rpc.receive(self._connection, bytes_max)))
         self._server.readers.pop(self._redeemed, None)
+        self._server.admitted.pop(self._redeemed, None)
         self._memory = memoryview(b"")
         self._writer.close()
 
     def _dispatch(self, verb: str, args: msgspec.Raw, files: list[int]) -> tuple[str, Any]:
         try:
+            if self._guest and verb not in _GUEST_VERBS:
+                raise CheckpointError(f"{self._guest} may not call {verb[:40]!a}: only the agent does")
             for file in files:
                 self._map(file)
             method, kinds = _VERBS[verb]
@@ -71,18 +104,27 @@ class _ClientConnection:
             return str(error) or repr(error), None
         except Exception as error:
             return f"the checkpoint server failed in {verb}: {error!r}; please report it", None
+        finally:
+            for file in files:
+                os.close(file)
 
     def _map(self, file: int) -> None:
-        with open(file, "rb"):
-            if (inode := os.fstat(file).st_ino) != self._inode:
-                self._memory, self._inode = memoryview(mmap.mmap(file, 0, prot=mmap.PROT_READ)), inode
+        if self._guest:
+            self._memory = GuestMemory(file)
+        elif (inode := os.fstat(file).st_ino) != self._inode:
+            self._memory, self._inode = memoryview(mmap.mmap(file, 0, prot=mmap.PROT_READ)), inode
 
     # ------------------------------------------------------------------------------ a rank writes
 
     @_verb
     def begin(self, shard: Shard) -> None:
+        if not self._server.orders.allows(self._guest, shard.job, shard.order):
+            raise CheckpointError(
+                f"these checkpoints were not ordered for {self._guest}: run `gridctl checkpoint start` again"
+            )
         self._launch = msgspec.json.encode(self._server.launches.get(shard.job, shard.rank))
-        self._writer.begin(shard, self._memory)
+        self._schedule = shard.order.schedule
+        self._writer.begin(msgspec.structs.replace(shard, owner=self._guest), self._memory)
 
     @_verb
     def put(self, chunks: list[Chunk]) -> None:
@@ -90,6 +132,8 @@ class _ClientConnection:
 
     @_verb
     def commit(self, items: list[Item], tiers: list[str]) -> list[str]:
+        if self._guest and not all(getattr(self._schedule, f"{tier}_each", 0) for tier in tiers):
+            raise CheckpointError("a tier is not in the job's schedule")
         return self._writer.commit(items, self._launch, tiers)
 
     # ------------------------------------------------------------------------- a rank, or a sandbox, reads
@@ -114,6 +158,8 @@ class _ClientConnection:
     def _reader(self, offer: str) -> Reader:
         if (reader := self._server.readers.get(offer)) is None:
             raise CheckpointError("stale key: the operation it was released for has ended; request a new one")
+        if self._guest and self._guest.uid not in self._server.admitted.get(offer, []):
+            raise CheckpointError(f"foreign key: it was not released to {self._guest}")
         return reader
 
     # ---------------------------------------------------------------------------------- the agent
@@ -124,9 +170,23 @@ class _ClientConnection:
 
     @_verb
     def redeem(self, release: Release) -> None:
+        offer, admitted = release.terms.offer, self._server.admitted
+        if offer in self._server.offers:  # so that `holds` is true while the manifests are read
+            admitted[offer], self._redeemed = [], offer
         reader = Reader(self._places, release, self._server.offers.redeem(release))
-        self._redeemed = release.terms.offer
-        self._server.readers[self._redeemed] = reader
+        self._server.readers[offer] = reader
+
+    @_verb
+    def holds(self, offer: str) -> bool:
+        return offer in self._server.offers or offer in self._server.admitted
+
+    @_verb
+    def owners(self) -> list[Owner | None]:
+        return [content.shard.owner for content in self._reader(self._redeemed).manifests]
+
+    @_verb
+    def admit(self, uids: list[int]) -> None:
+        self._server.admitted[self._redeemed] = uids
 
     @_verb
     def scrub(self) -> None:

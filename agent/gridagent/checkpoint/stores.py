@@ -22,6 +22,7 @@ import msgspec
 
 from gridagent import identity
 from gridagent.checkpoint.keys import Bytes
+from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.fsync import sync_folder
 from gridagent.wire import Holder, Refusal
 
@@ -115,6 +116,39 @@ class Folder:
         """Delete files; missing ones are ignored."""
         for path in paths:
             (self.root / path).unlink(missing_ok=True)
+
+
+class OwnFolder(Folder):
+    """A tier of this agent. It reads nothing that another user has put in its place."""
+
+    def __init__(self, root: Path, *, in_memory: bool = False) -> None:
+        super().__init__(root)
+        self._in_memory = in_memory  #: on a disk, another user's folder may hold a former agent's checkpoints
+
+    def prepare(self, folder: str) -> None:
+        if self._in_memory:
+            reclaim(self.root)
+        super().prepare(folder)
+
+    def get(self, path: str) -> bytes:
+        if not is_safe(self.root):
+            raise FileNotFoundError(f"{self.root} is missing, or owned by another user")
+        return super().get(path)
+
+    def listed(self, folder: str) -> dict[str, FileInfo]:
+        if is_safe(self.root):
+            return super().listed(folder)
+        if os.path.lexists(self.root) and not (self._in_memory or is_safe(self.root)):
+            raise PermissionError(f"{self.root} is owned by another user: remove it, or change its owner")
+        return {}
+
+    def remove(self, paths: Sequence[str]) -> None:
+        if is_safe(self.root):
+            super().remove(paths)
+
+    def glob(self, pattern: str) -> list[Path]:
+        """Return the matching paths."""
+        return list(self.root.glob(pattern)) if is_safe(self.root) else []
 
 
 def _raise_unless_missing(error: OSError) -> None:

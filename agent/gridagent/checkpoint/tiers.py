@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gridagent.checkpoint.keys import OVERHEAD_BYTES, Bytes
-from gridagent.checkpoint.stores import Bucket, FileInfo, Folder, PeerStore, Store
+from gridagent.checkpoint.stores import Bucket, FileInfo, Folder, OwnFolder, PeerStore, Store
 from gridagent.home import AgentConfig, Home
 from gridagent.wire import Chunk, Holder, Schedule, Shard
 
@@ -24,9 +24,11 @@ class TierStores:
         home_id = hashlib.sha256(os.fsencode(home.root.absolute())).hexdigest()[:12]
         disk = Path(config.snapshot_disk or home.root)
         self.own = {
-            "disk": Folder(disk / "checkpoints"),
-            "memory": Folder(Path(config.snapshot_memory) / f"gridagent-{home_id}-checkpoints"),
-            "erasure": Folder(disk / "fragments"),
+            "disk": OwnFolder(disk / "checkpoints"),
+            "memory": OwnFolder(
+                Path(config.snapshot_memory) / f"gridagent-{home_id}-checkpoints", in_memory=True
+            ),
+            "erasure": OwnFolder(disk / "fragments"),
         }
 
     def direct_store(self, tier: str) -> Folder | Bucket:

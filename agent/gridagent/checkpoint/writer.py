@@ -2,9 +2,11 @@
 
 import contextlib
 import mmap
+import os
 import secrets
 import threading
 import time
+import weakref
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -27,6 +29,24 @@ KEY_LIFETIME_S = 86_400.0
 COPY_WAIT_S = 5.0
 #: Manifests on this node's disk that are being copied, and so must not be removed.
 COPYING: list[str] = []
+_GUEST_CHUNK_BYTES_MAX = 16 << 20
+
+
+class GuestMemory:
+    """A guest's staging file, read and not mapped: truncating a mapped file would kill the server."""
+
+    def __init__(self, file: int) -> None:
+        self._file = os.dup(file)
+        weakref.finalize(self, os.close, self._file)
+
+    def __len__(self) -> int:
+        return os.fstat(self._file).st_size
+
+    def __getitem__(self, span: slice) -> bytes:
+        size = span.stop - span.start
+        if size > _GUEST_CHUNK_BYTES_MAX or len(content := os.pread(self._file, size, span.start)) != size:
+            raise OSError("a chunk is too large, or lies beyond the rank's staging memory")
+        return content
 
 
 class Writer:
@@ -44,7 +64,7 @@ class Writer:
         self._copy_errors: dict[str, str] = {}  #: by tier
         self._scratch = threading.local()
 
-    def begin(self, shard: Shard, memory: memoryview) -> None:
+    def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
         """Start a checkpoint. `memory` must not change until `commit` has returned."""
         self.abandon()
         shard, last = replace(shard, node=self._places.node), self._shard
@@ -120,11 +140,11 @@ class Writer:
         with contextlib.suppress(OSError, CheckpointError):
             if chunk.digest in self._born and keys.decrypt(self._key, self._disk.get(path), path):
                 return False
+        plain = self._memory[chunk.at : chunk.at + chunk.bytes]
         if len(getattr(self._scratch, "buffer", b"")) < chunk.bytes + keys.OVERHEAD_BYTES:
             self._scratch.buffer = memoryview(
                 mmap.mmap(-1, chunk.bytes + keys.OVERHEAD_BYTES, mmap.MAP_PRIVATE)
             )
-        plain = self._memory[chunk.at : chunk.at + chunk.bytes]
         self._disk.put(path, keys.encrypt(self._key, plain, path, self._scratch.buffer))
         return True
 

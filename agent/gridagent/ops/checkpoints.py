@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridagent.checkpoint.orders import Orders
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.checkpoint.stores import FILE, FOLDER
 from gridagent.checkpoint.tiers import TierStores
@@ -25,7 +26,20 @@ from gridagent.identity import write_file
 from gridagent.ops import arguments
 from gridagent.redact import redacted_text
 from gridagent.sessions import Sessions
-from gridagent.wire import Holdings, Item, Name, OpRequest, Release, Schedule, Series, Terms, Vitals, plain
+from gridagent.users.rights import child_environment, child_options, is_guest
+from gridagent.wire import (
+    Holdings,
+    Item,
+    Name,
+    OpRequest,
+    Owner,
+    Release,
+    Schedule,
+    Series,
+    Terms,
+    Vitals,
+    plain,
+)
 
 T = TypeVar("T")
 
@@ -87,7 +101,9 @@ class Checkpoints:
             with socket.socket(socket.AF_UNIX) as listener:
                 os.fchmod(listener.fileno(), 0o600)
                 listener.bind(path)
-                listener.listen()
+                if os.geteuid() == 0:  # only root serves guests
+                    os.chmod(path, 0o666)
+                listener.listen(socket.SOMAXCONN)
                 argv = ["-m", "gridagent.checkpoint", str(self._home.root), str(listener.fileno())]
                 self._server_process = subprocess.Popen(
                     [sys.executable, *argv],
@@ -102,6 +118,18 @@ class Checkpoints:
         if (server := self._server_process) and server.stdin:
             server.kill()
             server.stdin.close()
+
+    @property
+    def server_pid(self) -> int:
+        """The checkpoint server's pid; 0 if none runs."""
+        return server.pid if (server := self._server_process) and server.poll() is None else 0
+
+    async def holds(self, offer: str) -> bool:
+        """Return whether the server has an offer's private key, or keys released for it. Raises `OpFailed`."""
+        if not self.server_pid:
+            return False
+        async with self._connect() as connection:
+            return await self._call(connection, "holds", (offer,), bool, _LIST_S)
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args."""
@@ -173,16 +201,15 @@ class Checkpoints:
         """Free the memory held for jobs that have ended. Call it periodically."""
         if time.monotonic() >= self._sweep_at_s:
             self._sweep_at_s = time.monotonic() + _SWEEP_S
+            Orders(self._home).sweep(self._sessions.ranks())
             with contextlib.suppress(OSError):
-                for folder in self._own["memory"].root.glob("*/*/*/*"):
+                for folder in self._own["memory"].glob("*/*/*/*"):
                     if time.time() - folder.stat().st_mtime > _EXPIRY_S:
                         shutil.rmtree(folder)
 
     async def remove_jobs(self, matches: Callable[[str], bool]) -> None:
         """Delete all that this node stores of the jobs whose names match. Raises `OSError`."""
-        folders = [
-            path for store in self._own.values() for path in store.root.glob("*") if matches(path.name)
-        ]
+        folders = [path for store in self._own.values() for path in store.glob("*") if matches(path.name)]
         if folders and (server := self._server_process):  # it may still be writing there
             self.close()
             await asyncio.to_thread(server.wait)
@@ -190,23 +217,28 @@ class Checkpoints:
             await asyncio.to_thread(shutil.rmtree, folder)
 
     def _senders(self, series: str) -> list[str]:
-        path = self._own["disk"].root / series / ".senders"
-        return path.read_text().split() if path.exists() else []
+        return [
+            name for path in self._own["disk"].glob(f"{series}/.senders") for name in path.read_text().split()
+        ]
 
     async def _read(self, connection: RpcConnection, wanted: _Verify, deadline_s: float) -> list[Vitals]:
         terms = wanted.release.terms
         await self._call(connection, "redeem", (wanted.release,), type(None), deadline_s)
         if isinstance(wanted, _Load):
+            uids = [owner.uid for name in wanted.sessions if (owner := self._sessions.get(name).owner)]
+            await self._call(connection, "admit", (uids,), type(None), deadline_s)
             args = {"vault": self.ensure_server(), "offer": terms.offer, "tenant": terms.tenant}
             loads = [self._sessions.command(session, "load", args, deadline_s) for session in wanted.sessions]
             found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
         else:
-            found = [await self._sandbox(terms)]
+            owner = _sandbox_owner(await self._call(connection, "owners", (), list[Owner | None], deadline_s))
+            await self._call(connection, "admit", ([owner.uid] if owner else [],), type(None), deadline_s)
+            found = [await self._sandbox(terms, owner)]
             await self._call(connection, "scrub", (), type(None), deadline_s)
         found[0].notes.extend(await self._call(connection, "flaws", (), list[str], deadline_s))
         return found
 
-    async def _sandbox(self, terms: Terms) -> Vitals:
+    async def _sandbox(self, terms: Terms, owner: Owner | None) -> Vitals:
         argv = ["-m", "gridagent.train.checkpoint_trial", self.ensure_server(), terms.offer, terms.tenant]
         with tempfile.TemporaryFile() as stderr:
             child = await asyncio.create_subprocess_exec(
@@ -215,7 +247,10 @@ class Checkpoints:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
-                process_group=0,
+                start_new_session=True,
+                cwd="/" if owner else None,
+                env=child_environment(owner),
+                **child_options(owner),
             )
             assert child.stdout is not None
             try:
@@ -249,3 +284,12 @@ class Checkpoints:
         return await loop.run_in_executor(
             self._calls, lambda: connection.call(verb, args, reply_type, timeout_s)
         )
+
+
+def _sandbox_owner(owners: list[Owner | None]) -> Owner | None:
+    """Return the user who wrote a checkpoint, as whom its script runs. Raises `OpFailed`."""
+    if len({owner and owner.uid for owner in owners}) > 1:
+        raise OpFailed("its ranks ran as different users")
+    if is_guest(owners[0]) and os.geteuid() != 0:
+        raise OpFailed(f"its script must run as {owners[0]}: name a node whose agent runs as root with --on")
+    return owners[0]

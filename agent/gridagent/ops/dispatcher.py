@@ -4,7 +4,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from gridagent.errors import OpFailed, Refused
@@ -86,13 +86,18 @@ class Hold:
 
 
 class RunEnd:
-    """run.end: release the run's hold on the node."""
+    """run.end: release the run's hold on the node, and call each of `forget` with the run's id."""
+
+    def __init__(self, *forget: Callable[[str], None]) -> None:
+        self._forget = forget
 
     def check(self, request: OpRequest) -> None:
         """Accept any request."""
 
     async def run(self, request: OpRequest) -> Any:
-        """Do nothing: `Hold.update` reacts to the operation's completion."""
+        """Drop what was kept for the run. `Hold.update` reacts to the operation's completion."""
+        for forget in self._forget:
+            forget(request.run)
         return {}
 
 
@@ -110,7 +115,7 @@ class Dispatcher:
         allow_damage: bool,
     ) -> None:
         self._log, self._lease, self._freezes, self._spool = log, lease, freezes, spool
-        self._effects = {**effects, "run.end": RunEnd()}
+        self._effects = {"run.end": RunEnd(), **effects}
         self._allow_damage = allow_damage
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._hold = Hold()

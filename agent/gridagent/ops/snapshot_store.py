@@ -1,8 +1,9 @@
 """Store ranks' snapshots in memory (a tmpfs), on the node's disk, or in a folder that all nodes mount.
 
-`TIER/SERIES/RANK-EPOCH-STEP.snapshot` appears atomically. The agent never parses one; the loader checks its
+`TIER/SERIES/RANK-EPOCH-STEP.snapshot` appears atomically. The agent never decrypts one; the loader checks its
 digests. The memory tier also holds `RANK.draft` (being written by a rank), `RANK.wanted` (to be loaded by a
-rank) and `senders` (the nodes whose snapshots are accepted).
+rank) and `senders` (the nodes whose snapshots are accepted). A guest can enter no tier: its drafts and
+wanted snapshots pass through a folder of its own, its shelf.
 """
 
 import contextlib
@@ -17,11 +18,14 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.errors import OpFailed
 from gridagent.fsync import sync_folder
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
+from gridagent.users.rights import is_guest
 from gridagent.wire import Snapshot
+from gridagent.wire.owner import Owner
 
 #: The newest one may still be in transit to other nodes.
 MEMORY_KEPT = 2
@@ -41,9 +45,10 @@ class SnapshotStore:
             "disk": Path(config.snapshot_disk or home.root) / "snapshots",
             **({"remote": Path(config.snapshot_remote)} if config.snapshot_remote else {}),
         }
+        self._shelves = Path(f"{self.roots['memory']}-users").absolute()
         #: The series that may have files on this node.
         self.series = {path.name for tier in _EXPIRY_S for path in self._folders(tier)}
-        for part in self.roots["memory"].glob("*/*.part"):  # left by a killed agent
+        for part in _glob(self.roots["memory"], "*/*.part"):  # left by a killed agent
             with contextlib.suppress(OSError):
                 part.unlink()
 
@@ -52,10 +57,10 @@ class SnapshotStore:
         root = self.roots.get(tier)
         if root is None:
             raise OpFailed(f"this node has no {tier!a} store: set snapshot_remote in agent.toml")
+        if tier == "memory":
+            reclaim(root)
         if tier != "remote":  # never created: if it is not mounted, the files would land on the local disk
-            root.mkdir(mode=0o700, exist_ok=True)
-            if (info := root.lstat()).st_uid != os.getuid() or not stat.S_ISDIR(info.st_mode):
-                raise OpFailed(f"{root} is not a folder owned by this user: remove it")
+            _make_own(root)
         (root / series).mkdir(mode=0o700, exist_ok=True)
         self.series.add(series)
         return (root / series).absolute()
@@ -67,9 +72,52 @@ class SnapshotStore:
         name = f"{snapshot.rank}-{snapshot.epoch}-{snapshot.step}.snapshot"
         return self.folder(snapshot.tier, snapshot.series) / name
 
+    def shelf(self, series: str, owner: Owner | None) -> Path:
+        """Return the folder in which the owner's ranks write and read. A guest's needs `open_shelf`."""
+        if owner and is_guest(owner):
+            return self._shelves / f"{series}.{owner.uid}"
+        return self.folder("memory", series)
+
+    def open_shelf(self, series: str, owner: Owner | None) -> Path:
+        """Create and return the owner's shelf. Raises `OpFailed` too."""
+        self.folder("memory", series)  # the shelf expires with it
+        shelf = self.shelf(series, owner)
+        if owner and is_guest(owner):
+            reclaim(self._shelves)
+            _make_own(self._shelves)
+            self._shelves.chmod(0o711)
+            shelf.mkdir(mode=0o700, exist_ok=True)
+            os.chown(shelf, owner.uid, owner.gid)
+        return shelf
+
+    def take_draft(self, taken: Snapshot, owner: Owner | None) -> Path:
+        """Move a rank's draft into the memory tier, and return its path there. Raises `OpFailed` too."""
+        draft, path = self.open_shelf(taken.series, owner) / f"{taken.rank}.draft", self.path(taken)
+        if not (owner and is_guest(owner)):
+            return draft.replace(path)
+        # Checked where the guest can no longer exchange it. A folder cannot replace the empty file.
+        (held := path.with_suffix(".part")).touch()
+        try:
+            info = draft.replace(held).lstat()
+            if not stat.S_ISREG(info.st_mode) or (info.st_uid, info.st_nlink) != (owner.uid, 1):
+                raise OpFailed(f"{draft} is not a regular file of {owner}")
+            if info.st_size > shutil.disk_usage(held).used:
+                raise OpFailed(f"{draft} is larger than what was written to it")
+            return held.replace(path)
+        finally:
+            held.unlink(missing_ok=True)
+
+    def hand_over(self, wanted: Snapshot, owner: Owner | None) -> None:
+        """Put a fetched snapshot on the owner's shelf."""
+        if owner and is_guest(owner) and (path := self.path(wanted, wanted=True)).exists():
+            os.chown(path, owner.uid, owner.gid)
+            path.replace(self.open_shelf(wanted.series, owner) / path.name)
+
     def listed(self, tier: str, series: str) -> list[Snapshot]:
         """Return the snapshots of a series in a tier, oldest first."""
-        found = []
+        found: list[Snapshot] = []
+        if tier != "remote" and not is_safe(self.roots[tier]):
+            return found
         for path in (self.roots[tier] / series).glob("*.snapshot"):
             if match := _FILE.fullmatch(path.name):
                 rank, epoch, step = map(int, match.groups())
@@ -91,11 +139,19 @@ class SnapshotStore:
     def senders(self, series: str) -> list[str]:
         """Return the nodes set by `expect`."""
         path = self.roots["memory"] / series / "senders"
-        return path.read_text().split("\n") if path.exists() else []
+        return path.read_text().split("\n") if is_safe(self.roots["memory"]) and path.exists() else []
 
     def free(self, series: str) -> None:
         """Delete the series from memory."""
-        shutil.rmtree(self.roots["memory"] / series, ignore_errors=True)
+        for folder in (*_glob(self.roots["memory"], series), *_glob(self._shelves, f"{series}.*")):
+            _remove(folder)
+
+    def purge(self) -> list[Path]:
+        """Delete all series from memory and disk, and return the folders that are still there."""
+        folders = [*self._folders("memory"), *self._folders("disk"), *_glob(self._shelves, "*")]
+        for folder in folders:
+            _remove(folder)
+        return [folder for folder in folders if os.path.lexists(folder)]
 
     def sweep(self, written: Collection[str]) -> None:
         """Remove expired series from memory and disk. `written`: the series of live local ranks."""
@@ -103,13 +159,30 @@ class SnapshotStore:
         for tier, age_s in _EXPIRY_S.items():
             for folder in self._folders(tier):
                 if folder.name not in written and time.time() - folder.stat().st_mtime > age_s:
+                    if tier == "memory":
+                        self.free(folder.name)
                     shutil.rmtree(folder, ignore_errors=True)
                 else:
                     left.add(folder.name)
         self.series = left
 
     def _folders(self, tier: str) -> list[Path]:
-        return [path for path in self.roots[tier].glob("*") if _SERIES.fullmatch(path.name)]
+        return [path for path in _glob(self.roots[tier], "*") if _SERIES.fullmatch(path.name)]
+
+
+def _remove(folder: Path) -> None:
+    with contextlib.suppress(RecursionError):  # a guest can nest folders at will
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _glob(root: Path, pattern: str) -> list[Path]:
+    return list(root.glob(pattern)) if is_safe(root) else []
+
+
+def _make_own(root: Path) -> None:
+    root.mkdir(mode=0o700, exist_ok=True)
+    if (info := root.lstat()).st_uid != os.getuid() or not stat.S_ISDIR(info.st_mode):
+        raise OpFailed(f"{root} is not a folder owned by this user: remove it")
 
 
 @contextlib.contextmanager

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import shutil
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator
 from pathlib import Path
@@ -12,6 +11,7 @@ import aiohttp
 import msgspec
 
 from gridagent import identity
+from gridagent.checkpoint.orders import Orders
 from gridagent.errors import OpFailed, Refused
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
@@ -55,9 +55,15 @@ class Snapshots:
     """The `Effect` of all `KINDS`. Also handles snapshot requests from ranks and other nodes."""
 
     def __init__(
-        self, snapshot_store: SnapshotStore, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path
+        self,
+        snapshot_store: SnapshotStore,
+        orders: Orders,
+        node: str,
+        spool: Spool,
+        tls: ssl.SSLContext,
+        trust: Path,
     ) -> None:
-        self.snapshot_store = snapshot_store
+        self.snapshot_store, self._orders = snapshot_store, orders
         self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
         self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
@@ -76,7 +82,8 @@ class Snapshots:
             case _Fetch(snapshot, node, url):
                 with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
                     if node == self._node:
-                        await asyncio.to_thread(_copy, file, self.snapshot_store.path(snapshot, wanted=True))
+                        wanted = self.snapshot_store.path(snapshot, wanted=True)
+                        await asyncio.to_thread(_copy, file, snapshot.bytes, wanted)
                     else:
                         await self._send(
                             file, snapshot, node, f"{url}/v1/snapshot/wanted", request.deadline_s
@@ -92,12 +99,11 @@ class Snapshots:
         return {}
 
     async def handle_request(self, session: Session, ask: Ask) -> Any:
-        """Return the memory folder (`snapshot_store`) or store a rank's new `snapshot`. Raises `OpFailed`."""
+        """Return a rank's `shelf`, or store its new `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
-                return str(
-                    self.snapshot_store.folder("memory", msgspec.convert(ask.args, _SeriesArgs).series)
-                )
+                series = msgspec.convert(ask.args, _SeriesArgs).series
+                return str(self.snapshot_store.shelf(series, session.owner))
             await self._accept_snapshot(session, msgspec.convert(ask.args, Snapshot))
         except (OSError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from None
@@ -115,6 +121,8 @@ class Snapshots:
         with atomic_write(self.snapshot_store.path(snapshot, wanted=wanted)) as file:
             async for piece in pieces:
                 file.write(piece)
+                if file.tell() > snapshot.bytes:
+                    break
             if file.tell() != snapshot.bytes:
                 raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
         self.snapshot_store.prune(snapshot, MEMORY_KEPT)
@@ -125,7 +133,7 @@ class Snapshots:
             return
         states = {
             (replication.series, r.state)
-            for r in sessions.ranks()
+            for r in map(self._orders.vetted, sessions.ranks())
             if (replication := r.protection.replication)
         }
         written = {series for series, state in states if state in ("training", "standing")}
@@ -144,10 +152,13 @@ class Snapshots:
 
     async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
         replication = session.protection.replication
-        if replication is None or (taken.series, taken.rank) != (replication.series, session.rank):
+        if (
+            replication is None
+            or (taken.series, taken.rank, taken.tier) != (replication.series, session.rank, "memory")
+            or not self._orders.allows(session.owner, session.job, replication)
+        ):
             raise OpFailed("this rank is not configured to take these snapshots")
-        path, cadence = self.snapshot_store.path(taken), replication.cadence
-        path.with_name(f"{taken.rank}.draft").replace(path)
+        path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
         self.snapshot_store.prune(taken, MEMORY_KEPT)
         tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}
@@ -175,7 +186,7 @@ class Snapshots:
 
         def write() -> None:
             with file:
-                _copy(file, self.snapshot_store.path(snapshot))
+                _copy(file, snapshot.bytes, self.snapshot_store.path(snapshot))
             self.snapshot_store.prune(snapshot, keep)
 
         async def store() -> None:
@@ -217,9 +228,11 @@ class Snapshots:
             ) from None
 
 
-def _copy(file: BinaryIO, path: Path) -> None:
+def _copy(file: BinaryIO, size_bytes: int, path: Path) -> None:
+    """Copy no more than `size_bytes`: the file's writer may still have it open."""
     with atomic_write(path) as out:
-        shutil.copyfileobj(file, out, _PIECE_BYTES)
+        while piece := file.read(min(_PIECE_BYTES, size_bytes - out.tell())):
+            out.write(piece)
 
 
 async def _pieces(file: BinaryIO) -> AsyncIterator[bytes]:

@@ -68,7 +68,17 @@ from gridagent.wire.node import (
     StreamRecord,
 )
 from gridagent.wire.owner import Owner
-from gridagent.wire.protection import TIERS, Cadence, Following, Protection, Replication, Snapshot
+from gridagent.wire.protection import (
+    TIERS,
+    Cadence,
+    EscrowKey,
+    Following,
+    Protection,
+    Replication,
+    Snapshot,
+    SnapshotKey,
+    SnapshotOffer,
+)
 from gridagent.wire.session import (
     BACKEND_MEMORY_BYTES,
     UNREGISTERED_CONTROL,
@@ -125,6 +135,7 @@ __all__ = [
     "DeviceReadings",
     "DeviceReport",
     "DiskStatus",
+    "EscrowKey",
     "Evidence",
     "EvidenceItem",
     "Farewell",
@@ -182,6 +193,8 @@ __all__ = [
     "Shadow",
     "Shard",
     "Snapshot",
+    "SnapshotKey",
+    "SnapshotOffer",
     "Sought",
     "SourceStatus",
     "SpareStatus",

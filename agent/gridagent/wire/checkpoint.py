@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from gridagent.wire.message import Count, Message, Series
+from gridagent.wire.owner import Owner
 
 #: Where a copy can be stored, nearest first.
 CHECKPOINT_TIERS = ("disk", "memory", "erasure", "object")
@@ -122,6 +123,7 @@ class Shard(Message):
     number: Count = 0  #: sequence number among the shards with this key
     bytes: dict[str, int] = {}  #: by part
     written_bytes: dict[str, int] = {}  #: by part, counting new chunks only
+    owner: Owner | None = None  #: of the rank; None: root or the agent's user
 
     @property
     def checkpoint(self) -> str:

@@ -88,6 +88,7 @@ class Protection(Message):
     resuming: bool = False  #: it waits for a checkpoint before it trains
     tenant: str = DEFAULT_TENANT
     portion: int = 0  #: its micro-batches per step, while they are split unevenly
+    guest: bool = False  #: set by its agent: it runs neither as root nor as the agent's user
     encrypts: bool = False  #: it and its agent can encrypt snapshots
     short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
     tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word

@@ -103,6 +103,8 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         nodes = dict(fleet.nodes)
     job = _waiting_job(request.other or found[0].job, nodes)
     found = _for_tenant(fleet, job, found, nodes)
+    if not (request.force and request.other):
+        found = _for_user(job, found, nodes)
     objections = {c.id: reason_unusable(c, request.name, force=request.force) for c in found}
     candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
     _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
@@ -156,6 +158,29 @@ def _for_tenant(
             f" {theirs}, or have an admin use `gridctl tenant {verb} {job.tenant} --restores-from {theirs}`",
         )
     return own
+
+
+def _for_user(job: Job, found: list[Checkpoint], nodes: Mapping[str, Node]) -> list[Checkpoint]:
+    """Return the checkpoints that the job's own user wrote: anyone can wait under any job's name."""
+    sessions = {(rank.node, rank.session) for rank in job.ranks}
+    readers = [
+        rank.owner if rank.protection.guest else None
+        for name in sorted({rank.node for rank in job.ranks})
+        for rank in status_of(nodes[name]).ranks
+        if (name, rank.session) in sessions
+    ]
+    uids = {owner and owner.uid for owner in readers}
+    if own := [c for c in found if all({s.owner and s.owner.uid} == uids for s in c.shards)]:
+        return own
+    wrote, waits = (
+        join_names(sorted({str(owner or "root or the agent's user") for owner in owners}))
+        for owners in ([shard.owner for shard in found[0].shards], readers)
+    )
+    raise Refused(
+        "no-key",
+        f"{found[0].id} was written by {wrote}, but {job.name} runs as {waits}. To hand it to that user:"
+        f" `gridctl checkpoint restore {found[0].id} --into {job.name} --force`",
+    )
 
 
 def _check_nothing_is_hidden(

@@ -1,6 +1,7 @@
 """Execute the engine's effects for one run: write the journal first, then call the agents."""
 
 import asyncio
+import secrets
 import time
 from collections.abc import Awaitable
 from typing import Any
@@ -11,6 +12,7 @@ from gridagent.wire import OpRequest, OpStatus
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
+from gridctl.control.runs import snapshot_keys
 from gridctl.errors import Refused
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
@@ -159,6 +161,8 @@ class Driver:
             return await self._collect(op)
         until_s = time.monotonic() + call.deadline_s + SLACK_S
         try:
+            if call.kind == "snapshot.unlock":
+                return await self._unlock(op, call, until_s)
             args = await self._resolve_args(call)
             status = await self._call_with_retries(op, call, args, until_s)
         except AgentRefused as error:
@@ -173,6 +177,21 @@ class Driver:
         code = "interrupted" if status.state == "interrupted" else "op-failed"
         text = status.error or f"it is {status.state}"
         return OpEnded(op, False, code=code, text=f"{call.kind} on {call.node}: {text}")
+
+    async def _unlock(self, op: str, call: Call, until_s: float) -> Event:
+        """Release a snapshot's key. Each try has new operation ids, as an offer serves only once."""
+
+        async def send(part: Call) -> Any:
+            status = await self._call_with_retries(f"{op}-{secrets.token_hex(4)}", part, part.args, until_s)
+            if status.state != "done":
+                raise Refused("op-failed", status.error or f"it is {status.state}")
+            return status.value
+
+        try:
+            await snapshot_keys.unlock(self._fleet, call, send, self._who, self.state.run)
+        except Refused as error:
+            return OpEnded(op, False, code=error.code, text=f"{call.kind} on {call.node}: {error.text}")
+        return OpEnded(op, True, value={})
 
     async def _collect(self, op: str) -> Event:
         """Collect, fetch and journal the evidence of the plan's incident, as `gridctl collect` does."""

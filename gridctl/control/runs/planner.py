@@ -24,6 +24,7 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.pod_check import check_pods
+from gridctl.control.runs.snapshot_keys import check_releasable
 from gridctl.control.runs.survey import survey_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -153,6 +154,7 @@ class Planner:
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
             warnings=[*self._monitor.warnings(job), *pod_notes],
         )
+        check_releasable(self._fleet, selection.job, plan)
         plan = adapt_to_drain(plan, self._fleet.state.incidents.get(incident))
         statuses = filter(None, (nodes[name].status for name in sorted(plan.nodes)))
         used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]
@@ -214,7 +216,8 @@ async def _plan_job_command(
         if request.runbook == "checkpoint":
             job_command = _checkpointing(fleet, request, job, nodes, report, preview=preview)
         else:
-            job_command = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
+            key = _public_key(Escrow(fleet.home.trust, job.tenant), preview=preview) if begins else ""
+            job_command = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8), key)
     return job_command.plan(request, nodes, fleet.policy, (_new_id("p"), _new_id("i")), time.time())
 
 
@@ -228,8 +231,7 @@ def _checkpointing(
     preview: bool,
 ) -> JobCommand:
     escrow = Escrow(fleet.home.trust, job.tenant)
-    # A tenant's first key is created by its first real plan.
-    key = "0" * 64 if preview and not escrow.generations else escrow.public()
+    key = _public_key(escrow, preview=preview)
     wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
     # Another home starts its own series, or it would remove checkpoints that the first has pinned.
     if (before := job.checkpointing) and before.escrow in escrow.generations:
@@ -237,6 +239,11 @@ def _checkpointing(
             wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
         )
     return checkpointing.build(job, wanted, nodes, report, str(escrow.path))
+
+
+def _public_key(escrow: Escrow, *, preview: bool) -> str:
+    """Return the tenant's key. The first is created by its first real plan."""
+    return "0" * 64 if preview and not escrow.generations else escrow.public()
 
 
 def _new_id(prefix: str) -> str:

@@ -99,7 +99,7 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
             content[len(content) // 2] ^= 1
             path.write_bytes(content)
         found = it.apply(planned(it, "rank", it.run.name, "--from", "disk"))
-        assert (found.state, "digests differ from those recorded" in found.text) == ("aborted", True), (
+        assert (found.state, "it is damaged: decryption failed" in found.text) == ("aborted", True), (
             found.text
         )
         it.replace_spares(2)

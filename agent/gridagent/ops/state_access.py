@@ -1,0 +1,42 @@
+"""Give a process access to stored state as an operator's command to it passes through the agent."""
+
+from typing import Any
+
+from gridagent.checkpoint.orders import Orders
+from gridagent.ops import Effect, arguments
+from gridagent.ops.snapshot_keys import SnapshotKeys
+from gridagent.ops.snapshot_store import SnapshotStore
+from gridagent.sessions import Sessions
+from gridagent.wire import Checkpointing, HandoverJoin, OpRequest, Replication, Resume
+
+KINDS = ("job.replicate", "job.checkpoint", "job.resume", "handover.join")
+
+
+class StateAccess:
+    """The `Effect` of all `KINDS`. `relay` passes the command on."""
+
+    def __init__(
+        self, relay: Effect, sessions: Sessions, orders: Orders, store: SnapshotStore, keys: SnapshotKeys
+    ) -> None:
+        self._relay, self._sessions, self._orders = relay, sessions, orders
+        self._store, self._keys = store, keys
+
+    def check(self, request: OpRequest) -> None:
+        """Raise `Refused` as the relay does."""
+        self._relay.check(request)
+
+    async def run(self, request: OpRequest) -> Any:
+        """Return the session's reply."""
+        session = self._sessions.get(request.args["session"])
+        match request.kind:
+            case "job.replicate" if (order := arguments(request, Replication)).cadence.memory_steps:
+                self._orders.record(session.owner, request.job, order)
+                self._store.open_shelf(order.series, session.owner)
+            case "job.checkpoint":
+                self._orders.record(session.owner, request.job, arguments(request, Checkpointing))
+            case "job.resume":
+                self._orders.record(session.owner, request.job, arguments(request, Resume).order)
+            case "handover.join" if snapshot := arguments(request, HandoverJoin).back_to:
+                self._store.hand_over(snapshot, session.owner)
+                self._keys.assign(snapshot, session)
+        return await self._relay.run(request)
