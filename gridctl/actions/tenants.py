@@ -1,7 +1,7 @@
 """Add, change and remove tenants."""
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
 from gridctl.model.plans import Gate
@@ -27,11 +27,25 @@ def tenants(client: "Client") -> list[TenantRow]:
 
 
 def _call(
-    verb: str, client: "Client", name: str, gate: Gate, *, tenant: str = "", drop: bool = False, **texts: str
+    verb: str,
+    client: "Client",
+    name: str,
+    gate: Gate | None,
+    *,
+    tenant: str = "",
+    drop: bool = False,
+    **texts: str,
 ) -> list[TenantRow]:
     lists = {kind: [w.strip() for w in text.split(",") if w.strip()] for kind, text in texts.items()}
     request = TenantRequest(name=tenant or name, gate=gate, lists=lists, drop=drop)
     return client.call("POST", f"/v1/tenants/{verb}", list[TenantRow], request)
+
+
+def _preview(verb: str, client: "Client", name: str, _: Gate, **values: Any) -> list[str]:
+    _call(verb, client, name, None, **values)
+    how = "loses" if values.get("drop") else "gets"
+    lines = [f"{how} {param.name}: {values[param.name]}" for param in _LISTS if param.name in values]
+    return [*lines, "this applies to running jobs too"]
 
 
 ADD = Verb(
@@ -44,6 +58,7 @@ ADD = Verb(
     partial(_call, "add"),
     lambda *_: "the tenant was added",
     params=(Param("tenant", "name"), *_LISTS),
+    preview=partial(_preview, "add"),
     views=("tenants",),
     confirms=lambda _, texts: texts.get("tenant", ""),
 )
@@ -56,6 +71,7 @@ CHANGE = Verb(
     "tenant change {name}",
     partial(_call, "change"),
     params=(*_LISTS, Param.flag("drop", "drop these", "--drop")),
+    preview=partial(_preview, "change"),
 )
 REMOVE = Verb(
     "remove-tenant",

@@ -103,6 +103,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     saved: Saved | None = None  #: its newest checkpoint
     safeguards: Safeguards | None = None  #: None: unknown
     t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown
+    tenant: str = ""  #: "": none is defined
 
 
 class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -139,6 +139,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
     newest = max(working, key=lambda rank: rank.step, default=None)
     return JobRow(
         name=job.name,
+        tenant=job.tenant if job.ranks and job.ranks[0].protection.tenant_by else "",
         state=job.state,
         world_size=job.world_size,
         ranks=len(working),

@@ -60,7 +60,7 @@ class TenantRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """POST /v1/tenants/VERB"""
 
     name: str
-    gate: Gate
+    gate: Gate | None = None  #: None: the request is only checked
     lists: dict[str, list[str]] = {}  #: by the names in `LISTS`
     drop: bool = False  #: take these away
 

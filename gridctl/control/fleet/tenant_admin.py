@@ -21,7 +21,7 @@ from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine import gates
 from gridctl.trust import write_file
 
-#: Before a table and the comments right above it.
+#: A table's header, with the comments right above it.
 _TABLE = re.compile(r"^(?:[ \t]*#.*\n)*[ \t]*\[\[[ \t]*tenant[ \t]*\]\].*\n", re.MULTILINE)
 
 
@@ -74,8 +74,10 @@ def change(fleet: FleetState, verb: str, request: TenantRequest) -> list[TenantR
     """Add, change or remove a tenant, and return all. Raises `Refused` or `ConfigError`."""
     fleet.check_may_act()
     fleet.check_config_and_journal()
-    gates.check_confirmed(request.name, request.gate)
     after = changed(fleet.tenancy.tenants, verb, request)
+    if request.gate is None:
+        return rows(fleet)
+    gates.check_confirmed(request.name, request.gate)
     tenant, gate = after.by_name.get(request.name), request.gate
     lists = "; ".join(_lines(tenant)[1:]) if tenant else "removed"
     audit = {"what": f"tenant-{verb}", "id": request.name, "who": gate.who, "reason": gate.reason}

@@ -146,6 +146,7 @@ class JobView(PageView):
             *([self.stale_reason(), ""] if self.stale_reason() else []),
             _since(points, details),
             *_head(row),
+            *[f"tenant:      {row.tenant}"] * bool(row.tenant),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
         ]
         for title, section in sections:

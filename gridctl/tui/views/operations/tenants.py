@@ -13,7 +13,7 @@ from gridctl.tui.views.operations.base import DetailedList, column
 class TenantsView(DetailedList):
     """Who belongs to each tenant, its nodes and its jobs."""
 
-    name, command, kind, neighbours = "tenants", "gridctl tenant list", TENANT, ("tenants", "team")
+    name, command, kind, neighbours = "tenants", "gridctl tenant list", TENANT, ("tenants", "spares")
     none = "No tenant is defined: all nodes are shared."
     key = attrgetter("name")
     shown = (
