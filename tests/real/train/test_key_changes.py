@@ -20,7 +20,7 @@ from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.plans import Gate
-from gridctl.model.runbooks import REPLICATE, ROLLBACK
+from gridctl.model.runbooks import ROLLBACK
 from gridctl.trust import Authority
 from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken, wait_resumed
@@ -146,7 +146,7 @@ def test_a_recovery_from_snapshots_waits_for_the_shares_and_outlasts_rotation(
 ) -> None:
     with drill(fleet, Job("fsdp", world=2)) as it:
         given = split(it, tmp_path / "shares")
-        it.do(runbook=REPLICATE, cadence=Cadence(memory_steps=5))
+        it.do(runbook="replicate", cadence=Cadence(memory_steps=5))
         change(it, "rotate")
         with pytest.raises(Refused, match="still in use"):
             change(it, "retire", force=True)
