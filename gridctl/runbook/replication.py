@@ -112,7 +112,7 @@ def build(
         f"snapshots are encrypted under the escrow key of tenant {job.tenant}: a recovery from them needs"
         " this home, or its backup"
         if encrypted
-        else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are of an older version",
+        else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are too old",
     ]
     notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=encrypted)
     if near:

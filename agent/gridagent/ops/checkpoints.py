@@ -125,7 +125,7 @@ class Checkpoints:
         return server.pid if (server := self._server_process) and server.poll() is None else 0
 
     async def holds(self, offer: str) -> bool:
-        """Return whether the server has an offer's private key, or keys released for it. Raises `OpFailed`."""
+        """Return whether the server has an offer's key, or keys released for it. Raises `OpFailed`."""
         if not self.server_pid:
             return False
         async with self._connect() as connection:

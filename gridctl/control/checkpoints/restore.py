@@ -161,7 +161,7 @@ def _for_tenant(
 
 
 def _for_user(job: Job, found: list[Checkpoint], nodes: Mapping[str, Node]) -> list[Checkpoint]:
-    """Return the checkpoints that the job's own user wrote: anyone can wait under any job's name."""
+    """Return the checkpoints that the job's own user wrote."""
     sessions = {(rank.node, rank.session) for rank in job.ranks}
     readers = [
         rank.owner if rank.protection.guest else None

@@ -20,15 +20,15 @@ _VALID_S = 3600.0
 
 
 def check_releasable(fleet: FleetState, job: Job, plan: Plan) -> None:
-    """Raise `Refused` if the plan needs a snapshot's key and this home has none of the series' escrow keys."""
+    """Raise `Refused` if the plan needs a snapshot's key that this home cannot release now."""
     if (order := job.replication) and any(step.name == "unlock" for step in plan.steps):
         escrow = Escrow(fleet.home.trust, order.tenant)
         known = [key for key in (order.escrow, *order.former_escrows) if key in escrow.generations]
         if not known:
             raise Refused(
                 "no-key",
-                f"the snapshots of {job.name} use escrow key {order.escrow[:16]}, which is not in {escrow.path}:"
-                " recover from the home that turned them on, or from its newest backup",
+                f"the snapshots of {job.name} use escrow key {order.escrow[:16]}, which is not in"
+                f" {escrow.path}: recover from the home that turned them on, or from its newest backup",
             )
         escrow.private_key(known[0], f"a snapshot of {job.name}")
 
@@ -56,6 +56,6 @@ async def unlock(
     except Refused as error:
         fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
         raise
-    text = f"key of {call.job}'s {snapshot.name} (tenant {tenant}) to {call.node} ({attestation}), to load it once"
+    text = f"key of {call.job}'s {snapshot.name} (tenant {tenant}) to {call.node} ({attestation})"
     fleet.state.append("audit", {**record, "state": "released", "text": text})
     await send(replace(call, args={"release": plain(Release(terms, wrapped, []))}))
