@@ -34,7 +34,9 @@ class Context:
     environment: dict[str, str] | None = field(
         default_factory=lambda: variable_digests(initial_environment())
     )
-    seat: wire.Seat = field(default_factory=lambda: seat_from_environment(os.environ))
+    seat: wire.Seat = field(
+        default_factory=lambda: replace(seat_from_environment(os.environ), keyed_store=True)
+    )
 
     def say_hello(self) -> wire.Hello:
         """Return the first frame of every connection to the agent."""

@@ -46,6 +46,7 @@ class Seat(Message):
     launcher: Launcher | None = None
     gpu: Gpu | None = None
     pod: PodRef | None = None
+    keyed_store: bool = False  #: the process and its agent are new enough for `HandoverOpen.keyed`
 
     @property
     def managed(self) -> bool:

@@ -268,6 +268,7 @@ class HandoverOpen(Message):
     epoch_to: int
     members: list[Member]
     ttl_s: float = 120.0  #: whatever was prepared is dropped automatically after this
+    keyed: bool = False  #: all members have `Seat.keyed_store`
 
 
 class ChairOffer(Message):
@@ -278,6 +279,7 @@ class ChairOffer(Message):
     nonce: str
     takes_timings: bool = False  #: members may say when they blocked; an older coordinator would reject it
     collects: bool = False  #: the coordinator reads the members' keys in the store for all of them
+    keyed: bool = False  #: its entries are authenticated; members get the key over their encrypted channels
 
 
 class HandoverJoin(Message):

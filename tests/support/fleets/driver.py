@@ -169,6 +169,7 @@ class Handover:
             epoch_to=self.run.epoch + 1,
             members=self.members,
             ttl_s=self.deadlines.get("ttl_s", 120.0),
+            keyed=True,
         )
         value = self.op(self.run.ranks[self.chair], "handover.open", order)
         self.offer = msgspec.convert(value, wire.ChairOffer)

@@ -15,10 +15,14 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup, Store
 
 from gridagent.train import device
+from gridagent.train.collectives.keyed_store import KeyedStore
 
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 #: What switches torch's own error handling on, and its default.
 _SWITCHES = {_HANDLING: "3", "TORCH_NCCL_DESYNC_DEBUG": "0"}
+#: With these, torch's threads poll the store. A `KeyedStore` needs the GIL, which they must not ask for while
+#: the interpreter exits.
+_POLLERS = {"TORCH_NCCL_DUMP_ON_TIMEOUT": "1", "TORCH_NCCL_PROPAGATE_ERROR": "0"}
 _DUMP_S = 2.0
 _creating = threading.Lock()
 
@@ -47,7 +51,9 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
         options.config = settings.config
     with _creating:
         before = {name: _setting(name) for name in _SWITCHES}
-        os.environ.update(dict.fromkeys(_SWITCHES, "0"))
+        if isinstance(getattr(store, "_underlying_non_prefix_store", store), KeyedStore):
+            before |= {name: os.environ.get(name, default) for name, default in _POLLERS.items()}
+        os.environ.update(dict.fromkeys(before, "0"))
         try:
             return dist.ProcessGroupNCCL(store, rank, size, options)
         finally:

@@ -7,6 +7,7 @@ Every other member connects to the coordinator, and each source to its target. K
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -41,6 +42,8 @@ class Channels:
         self._members = {(member.role, member.rank) for member in members}
         self._until_s = until_s
         self._open = True
+        self.store_secret = b""  #: if there is one, the coordinator's first frame to each member
+        self.keyed = False  #: this is a member that expects it
         self._given_up = False
         self._listener: Listener | None = None
         self._exchanged_keys: dict[bytes, str] = {}  #: public key -> purpose and party
@@ -88,6 +91,10 @@ class Channels:
         answer = link.request("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, timeout_s)
         reply = msgspec.convert(answer, wire.MeetReply)
         channel = connect(reply.host, reply.port, pair, reply.public_key, self._handover, purpose)
+        if purpose == "star" and self.keyed:
+            channel.settimeout(MEET_TIMEOUT_S)
+            self.store_secret = bytes(channel.receive())
+            channel.settimeout(None)
         self._add(purpose, name if purpose == "star" else f"{me.role}:{me.rank}", channel)
 
     def wait_star(self, count: int, timeout_s: float) -> int:
@@ -152,6 +159,9 @@ class Channels:
                 time.sleep(_RETRY_S)  # out of descriptors, it would spin beside training
                 continue
             purpose, _, party = self._exchanged_keys.pop(key).partition(" ")
+            if purpose == "star" and self.store_secret and not self.keyed:
+                with suppress(ChannelError):  # the star reports the loss
+                    channel.send(self.store_secret)
             self._add(purpose, party, channel)
 
     def _add(self, purpose: str, party: str, channel: EncryptedSocket) -> None:

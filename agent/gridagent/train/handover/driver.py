@@ -13,6 +13,7 @@ import time
 from typing import Any, Protocol
 
 from gridagent import wire
+from gridagent.train.collectives.keyed_store import new_secret
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import end_process, end_soon, requeue
@@ -115,13 +116,14 @@ class Driver:
 
     # --------------------------------------------------------------------------------- preparation
 
-    def open_as_coordinator(self) -> wire.ChairOffer:
+    def open_as_coordinator(self, *, keyed: bool) -> wire.ChairOffer:
         """As coordinator, listen for the members and host the next generation's store."""
         self._make_room(len(self.members))
         folder = os.environ.get("GRIDAGENT_HANDOVERS") or "."
         self._records = RecordFile(folder, self.handover)
+        self._channels.store_secret = new_secret() if keyed else b""
         self._channels.listen()
-        return self._next.host()
+        return self._next.host(self._channels.store_secret)
 
     def _make_room(self, coordinated: int) -> None:
         if why := make_room_for_handover(self._runtime.rank, coordinated):
@@ -150,8 +152,9 @@ class Driver:
         coordinates = order.me.session == order.chair.session
         if not coordinates:
             self._make_room(0)
+            self._channels.keyed = order.store.keyed
             self._channels.call(link, order.chair, "star", order.me)
-            self._next.connect(order.store)
+            self._next.connect(order.store, self._channels.store_secret)
         for dead_source in dead_sources(order.me, order.members):
             self._act_for_dead_source(order, plan, dead_source)
         store = self._next.store(order.epoch_to)

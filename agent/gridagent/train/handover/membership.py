@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from gridagent import wire
@@ -16,6 +17,7 @@ from gridagent.open_files import make_room
 from gridagent.train import device
 from gridagent.train.collectives import nccl
 from gridagent.train.collectives.inner import inner_group
+from gridagent.train.collectives.keyed_store import KeyedStore
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.rendezvous import Rendezvous, connect_store, host_store
@@ -48,18 +50,21 @@ class NextGeneration:
         self._old_store: Any = None
         self._broadcasts = False
 
-    def host(self) -> wire.ChairOffer:
-        """Host the store. Called on the coordinator."""
+    def host(self, secret: bytes) -> wire.ChairOffer:
+        """Host the store, keyed unless `secret` is empty. Called on the coordinator."""
         self._server, offer = host_store()
-        self._store = self._server
-        return offer
+        self._store = KeyedStore(self._server, secret) if secret else self._server
+        return replace(offer, keyed=bool(secret))
 
-    def connect(self, offer: wire.ChairOffer) -> None:
+    def connect(self, offer: wire.ChairOffer, secret: bytes) -> None:
         """Connect to the coordinator's store. Raises `HandoverError`, `RuntimeError`."""
-        self._store = connect_store(offer)
+        plain = connect_store(offer)
+        self._store = KeyedStore(plain, secret) if offer.keyed else plain
 
     def store(self, epoch: int) -> Store:
         """Return the part of the store that belongs to generation `epoch`."""
+        if isinstance(self._store, KeyedStore):
+            return self._store.within(f"epoch/{epoch}")
         return PrefixStore(f"epoch/{epoch}", self._store)
 
     def build(

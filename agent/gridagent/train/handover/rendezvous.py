@@ -1,7 +1,6 @@
 """The next generation's store: the coordinator hosts it, a nonce identifies it, and members check in."""
 
 import os
-import socket
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -9,8 +8,8 @@ from dataclasses import dataclass
 from torch.distributed import Store, TCPStore
 
 from gridagent import wire
-from gridagent.open_files import BACKLOG
 from gridagent.train.collectives.inner import node_address
+from gridagent.train.collectives.keyed_store import serve_store
 from gridagent.train.collectives.tally import poll_interval_s
 from gridagent.train.errors import HandoverError
 
@@ -21,13 +20,7 @@ _KEYS_PER_POLL = 64
 
 def host_store() -> tuple[TCPStore, wire.ChairOffer]:
     """Host a store on a port that the kernel chooses. It closes with its last reference."""
-    # The server looks up each caller's name, and serves nobody meanwhile. On torch's own socket, callers
-    # have IPv4-mapped addresses, which /etc/hosts does not list: each would wait for the name server.
-    listener = socket.create_server((node_address(), 0), backlog=BACKLOG)
-    port = listener.getsockname()[1]
-    store = TCPStore(
-        node_address(), port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-    )
+    store = serve_store(node_address())
     nonce = os.urandom(16).hex()
     store.set(_NONCE, nonce)
     return store, wire.ChairOffer(

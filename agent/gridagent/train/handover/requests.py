@@ -126,7 +126,7 @@ class Handovers:
         driver = Driver(
             self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
         )
-        offer = driver.open_as_coordinator()
+        offer = driver.open_as_coordinator(keyed=request.keyed)
         try:
             self._start(driver)
         except HandoverError:

@@ -21,6 +21,7 @@ from torch.distributed import TCPStore
 from gridagent.train import device
 from gridagent.train.collectives import nccl, sockets
 from gridagent.train.collectives.inner import inner_group, node_address
+from gridagent.train.collectives.keyed_store import KeyedStore, new_secret, serve_store
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, PeerGoneError
 
 CONNECT_S = 20.0
@@ -41,6 +42,7 @@ class Pair:
         self.device = device.current() or torch.device("cpu")
         self._channel, self._sends = channel, sends
         self._group: Any = None
+        self._store: Any = None
         self._helper: threading.Thread | None = None
         self._progress_s = 0.0
         self._closed = threading.Event()
@@ -49,20 +51,24 @@ class Pair:
         self._aborter.start()
         atexit.register(self._close_and_wait)
 
-    def connect(self, backend: str) -> str:
+    def connect(self, backend: str, *, keyed: bool = True) -> str:
         """Build the group and prove it with a message. Return why that failed at either end, or "".
 
         Raises `ChannelError` if the channel itself fails.
         """
         timeout, server, why = timedelta(seconds=CONNECT_S), None, ""
         if self._sends:
-            server = TCPStore(node_address(), 0, is_master=True, wait_for_workers=False, timeout=timeout)
+            server = serve_store(node_address(), timeout=timeout)
             self._channel.send_value((node_address(), server.port))
+            if secret := new_secret() if keyed else b"":
+                self._channel.send(secret)
         else:
             host, port = self._channel.receive_value(tuple[str, int])
+            secret = bytes(self._channel.receive()) if keyed else b""
 
         def build() -> None:
-            store = server or TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
+            plain = server or TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
+            store = self._store = KeyedStore(plain, secret) if keyed else plain
             # On a pooled stream of normal priority, a waiting send would block DDP's callbacks.
             settings = nccl.Settings("transport", high_priority=True)
             group = inner_group(store, 0 if self._sends else 1, 2, timeout, backend, settings)
@@ -153,4 +159,5 @@ class Pair:
         if self._helper is not None and self._helper.is_alive():
             self._helper.join(_HELPER_S)
         del group
+        self._store = None
         atexit.unregister(self._close_and_wait)
