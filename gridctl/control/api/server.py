@@ -18,6 +18,7 @@ from gridctl.control.api import devices, hosted, kubernetes, metrics, team, tena
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.attestation import AttestationRoutes
+from gridctl.control.api.limited.guard import TenantGuard
 from gridctl.control.api.live import LIVE_S, PictureBuilder
 from gridctl.control.api.routes import (
     ADMISSION,
@@ -27,6 +28,7 @@ from gridctl.control.api.routes import (
     json_response,
     read_body,
     shielded,
+    whole_number,
 )
 from gridctl.control.archive import taps
 from gridctl.control.checkpoints.manager import VERBS
@@ -87,6 +89,7 @@ class Service:
         self._pictures = PictureBuilder(controller)
         self.url = ""  #: where it is served over HTTPS
         self._approvals = Approvals(controller)
+        self._guard = TenantGuard(controller)
         self.routes = [
             *self._own_routes(),
             *self._approvals.routes(),
@@ -105,7 +108,7 @@ class Service:
         app = web.Application(
             middlewares=[_error_middleware, access.middleware], client_max_size=BODY_BYTES_MAX
         )
-        app.middlewares.extend([self._leader_middleware, self._approvals.middleware])
+        app.middlewares.extend([self._leader_middleware, self._guard.middleware, self._approvals.middleware])
         access.add(app, self.routes)
         return app
 
@@ -233,10 +236,7 @@ class Service:
         return self._controller.monitor.findings(node)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        try:
-            after = int(request.query.get("after", "0"))
-        except ValueError:
-            raise Refused("bad-request", "after must be a whole number") from None
+        after = whole_number(request, "after")
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
         await response.prepare(request)
         with suppress(ConnectionError):  # the client disconnected
@@ -269,7 +269,7 @@ class Service:
             while cut_off or not role.problem:  # else the console should look for a better controller
                 cut_off = bool(role.problem)
                 next_s = time.monotonic() + LIVE_S
-                now = self._pictures.current()
+                now = await self._guard.picture(request, self._pictures.current())
                 line = msgspec.structs.replace(
                     update_between(sent, now), seat=self._approvals.seat(caller(request))
                 )
@@ -428,10 +428,7 @@ class Service:
 
 def _limit(request: web.Request) -> int:
     """Return the `limit` parameter: how many of the newest items to return; 0 for all."""
-    try:
-        return max(0, int(request.query.get("limit", "0")))
-    except ValueError:
-        raise Refused("bad-request", "limit must be a whole number") from None
+    return max(0, whole_number(request, "limit"))
 
 
 def _verbs(prefix: str, verbs: Sequence[str], reading: Sequence[str], handler: Handler) -> list[Route]:
