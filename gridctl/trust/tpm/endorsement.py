@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from cryptography.x509 import verification
-from cryptography.x509.verification import Criticality, ExtensionPolicy
 
 from gridctl.trust.tpm.credential import SUITES, EndorsementKey
 from gridctl.trust.tpm.structures import NotAttested
@@ -19,7 +18,16 @@ from gridctl.trust.tpm.structures import NotAttested
 PEM = "-----BEGIN"
 EK_PURPOSE = x509.ObjectIdentifier("2.23.133.8.1")
 TPM_MAKER = x509.ObjectIdentifier("2.23.133.2.1")
+#: A CA that is limited to purposes needs one of the TCG's, or "any".
+_CA_PURPOSES = ("2.23.133.", "2.5.29.37.0")
 _ENDINGS = (".pem", ".crt", ".cer", ".der")
+_UNDERSTOOD = (
+    x509.BasicConstraints,
+    x509.KeyUsage,
+    x509.ExtendedKeyUsage,
+    x509.SubjectAlternativeName,
+    x509.CertificatePolicies,
+)
 _UNREADABLE = (
     ValueError,
     TypeError,
@@ -85,11 +93,9 @@ def certified_key(
     for content in intermediates:
         with contextlib.suppress(*_UNREADABLE):
             untrusted.append(x509.load_der_x509_certificate(content))
-    try:
-        _verifier(authorities, now).verify(leaf, untrusted)
-    except (verification.VerificationError, *_UNREADABLE):
+    if not _has_chain(leaf, untrusted, authorities, now):
         advice = "if that is its maker, add the CA and its intermediates to endorsement_ca"
-        raise NotAttested("unknown-ek", f"{what} has no valid chain to a known CA: {advice}") from None
+        raise NotAttested("unknown-ek", f"{what} has no valid chain to a known CA: {advice}")
     return key
 
 
@@ -98,24 +104,54 @@ def fingerprint(key: EndorsementKey) -> str:
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
-def _verifier(authorities: list[x509.Certificate], now: datetime) -> verification.ClientVerifier:
-    """Validate paths without the web's rules for extensions, which TPM makers do not follow."""
-    either = Criticality.AGNOSTIC
-    leaf = ExtensionPolicy.permit_all()
-    issuer = leaf.require_present(x509.BasicConstraints, either, None)
-    issuer = issuer.may_be_present(x509.KeyUsage, either, _check_signs_certificates)
-    builder = verification.PolicyBuilder().store(verification.Store(authorities)).time(now)
-    return builder.extension_policies(ca_policy=issuer, ee_policy=leaf).build_client_verifier()
+def _has_chain(
+    leaf: x509.Certificate,
+    untrusted: list[x509.Certificate],
+    authorities: list[x509.Certificate],
+    now: datetime,
+) -> bool:
+    """Search breadth first. The library's verifier rejects a maker's critical certificate policies."""
+    level, depth = {leaf}, 0
+    while level:
+        if any(_has_issued(ca, child, depth, now) for child in level for ca in authorities):
+            return True
+        level = {ca for child in level for ca in untrusted if _has_issued(ca, child, depth, now)}
+        untrusted, depth = [ca for ca in untrusted if ca not in level], depth + 1
+    return False
 
 
-def _check_signs_certificates(policy: object, issuer: x509.Certificate, usage: x509.KeyUsage | None) -> None:
-    if usage and not usage.key_cert_sign:
-        raise ValueError("the issuer may not sign certificates")
+def _has_issued(ca: x509.Certificate, child: x509.Certificate, depth: int, now: datetime) -> bool:
+    """Return whether `ca` signed `child` and was allowed to, with `depth` other CAs below it."""
+    try:
+        child.verify_directly_issued_by(ca)
+        found, digest = _extensions(ca), child.signature_hash_algorithm
+    except (InvalidSignature, *_UNREADABLE):
+        return False
+    constraints, usage = found.get(x509.BasicConstraints), found.get(x509.KeyUsage)
+    purposes = [oid.dotted_string for oid in found.get(x509.ExtendedKeyUsage, [EK_PURPOSE])]
+    return bool(
+        constraints
+        and constraints.ca
+        and (constraints.path_length is None or depth <= constraints.path_length)
+        and (usage is None or usage.key_cert_sign)
+        and any(purpose.startswith(_CA_PURPOSES) for purpose in purposes)
+        and (digest is None or digest.digest_size >= 32)
+        and ca.not_valid_before_utc <= now <= ca.not_valid_after_utc
+    )
+
+
+def _extensions(certificate: x509.Certificate) -> dict[type, Any]:
+    """Raises `ValueError` for a restriction that is not checked here."""
+    for extension in certificate.extensions:
+        restricts = extension.critical or isinstance(extension.value, x509.NameConstraints)
+        if restricts and not isinstance(extension.value, _UNDERSTOOD):
+            raise ValueError(f"unsupported extension {extension.oid.dotted_string}")
+    return {type(extension.value): extension.value for extension in certificate.extensions}
 
 
 def _is_endorsement(leaf: x509.Certificate) -> bool:
     """A CA may also certify keys that lie outside any TPM, and those could answer every credential."""
-    found = {type(extension.value): extension.value for extension in leaf.extensions}
+    found = _extensions(leaf)
     if (constraints := found.get(x509.BasicConstraints)) and constraints.ca:
         return False
     if (usage := found.get(x509.KeyUsage)) and not (usage.key_encipherment or usage.key_agreement):

@@ -50,6 +50,8 @@ def test_other_chains_and_purposes_do_not() -> None:
         Maker("Too deep", last),
         Maker("No CA", ROOT, ENDORSEMENT),
         Maker("Unmarked", ROOT, [MAKER_NAME]),
+        Maker("Web", ROOT, (*IS_CA, x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH]))),
+        Maker("Confined", ROOT, (*IS_CA, x509.NameConstraints([x509.DNSName("example.org")], None))),
         Maker("Signer", ROOT, (*IS_CA, ONLY_SIGNS)),
     ):
         assert not passes(issuer.issue(KEY), issuer.der, last.der), issuer.name
@@ -129,8 +131,12 @@ def test_a_baseline_groups_nodes_and_accepts_a_change_only_by_name(tmp_path: Pat
     old = Reference(name="baseline-1", pcrs={0: measured("old")}, min_versions=MinVersions(bios='2"4'))
     policy = AttestationPolicy(reference=[old])
     values = {"n1": measured("a"), "n2": measured("a"), "n3": measured("b"), "n4": "0" * 63 + "3"}
-    verdicts = [Attestation(node=node, cause="no-reference", pcrs={0: value}) for node, value in values.items()]
-    verdicts += [Attestation(node="n5", cause="pcr", pcrs={0: measured("a")}, changed_pcrs=[0], reference=old.name)]
+    verdicts = [
+        Attestation(node=node, cause="no-reference", pcrs={0: value}) for node, value in values.items()
+    ]
+    verdicts += [
+        Attestation(node="n5", cause="pcr", pcrs={0: measured("a")}, changed_pcrs=[0], reference=old.name)
+    ]
     found = baseline(verdicts, policy, named=False)
     assert [(r.name, r.nodes) for r in found.references] == [("baseline-2", "n[1-2]"), ("baseline-3", "n3")]
     assert [verdict.cause for verdict in found.failed] == ["unmeasured", "pcr"]
