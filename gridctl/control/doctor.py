@@ -53,6 +53,11 @@ def _live(home: Home) -> Iterator[Check]:
                 yield Check(what="kubernetes", state=state, text=text)
         with contextlib.suppress(Refused):  # nor attestation
             yield from _attestation(controller.call("POST", "/v1/attest/status", Attestations, Selection()))
+        with contextlib.suppress(Refused):  # an older controller splits no keys
+            for key in controller.key_statuses():
+                if key.todo:
+                    state = "fail" if key.state in ("locked", "unreadable") else "warn"
+                    yield Check(what="escrow", state=state, text=f"tenant {key.tenant}: {key.todo}")
         notices = controller.notify()
         if notices.read_only:
             text = f"NOBODY IS NOTIFIED of incidents by this controller: {notices.read_only}"

@@ -8,6 +8,7 @@ TASKS = {
         "deploy": ("deploy:app", "Write systemd units, and alert rules for Prometheus."),
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
+        "keys": ("keys:app", "Split escrow keys among people; replace the issuer."),
         "watch": ("watch:watch", "Run the controller in this terminal."),
         "ha": ("ha:app", "Run several controllers on PostgreSQL."),
         "controller": ("controller:app", "Show, start or stop the controller."),

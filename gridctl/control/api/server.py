@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import devices, hosted, kubernetes, metrics, team, tenants
+from gridctl.control.api import devices, hosted, keys, kubernetes, metrics, team, tenants
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.attestation import AttestationRoutes
@@ -95,6 +95,7 @@ class Service:
             *self._approvals.routes(),
             *AttestationRoutes(controller.fleet).routes(),
             *devices.routes(controller),
+            *keys.routes(controller),
             *kubernetes.routes(controller.fleet),
             *metrics.routes(controller, self._since_unix_s),
             *team.routes(controller),

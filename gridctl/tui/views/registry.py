@@ -54,6 +54,7 @@ _PLACES = (
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
     Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
     Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),
+    Place("escrow", "operations.keys:KeysView", "keys, and who holds their shares", "keys status"),
     Place("standbys", "operations.protection:StandbysView", "hot standbys", "standby list"),
     # The schedulers and the site
     Place("slurm", "operations.slurm:SlurmView", "Slurm's nodes and drains", "slurm nodes"),
