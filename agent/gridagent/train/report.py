@@ -133,6 +133,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             resuming=runtime.resuming,
             tenant=runtime.tenant,
             portion=portion,
+            encrypts=True,
             short_join=True,
         ),
         seat=CONTEXT.seat,

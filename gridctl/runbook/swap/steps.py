@@ -280,7 +280,26 @@ class Steps:
         return [
             Step(name="expect", text="notify the nodes of incoming snapshots", calls=expect),
             Step(name="fetch", text=text, calls=fetch, deadline_s=deadline_s + 15.0),
+            *self._unlock(),
         ]
+
+    def _unlock(self) -> list[Step]:
+        """Return the step that releases snapshots' keys. A process needs none for what it wrote itself."""
+        job, back = self.selection.job, self.selection.way.back
+        if not ((settings := job.replication) and settings.escrow):
+            return []
+        calls = [
+            to_node(
+                self.nodes[m.node],
+                "snapshot.unlock",
+                job.name,
+                {"snapshot": plain(back[m.rank].snapshot), "tenant": settings.tenant},
+            )
+            for m in self._new_members()
+            if m.role == "target" or back[m.rank].snapshot.epoch != job.epoch
+        ]
+        text = "release the key of each snapshot that another process may have written"
+        return [Step(name="unlock", text=text, calls=calls)] if calls else []
 
     def _replicate(self) -> list[Step]:
         """Reconfigure replication: buddies change with the nodes, and a new process knows of none."""

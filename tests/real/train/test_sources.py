@@ -5,11 +5,13 @@ import signal
 
 import pytest
 
+from gridagent.checkpoint.snapshot_file import MAGIC
 from gridagent.journal import Tail
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.runbooks import ROLLBACK
+from gridctl.trust.escrow import Escrow
 from support.fleets import agents
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
@@ -92,6 +94,20 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         it.kill(1, 2)
         it.release()
         it.wait_stalled()
+        for tier in ("n?/gridagent-*", "n?/snapshots", "remote"):
+            pattern = f"{tier}/{it.job_view().replication.series}/*.snapshot"
+            files = agents.wait_for(
+                "they are read", lambda at=pattern: [p.read_bytes() for p in crashing.root.glob(at)]
+            )
+            assert {(content.startswith(MAGIC), b"0.weight" in content) for content in files} == {
+                (True, False)
+            }
+        escrow = it.home.trust / "escrow" / "default.json"
+        aside = escrow.rename(it.home.state / "aside")
+        with pytest.raises(Refused, match="recover from the home that turned them on"):
+            it.plan(runbook="recover-rank")
+        aside.rename(escrow)
+        Escrow(it.home.trust, "default").rotate()
         for folder in crashing.root.glob("n[23]/gridagent-*/*"):
             shutil.rmtree(folder)
         for path in crashing.root.glob("n2/snapshots/*/1-*.snapshot"):
@@ -105,6 +121,8 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
         it.replace_spares(2)
         plan = it.do(runbook="recover-rank", source="remote")
         assert (chosen(plan), it.finish()) == (["remote"], plan.cost.steps_lost)
+        releases = data(it.home.state, "audit", "show", "--what", "key-release")
+        assert [act["node"] for act in releases] == ["n5"] * 4, "survivors and buddies get no key"
 
 
 @pytest.mark.parametrize(
