@@ -7,6 +7,7 @@ GridctlError
   NoResponse: ControllerTimeout, SlurmUnreachable
   AgentError (ports): AgentUnreachable, AgentRefused
   TrustError (trust): KeyringUnavailable, KeyringIsLocked, NotUsable, NotIssued, TokenRefused
+  NotAttested (trust)
   history: HistoryError, ExportError, ArchiveError, StoreError, CatalogError
   DeliveryError (notify), ArchiveMismatch (ports), OverrideError (rules), DemoError (demo)
 """

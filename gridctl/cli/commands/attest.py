@@ -107,4 +107,4 @@ def forget(context: typer.Context, node: Node, yes: Yes = False, reason: Reason 
 
 def _present(found: Attestations, output: Format, where: str = "") -> None:
     page = listing(found.nodes, VERDICTS, "no nodes yet: `gridctl enroll NAME` adds one", where)
-    present(replace(page, facts=[("mode", f"{found.mode}: {MODES[found.mode]}")], extra=_WIDE), output)
+    present(replace(page, facts=[("mode", f"{found.mode} ({MODES[found.mode]})")], extra=_WIDE), output)

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
-from cryptography import x509
 from msgspec.structs import replace
 
 from gridagent.wire.attestation import Quote, QuoteRequest
@@ -24,6 +23,7 @@ from gridctl.model.attestation import Attestation
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
+from gridctl.trust.tpm.certificate import Certificate
 from gridctl.trust.tpm.endorsement import certified_key, load_authorities
 from gridctl.trust.tpm.structures import NotAttested
 from gridctl.trust.tpm.verifier import pcrs_to_quote, verify
@@ -57,7 +57,7 @@ class Attestor:
         self._policy, self._folder = policy, folder
         self._bindings = state.attestations.bindings
         self._rules = policy().attestation
-        self._authorities: list[x509.Certificate] = []
+        self._authorities: list[Certificate] = []
         self._ca_problem = ""
         self._edition = 0  #: counts changes of the rules and the CAs
         self._kept: dict[str, _Kept] = {}
@@ -250,8 +250,8 @@ def _cause(error: Exception, timeout_s: float) -> tuple[str, str]:
             return "no-tpm", "its agent is too old to use a TPM: upgrade gridctl-agent"
         case AgentRefused(code="version-skew"):
             return "malformed", str(error)
-        case AgentRefused(code="failed" | "internal"):
+        case AgentRefused():
             return "no-tpm", str(error)
-        case AgentRefused() | AgentUnreachable():
+        case AgentUnreachable():
             return "unreachable", str(error)
     return "unbound", f"its TPM cannot be bound: {error}"

@@ -3,13 +3,12 @@
 import secrets
 import time
 
-from cryptography import x509
-
 from gridagent.wire.attestation import Activated, Credential, TpmIdentity, TpmRequest
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.model.attestation import Binding
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentRefused
+from gridctl.trust.tpm.certificate import Certificate
 from gridctl.trust.tpm.credential import make_credential
 from gridctl.trust.tpm.endorsement import certified_key, fingerprint
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested
@@ -18,7 +17,7 @@ from gridctl.trust.tpm.structures import AttestationKey, NotAttested
 BIND_S = 120.0
 
 
-async def prove_binding(agents: GuardedAgents, node: Node, authorities: list[x509.Certificate]) -> Binding:
+async def prove_binding(agents: GuardedAgents, node: Node, authorities: list[Certificate]) -> Binding:
     """Try each of the TPM's endorsement certificates. Raises `NotAttested` or `AgentError`."""
     identity = await agents.tpm(node.url, "identity", TpmRequest(timeout_s=BIND_S), TpmIdentity)
     name = AttestationKey(identity.attestation_key).name

@@ -1,7 +1,9 @@
 """Check that an endorsement key's certificate chains to a CA that the site names."""
 
+import base64
 import contextlib
 import hashlib
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -9,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from gridctl.trust.tpm.certificate import Certificate, load
 from gridctl.trust.tpm.credential import SUITES, EndorsementKey
 from gridctl.trust.tpm.structures import NotAttested
 
@@ -39,14 +42,14 @@ _UNREADABLE = (
 )
 
 
-def load_authorities(source: str, folder: Path) -> list[x509.Certificate]:
+def load_authorities(source: str, folder: Path) -> list[Certificate]:
     """Return the CAs in PEM text, or in a file or folder relative to `folder`. Raises `NotAttested`."""
     where: object = "endorsement_ca"
     try:
         if PEM in source:
             return list(_parse(source.encode()))
         where = path = folder / source
-        found: list[x509.Certificate] = []
+        found: list[Certificate] = []
         for file in sorted(path.iterdir()) if path.is_dir() else [path]:
             if file == path or file.suffix.lower() in _ENDINGS:
                 where = file
@@ -62,19 +65,20 @@ def load_authorities(source: str, folder: Path) -> list[x509.Certificate]:
 
 
 @lru_cache(maxsize=1024)
-def _parse(content: bytes) -> Sequence[x509.Certificate]:
-    if PEM.encode() in content:
-        return x509.load_pem_x509_certificates(content)
-    return [x509.load_der_x509_certificate(content)]
+def _parse(content: bytes) -> Sequence[Certificate]:
+    blocks = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)", content)
+    return [load(base64.b64decode(block)) for block in blocks] or [load(content)]
 
 
 def certified_key(
-    certificate: bytes, intermediates: list[bytes], authorities: list[x509.Certificate], now_unix_s: float
+    certificate: bytes, intermediates: list[bytes], authorities: list[Certificate], now_unix_s: float
 ) -> EndorsementKey:
     """Return the key of an endorsement certificate, if its chain is valid. Raises `NotAttested`."""
     try:
-        leaf = x509.load_der_x509_certificate(certificate)
-        key, issuer, is_endorsement = leaf.public_key(), leaf.issuer.rfc4514_string(), _is_endorsement(leaf)
+        leaf = load(certificate)
+        key, issuer = leaf.fields.public_key(), leaf.fields.issuer.rfc4514_string()
+        begin, end = leaf.fields.not_valid_before_utc, leaf.fields.not_valid_after_utc
+        is_endorsement = _is_endorsement(leaf)
     except _UNREADABLE as error:
         raise NotAttested("unknown-ek", f"its endorsement certificate is unreadable: {error}") from None
     what = f"the certificate of its endorsement key, from {issuer[:200]!a},"
@@ -82,17 +86,13 @@ def certified_key(
         raise NotAttested("unknown-ek", f"{what} was issued for another purpose")
     if not isinstance(key, EndorsementKey) or key.key_size not in SUITES:
         raise NotAttested("unknown-ek", f"{what} has an unsupported type of key")
-    now, begin, end = (
-        datetime.fromtimestamp(now_unix_s, UTC),
-        leaf.not_valid_before_utc,
-        leaf.not_valid_after_utc,
-    )
+    now = datetime.fromtimestamp(now_unix_s, UTC)
     if not begin <= now <= end:
         raise NotAttested("unknown-ek", f"{what} is valid only from {begin:%Y-%m-%d} to {end:%Y-%m-%d}")
     untrusted = []
     for content in intermediates:
         with contextlib.suppress(*_UNREADABLE):
-            untrusted.append(x509.load_der_x509_certificate(content))
+            untrusted.append(load(content))
     if not _has_chain(leaf, untrusted, authorities, now):
         advice = "if that is its maker, add the CA and its intermediates to endorsement_ca"
         raise NotAttested("unknown-ek", f"{what} has no valid chain to a known CA: {advice}")
@@ -105,12 +105,12 @@ def fingerprint(key: EndorsementKey) -> str:
 
 
 def _has_chain(
-    leaf: x509.Certificate,
-    untrusted: list[x509.Certificate],
-    authorities: list[x509.Certificate],
+    leaf: Certificate,
+    untrusted: list[Certificate],
+    authorities: list[Certificate],
     now: datetime,
 ) -> bool:
-    """Search breadth first. The library's verifier rejects a maker's critical certificate policies."""
+    """Search breadth first. The library's verifier takes only certificates in strict DER."""
     level, depth = {leaf}, 0
     while level:
         if any(_has_issued(ca, child, depth, now) for child in level for ca in authorities):
@@ -120,12 +120,13 @@ def _has_chain(
     return False
 
 
-def _has_issued(ca: x509.Certificate, child: x509.Certificate, depth: int, now: datetime) -> bool:
+def _has_issued(ca: Certificate, child: Certificate, depth: int, now: datetime) -> bool:
     """Return whether `ca` signed `child` and was allowed to, with `depth` other CAs below it."""
     try:
-        child.verify_directly_issued_by(ca)
-        found, digest = _extensions(ca), child.signature_hash_algorithm
-    except (InvalidSignature, *_UNREADABLE):
+        if not child.is_signed_by(ca):
+            return False
+        found = _extensions(ca)
+    except _UNREADABLE:
         return False
     constraints, usage = found.get(x509.BasicConstraints), found.get(x509.KeyUsage)
     purposes = [oid.dotted_string for oid in found.get(x509.ExtendedKeyUsage, [EK_PURPOSE])]
@@ -135,21 +136,20 @@ def _has_issued(ca: x509.Certificate, child: x509.Certificate, depth: int, now: 
         and (constraints.path_length is None or depth <= constraints.path_length)
         and (usage is None or usage.key_cert_sign)
         and any(purpose.startswith(_CA_PURPOSES) for purpose in purposes)
-        and (digest is None or digest.digest_size >= 32)
-        and ca.not_valid_before_utc <= now <= ca.not_valid_after_utc
+        and ca.fields.not_valid_before_utc <= now <= ca.fields.not_valid_after_utc
     )
 
 
-def _extensions(certificate: x509.Certificate) -> dict[type, Any]:
+def _extensions(certificate: Certificate) -> dict[type, Any]:
     """Raises `ValueError` for a restriction that is not checked here."""
-    for extension in certificate.extensions:
+    for extension in certificate.fields.extensions:
         restricts = extension.critical or isinstance(extension.value, x509.NameConstraints)
         if restricts and not isinstance(extension.value, _UNDERSTOOD):
             raise ValueError(f"unsupported extension {extension.oid.dotted_string}")
-    return {type(extension.value): extension.value for extension in certificate.extensions}
+    return {type(extension.value): extension.value for extension in certificate.fields.extensions}
 
 
-def _is_endorsement(leaf: x509.Certificate) -> bool:
+def _is_endorsement(leaf: Certificate) -> bool:
     """A CA may also certify keys that lie outside any TPM, and those could answer every credential."""
     found = _extensions(leaf)
     if (constraints := found.get(x509.BasicConstraints)) and constraints.ca:

@@ -35,7 +35,6 @@ def test_from_enrolled_nodes_to_an_update_and_a_new_board() -> None:
 
         def attest(*words: str, expect: int = 0) -> str:
             done = gridctl(fleet.root, "attest", *words, expect=expect)
-            print(words, done.stdout, done.stderr)
             return done.stdout + done.stderr
 
         assert "endorsement.pem" in attest("verify", expect=Exit.NOT_VERIFIED)

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from gridagent.tpm.endorsement import split_certificates
 from gridagent.tpm.versions import versions
@@ -16,6 +18,7 @@ from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.attestation import CAUSES, Attestation, AttestationPolicy, MinVersions, Reference
 from gridctl.trust.tpm.baseline import baseline
+from gridctl.trust.tpm.certificate import _encode, _split, load
 from gridctl.trust.tpm.endorsement import certified_key, load_authorities
 from gridctl.trust.tpm.structures import NotAttested
 from gridctl.trust.tpm.versions import at_least, outdated
@@ -29,7 +32,7 @@ ONLY_SIGNS = x509.KeyUsage(True, *[False] * 8)
 
 def passes(leaf: bytes, *intermediates: bytes, anchor: Maker = ROOT) -> bool:
     try:
-        return certified_key(leaf, list(intermediates), [anchor.certificate], time.time()) == KEY
+        return certified_key(leaf, list(intermediates), [load(anchor.der)], time.time()) == KEY
     except NotAttested:
         return False
 
@@ -41,6 +44,18 @@ def test_chains_as_makers_issue_them_pass() -> None:
     assert passes(lower.issue(KEY), upper.der, b"junk", lower.der)
     assert passes(lower.issue(KEY), anchor=lower)
     assert passes(ROOT.issue(KEY, (MAKER_NAME, policies)))
+
+
+def test_a_loose_encoding_passes_only_if_it_was_signed_that_way() -> None:
+    maker = Maker("Root+O=Chips")
+    strict = maker.issue(KEY)
+    first, second = (part.whole for part in _split(maker.name.public_bytes()[4:]))
+    for tidy, loose in ((first + second, second + first), (b"\x13\x01\x01\xff", b"\x13\x01\x01\x00")):
+        altered = strict.replace(tidy, loose)
+        assert not passes(altered, anchor=maker)
+        signed, algorithm, _ = (part.whole for part in _split(altered[4:]))
+        signature = _encode(0x03, b"\0" + maker.key.sign(signed, ec.ECDSA(hashes.SHA256())))
+        assert passes(_encode(0x30, signed + algorithm + signature), anchor=maker)
 
 
 def test_other_chains_and_purposes_do_not() -> None:
@@ -85,7 +100,7 @@ def test_cas_load_from_text_files_and_folders(tmp_path: Path) -> None:
     (tmp_path / "README").write_text("words")
     (tmp_path / "windows").write_text(f"# root\n{ROOT.pem}", encoding="utf-8-sig", newline="\r\n")
     for source in (ROOT.pem, ROOT.pem.replace("\n", "\n   "), "a.CRT", "windows", str(tmp_path)):
-        assert load_authorities(source, tmp_path) == [ROOT.certificate]
+        assert load_authorities(source, tmp_path) == [load(ROOT.der)]
     with pytest.raises(NotAttested, match="README is not certificates"):
         load_authorities("README", tmp_path)
 
