@@ -101,9 +101,11 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.command import default_job, rewrite_launcher_command
     from gridagent.launcher.detect import SUPERVISED, launcher_name
-    from gridagent.launcher.spec import LaunchError, command_to_run, place_in_job, register
+    from gridagent.launcher.spec import LaunchError, command_to_run, check_job, place_in_job, register
+    from gridagent.users.guest_home import guest_of, home_of_caller
+    from gridagent.users.names import job_of
 
-    home = Home(arguments.home)
+    home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv
     if arguments.tenant:
@@ -116,6 +118,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     if launch_line := rewrite_launcher_command(argv, [*exec_args, *spares]):
         return _run(launch_line, dict(os.environ))
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
+    job = job_of(guest_of(home), check_job(job))
     if spares:
         from gridagent.launcher.slot import Slot
 
@@ -144,9 +147,13 @@ def _exec(arguments: argparse.Namespace) -> int:
 
 
 def _pod(arguments: argparse.Namespace) -> int:
+    from dataclasses import replace
+
     from gridagent.launcher.command import starts_launcher
     from gridagent.launcher.pod.layout import read_layout
     from gridagent.launcher.pod.main import PodLauncher, count_ranks
+    from gridagent.users.guest_home import guest_of, home_of_caller
+    from gridagent.users.names import job_of
 
     if launcher := " ".join(starts_launcher(arguments.argv)):
         raise AgentError(
@@ -157,9 +164,11 @@ def _pod(arguments: argparse.Namespace) -> int:
     layout = read_layout(
         os.environ, job=arguments.job, pods=arguments.pods, spares=arguments.spares, ranks_per_pod=ranks
     )
+    home = home_of_caller(arguments.home)
+    layout = replace(layout, job=job_of(guest_of(home), layout.job))
     options = [f"--home={arguments.home}", f"--job={layout.job}", f"--tenant={arguments.tenant or ''}"]
     options += ["--resume"] * arguments.resume + ["--auto"] * arguments.auto
-    return PodLauncher(Home(arguments.home), layout, ["exec", *options, "--", *arguments.argv]).run()
+    return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run()
 
 
 def _config(home: Home) -> AgentConfig:
@@ -185,12 +194,13 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
 def _park(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.spec import session_environment
+    from gridagent.users.guest_home import home_of_caller
 
     if find_spec("torch") is None:
         raise AgentError(
             f"a spare needs torch, which {sys.executable} lacks: run park in the training environment"
         )
-    home = Home(arguments.home)
+    home = home_of_caller(arguments.home)
     config = _config(home)
     os.environ.update(session_environment(home, config, job=""))
     activity = (
@@ -271,8 +281,9 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 def _status(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.agent_client import query_agent
+    from gridagent.users.guest_home import home_of_caller
 
-    print(json.dumps(query_agent(Home(arguments.home)), indent=2))
+    print(json.dumps(query_agent(home_of_caller(arguments.home)), indent=2))
     return 0
 
 

@@ -30,7 +30,8 @@ def frame(message: Message) -> bytes:
 class Unframer:
     """Incremental decoder from a byte stream to messages."""
 
-    def __init__(self, *, at_agent: bool) -> None:
+    def __init__(self, *, at_agent: bool, bytes_max: int = FRAME_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self._decode: Any = _decode_from_session if at_agent else _decode_to_session
         self._buffer = bytearray()
 
@@ -40,14 +41,14 @@ class Unframer:
         messages: list[Any] = []
         while len(self._buffer) >= 4:
             size = int.from_bytes(self._buffer[:4], "big")
-            if size > FRAME_BYTES_MAX:
-                raise WireError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
+            if size > self._bytes_max:
+                raise WireError(f"a frame of {size} bytes exceeds {self._bytes_max}")
             if len(self._buffer) < 4 + size:
                 break
             body = bytes(self._buffer[4 : 4 + size])
             del self._buffer[: 4 + size]
             try:
                 messages.append(self._decode(body))
-            except (msgspec.MsgspecError, RecursionError) as error:
+            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
                 raise WireError(f"not a message of wire version {WIRE_VERSION}: {error}") from None
         return messages

@@ -7,25 +7,26 @@ lost once its process is gone, or after `RECONNECT_S` without a connection.
 import asyncio
 import contextlib
 import os
-import re
 import statistics
 import sys
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gridagent.users import allowance
+from gridagent.users.accounts import Account, Accounts
+from gridagent.users.claims import flaw_in
 from gridagent.errors import OpFailed, SessionLost
 from gridagent.exits.notes import Note, folder_of, remove
-from gridagent.exits.tracker import Exits
-from gridagent.framing import Unframer, WireError, frame
+from gridagent.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.names import job_name_error
+from gridagent.names import SESSION_ID, job_name_error
 from gridagent.telemetry.spool import Spool
-from gridagent.users.rights import is_guest, peer_of
+from gridagent.users.rights import guest_uid, peer_of
 from gridagent.wire import (
     WIRE_VERSION,
     Answer,
@@ -42,6 +43,7 @@ from gridagent.wire import (
     Reply,
     SpareStatus,
     StepEntry,
+    plain,
 )
 from gridagent.wire.rehearsal import is_rehearsal
 
@@ -52,16 +54,10 @@ SWEEP_S = 0.5
 READ_BYTES = 64 << 10
 #: How long after its deadline a session's reply is still accepted.
 GRACE_S = 2.0
-#: The most ended sessions that the status shows.
+#: The most ended sessions of one user that the status shows.
 ENDED_MAX = 64
-MARK_BYTES_MAX = 96
-MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}( begun)?")
-#: The most marks of unknown sessions that the status reports.
-MARKS_MAX = 32
-#: Older marks are useless: their job ended long ago.
-MARK_AGE_S_MAX = 7 * 86400.0
-#: Session ids become file names.
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+#: Between two warnings about one guest.
+GUEST_WARNING_S = 10.0
 
 
 class Session:
@@ -69,6 +65,7 @@ class Session:
 
     def __init__(self, hello: Hello, pid: int, owner: Owner | None = None) -> None:
         self.owner = owner
+        self.guest = guest_uid(owner)  #: its uid, unless that is root's or the agent's
         self.id = hello.session
         self.pid = pid
         self.writer: asyncio.StreamWriter | None = None
@@ -154,14 +151,15 @@ class Sessions:
     Args:
         on_request: Handles a session's requests to the agent.
         successor: Whether an earlier agent used this home, whose sessions may reconnect.
+        about_node: Returns what every user may know of the node's status.
     """
 
     def __init__(
-        self, path: Path, spool: Spool, launches: Launches, on_request: AskHandler, *, successor: bool
+        self, path: Path, spool: Spool, launches: Launches, on_request: AskHandler, *, successor: bool, about_node: Callable[[], dict[str, Any]] = dict
     ) -> None:
         self._path = path
-        self._marks = path.parent / "marks"
-        self.exits = Exits(folder_of(path))
+        self._about_node = about_node
+        self.accounts = Accounts(path)
         self._spool = spool
         self._launches = launches
         self._on_request = on_request
@@ -173,18 +171,18 @@ class Sessions:
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_warning = ""
+        self._warned_s: dict[int, float] = {}  #: by guest
 
     async def start(self) -> None:
-        """Delete stale marks and listen on a socket that only its owner can use."""
-        for mark in self._marks.glob("*"):
-            with contextlib.suppress(OSError):
-                if time.time() - mark.stat().st_mtime > MARK_AGE_S_MAX:
-                    mark.unlink()
+        """Delete stale marks and listen: for all users if the agent is root, else only for its own."""
+        self.marks()
         mask = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(self._serve, self._path)
         finally:
             os.umask(mask)
+        if os.geteuid() == 0:
+            self._path.chmod(0o666)
 
     async def stop(self) -> None:
         """Close all connections. The processes keep running and reconnect to the next agent."""
@@ -209,9 +207,12 @@ class Sessions:
             if (gpu := session.seat.gpu) and (index := index_of(gpu.uuid, gpu.pci)) is not None:
                 session.gpus = [index]
 
-    def last_user(self, gpus: list[int]) -> Gpu | None:
-        """Return how the latest process on these GPUs saw its own."""
-        return next((s.seat.gpu for s in reversed(self._by_id.values()) if s.gpus == gpus), None)
+    def last_user(self, gpus: list[int], guest: int | None = None) -> Gpu | None:
+        """Return how a user's latest process on these GPUs saw its own."""
+        return next((s.seat.gpu for s in reversed(self._of(guest)) if s.gpus == gpus), None)
+
+    def _of(self, guest: int | None) -> list[Session]:
+        return [session for session in self._by_id.values() if session.guest == guest]
 
     def ranks(self) -> list[RankStatus]:
         """Return this node's live and ended ranks, sorted by job and rank."""
@@ -223,30 +224,11 @@ class Sessions:
         return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
 
     def _with_mark(self, rank: RankStatus) -> RankStatus:
-        return msgspec.structs.replace(rank, mark=self._mark(rank.session))
+        return msgspec.structs.replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
 
     def marks(self) -> dict[str, str]:
         """Return session -> last fingerprint for the newest sessions that this agent does not know."""
-        oldest_unix_s = time.time() - MARK_AGE_S_MAX
-        found: list[tuple[float, str]] = []
-        with contextlib.suppress(OSError), os.scandir(self._marks) as entries:
-            for entry in entries:
-                if entry.name in self._by_id or not NAME.fullmatch(entry.name):
-                    continue
-                with contextlib.suppress(FileNotFoundError):  # its process is exiting
-                    if (t_unix_s := entry.stat(follow_symlinks=False).st_mtime) > oldest_unix_s:
-                        found.append((t_unix_s, entry.name))
-        newest = [name for _, name in sorted(found, reverse=True)[:MARKS_MAX]]
-        return {name: mark for name in newest if (mark := self._mark(name))}
-
-    def _mark(self, session: str) -> str:
-        """Return a process's last fingerprint (`train/state/fingerprint.py`); "" if there is none."""
-        try:
-            with open(self._marks / session, "rb", opener=_open_nonblocking) as file:
-                mark = file.read(MARK_BYTES_MAX).decode("ascii", errors="replace").strip()
-        except OSError:
-            return ""
-        return mark if MARK.fullmatch(mark) else ""
+        return {name: mark for account in self.accounts for name, mark in account.marks(self._by_id).items()}
 
     def spares(self) -> list[SpareStatus]:
         """Return the live spares."""
@@ -274,7 +256,7 @@ class Sessions:
             if not session.ended:
                 self._end(session, "finished", "its rehearsal has ended it")
             del self._by_id[session.id]
-            (self._marks / session.id).unlink(missing_ok=True)
+            (self.accounts.of(None).marks_folder / session.id).unlink(missing_ok=True)
             remove(folder_of(self._path), session.id)
         return True
 
@@ -321,44 +303,94 @@ class Sessions:
                     self._end(session, "lost", "its process is gone")
                 elif now_s - session.lost_since_s > RECONNECT_S:
                     self._end(session, "lost", f"disconnected for {RECONNECT_S:.0f} s")
-            self.exits.sweep(self._by_id.keys())
+            self.accounts.sweep(self._by_id.keys())
             await asyncio.sleep(SWEEP_S)
 
     def _follow(self, session: Session) -> None:
         if session.role == "rank" and not is_rehearsal(session.job):  # whose end is no job's death
-            self.exits.see(session.as_rank())
+            self.accounts.of(session.guest).exits.see(session.as_rank())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.exits.starts.read()  # `gridagent exec` connects, and may be gone before the next sweep
-        session: Session | None = None
+        guest = None
         try:
             pid, owner = peer_of(writer.get_extra_info("socket"))
-            if is_guest(owner):
-                raise WireError(f"a process of {owner} may not be a session of this agent")
-            unframer = Unframer(at_agent=True)
-            async with asyncio.timeout(HELLO_S) as hello_timeout:
-                while data := await reader.read(READ_BYTES):
-                    for message in unframer.feed(data):
-                        session = self._admit(session, message, pid, owner, writer)
-                        hello_timeout.reschedule(None)
-                        self._handle_message(session, message)
+            account = self._welcome(guest := guest_uid(owner))
+            account.allowance.connections += 1
+            try:
+                await self._read(reader, writer, pid, owner, account)
+            finally:
+                account.allowance.connections -= 1
         except TimeoutError:
-            _warn("a process connected but did not identify itself")
-        except WireError as error:
-            self._log_close(f"a session's connection was closed: {error}")
+            self._log("a process connected but did not identify itself", guest)
         except ConnectionError:
             pass  # the same as an end of the stream
+        except (WireError, OSError) as error:
+            self._log(f"a session's connection was closed: {error}", guest)
+            if guest is not None:  # who cannot read the agent's log
+                writer.write(frame(Answer(id=0, ok=False, error=str(error))))
+        finally:
+            writer.transport.abort()  # `close` would wait for a peer that does not read
+
+    def _welcome(self, guest: int | None) -> Account:
+        """Return the account of a user who may open another connection. Raises `WireError` or `OSError`."""
+        if guest is None:
+            return self.accounts.of(None)
+        if os.geteuid() != 0:
+            raise WireError("only an agent that runs as root serves other users")
+        used = {account.uid: account.allowance.connections for account in self.accounts if account.uid}
+        if used.get(guest, 0) >= allowance.CONNECTIONS_MAX:
+            raise WireError(f"this user has {allowance.CONNECTIONS_MAX} connections: end some processes")
+        if sum(used.values()) >= allowance.ALL_CONNECTIONS_MAX:
+            raise WireError(f"users have {allowance.ALL_CONNECTIONS_MAX} connections: end some processes")
+        return self.accounts.open(guest)
+
+    async def _read(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pid: int, owner: Owner, account: Account
+    ) -> None:
+        session: Session | None = None
+        bytes_max = FRAME_BYTES_MAX if account.uid is None else allowance.FRAME_BYTES_MAX
+        unframer = Unframer(at_agent=True, bytes_max=bytes_max)
+        async with _turn(account):
+            account.exits.starts.read()  # `gridagent exec` connects, and may be gone before the next sweep
+        try:
+            async with asyncio.timeout(HELLO_S) as hello_timeout:
+                while data := await reader.read(READ_BYTES):
+                    async with _turn(account, len(data)):
+                        messages = unframer.feed(data)
+                    for message in messages:
+                        async with _turn(account):
+                            if session is None and isinstance(message, Ask) and message.kind == "status":
+                                writer.write(frame(Answer(message.id, True, self._status_for(account))))
+                                break
+                            checked = _checked(message, account.uid)
+                            session = self._admit(session, checked, pid, owner, writer)
+                            hello_timeout.reschedule(None)
+                            self._handle_message(session, checked)
+                    if session is None:
+                        await writer.drain()
         finally:
             if session and session.writer is writer:
                 session.writer, session.lost_since_s = None, time.monotonic()
                 self._follow(session)
-            writer.close()
 
-    def _log_close(self, why: str) -> None:
-        """Log why a connection was closed, once for a process that keeps retrying."""
-        if why != self._last_warning:
-            self._last_warning = why
-            _warn(why)
+    def _status_for(self, account: Account) -> dict[str, Any]:
+        own = self._of(account.uid)
+        return {
+            **self._about_node(),
+            "ranks": [plain(s.as_rank()) for s in own if s.role == "rank"],
+            "spares": [plain(s.as_spare()) for s in own if s.role == "spare" and not s.ended],
+            "exits": [plain(ended) for ended in account.exits.recent()],
+        }
+
+    def _log(self, text: str, guest: int | None) -> None:
+        """Warn once about a process that keeps retrying, and let no guest fill the log."""
+        if guest is not None:
+            if time.monotonic() - self._warned_s.get(guest, float("-inf")) < GUEST_WARNING_S:
+                return
+            self._warned_s[guest], text = time.monotonic(), f"uid {guest}: {text[:500]}"
+        if text != self._last_warning:
+            self._last_warning = text
+            _warn(text)
 
     def _admit(
         self, session: Session | None, message: Message, pid: int, owner: Owner, writer: asyncio.StreamWriter
@@ -367,18 +399,24 @@ class Sessions:
         if not isinstance(message, Hello):
             if session is None:
                 raise WireError(f"expected Hello as the first message, got {type(message).__name__}")
+            if session.guest is not None and session.ended and isinstance(message, Farewell):
+                raise WireError(f"session {session.id} has ended already")
             return session
         if message.wire != WIRE_VERSION:
             raise WireError(f"process {pid} uses wire version {message.wire}, this agent uses {WIRE_VERSION}")
         known = self._by_id.get(message.session)
         if message.role not in ("rank", "spare") or (session and session is not known):
             raise WireError(f"process {pid} changed its session or has the unknown role {message.role!r}")
-        if not NAME.fullmatch(message.session):
+        if not SESSION_ID.fullmatch(message.session):
             raise WireError(f"process {pid} has an invalid session id {message.session!r}")
         if message.role == "rank":
             _check_job(message.job, pid)
-        if known and known.pid != pid:
+        if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
+        if (guest := guest_uid(owner)) is not None:
+            held = {*(s.id for s in self._of(guest) if not s.ended), *self.accounts.of(guest).exits.followed()}
+            if len(held - {message.session}) >= allowance.CONNECTIONS_MAX:
+                raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
         return self._attach(known, message, pid, owner, writer)
 
     def _attach(
@@ -389,7 +427,7 @@ class Sessions:
             session.gpus = session.gpus or (known.gpus if known else [])
             if session.role == "spare" and self._launches.is_assigned(session.id):
                 session.state = "specialising"  # an earlier agent gave it a rank
-            self._forget_ended()
+            self._forget_ended(session.guest)
         else:
             session = known
             session.apply_hello(hello)
@@ -417,9 +455,14 @@ class Sessions:
                 if waiting and waiting[0] == session.id and not waiting[2].done():
                     waiting[2].set_result(message)
             case Ask():
+                used = self.accounts.of(session.guest).allowance
+                if session.guest is not None and used.requests >= allowance.REQUESTS_MAX:
+                    raise WireError(f"this user has {allowance.REQUESTS_MAX} unanswered requests")
+                used.requests += 1
                 task = asyncio.ensure_future(self._answer(session, message))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
+                task.add_done_callback(lambda _: used.answered())
             case Farewell():
                 self._farewell(session, message)
 
@@ -448,11 +491,14 @@ class Sessions:
     def _register_launch(self, session: Session) -> None:
         """Register the rank's launch spec on this node, including that of a former spare."""
         try:
+            if session.owner and session.guest is not None:
+                folder = self.accounts.of(session.guest).launch_folder
+                self._launches.adopt(folder, session.job, session.rank, session.owner)
             spec = self._launches.take(session.id, session.gpus) or self._launches.get(
                 session.job, session.rank
             )
         except (LaunchError, OSError) as error:
-            _warn(f"cannot register the launch spec of rank {session.rank}: {error}")
+            self._log(f"cannot register the launch spec of rank {session.rank}: {error}", session.guest)
             return
         if spec:
             session.gpus = session.gpus or spec.gpus
@@ -462,7 +508,7 @@ class Sessions:
         session.epoch, session.digests = message.epoch or session.epoch, message.digests
         session.step = message.step or session.step
         self._follow(session)
-        self.exits.note(session.id, Note(message.reason, time.time()))
+        self.accounts.of(session.guest).exits.note(session.id, Note(message.reason, time.time()))
         self._end(session, "lost" if message.reason == "failed" else "finished", message.reason)
         if message.reason in ("released", "retired"):  # it holds no rank any more
             self._by_id.pop(session.id, None)
@@ -483,7 +529,7 @@ class Sessions:
             if reason == "released" and (session.job, session.rank) not in live_ranks:
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
-            _warn(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}")
+            self._log(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}", session.guest)
         for command, (owner, kind, future) in self._waiting.items():
             if owner != session.id or future.done():
                 continue
@@ -492,8 +538,8 @@ class Sessions:
             else:
                 future.set_exception(SessionLost(f"session {session.id} ended: {reason}"))
 
-    def _forget_ended(self) -> None:
-        ended = [session for session in self._by_id.values() if session.ended]
+    def _forget_ended(self, guest: int | None) -> None:
+        ended = [session for session in self._of(guest) if session.ended]
         for session in ended[: max(len(ended) - ENDED_MAX, 0)]:
             del self._by_id[session.id]
 
@@ -507,9 +553,29 @@ class Sessions:
                 await _send(session.writer, answer)
 
 
-def _open_nonblocking(path: str, flags: int) -> int:
-    """Open without blocking, so that a FIFO at the path cannot hang the agent."""
-    return os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
+@contextlib.asynccontextmanager
+async def _turn(account: Account, size_bytes: int = 0) -> AsyncIterator[None]:
+    """Let others go first, wait until a guest is within its allowance, and charge it for what follows."""
+    if account.uid is not None:
+        await asyncio.sleep(0)
+        while wait_s := account.allowance.wait_s(time.monotonic()):
+            await asyncio.sleep(wait_s)
+    began_s = time.monotonic()
+    try:
+        yield
+    finally:
+        account.allowance.spend(time.monotonic() - began_s + size_bytes * allowance.BYTE_S, began_s)
+
+
+def _checked(message: Message, guest: int | None) -> Message:
+    """Return as much of a message as the agent takes. Raises `WireError` if a guest may not say it."""
+    if guest is None:
+        return message
+    if isinstance(message, Progress):
+        message = msgspec.structs.replace(message, entries=message.entries[-allowance.STEPS_MAX :])
+    if flaw := flaw_in(message, guest):
+        raise WireError(flaw)
+    return message
 
 
 def _check_job(job: str, pid: int) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import EvidenceItem
+from gridagent.wire import EvidenceItem, Owner
 
 #: The limit on an archive's uncompressed size, and how far back its spool excerpt goes.
 BYTES_MAX = 256 << 20
@@ -24,6 +24,7 @@ class RankProcess(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     argv: list[str] = []
     env: dict[str, str] = {}
+    owner: Owner | None = None
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.users.rights import guest_uid
+from gridagent.users.untrusted import runs_as
 from gridagent.evidence import Order, Outcome, RankProcess, files, stacks, tools
 from gridagent.redact import redacted, redacted_argv, redacted_text
 from gridagent.wire import EvidenceItem
@@ -116,7 +118,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
     yield _json("status.json", order.status)
     yield _json("ranks.json", [_rank(rank) for rank in order.ranks])
     for rank in order.ranks:
-        if rank.state == "finished":
+        if rank.state == "finished" or not runs_as(rank.pid, guest_uid(rank.owner)):
             continue  # its pid may have been reused
         name = f"stacks/{_safe_name(rank.job)}-{rank.rank}-{rank.pid}.txt"
         yield Item(name, SMALL_BYTES, 2 * stacks.PY_SPY_S, partial(stacks.dump_process, rank.pid, work))
@@ -125,7 +127,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
     for rank in order.ranks:
         for variable, path in files.flight_recorder(rank):
             name = f"flight-recorder/{_safe_name(rank.job)}-{rank.rank}-{rank.pid}-{variable.lower()}"
-            yield Item(name, LARGE_BYTES, FILE_S, partial(files.dump, path))
+            yield Item(name, LARGE_BYTES, FILE_S, partial(files.dump, path, owner=rank.owner))
     for number, log in enumerate(dict.fromkeys(order.logs)):
         name = f"logs/{number}-{_safe_name(log.strip('/'))}"
         yield Item(name, LOG_BYTES, FILE_S, partial(files.tail, root / log.lstrip("/")))

@@ -4,7 +4,6 @@ import contextlib
 import errno
 import os
 import re
-import stat
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,10 +11,12 @@ from typing import Any
 
 import msgspec
 
+from gridagent.users.rights import as_owner, guest_uid
+from gridagent.users.untrusted import open_file
 from gridagent.evidence import SPOOL_S, Order, RankProcess
 from gridagent.redact import SplitSecrets, redacted, redacted_text
 from gridagent.signals.lines import unwrap
-from gridagent.wire import StreamRecord
+from gridagent.wire import Owner, StreamRecord
 
 KMSG_BYTES = 8192
 KERNEL_FILES = ("var/log/kern.log", "var/log/messages", "var/log/syslog")
@@ -50,9 +51,8 @@ def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Collected:
 
 def tail(path: Path, bytes_max: int, seconds: float) -> Collected:
     """Return the end of a text file, starting at a line boundary."""
-    descriptor = _open(path)
-    with os.fdopen(descriptor, "rb") as file:
-        size = os.fstat(descriptor).st_size
+    with open_file(path, None) as file:
+        size = os.fstat(file.fileno()).st_size
         file.seek(max(0, size - bytes_max))
         data = file.read(bytes_max)
     if size <= bytes_max:
@@ -69,9 +69,9 @@ def flight_recorder(rank: RankProcess) -> Iterator[tuple[str, Path]]:
             yield variable, Path(f"{prefix}{rank.rank}")
 
 
-def dump(path: Path, bytes_max: int, seconds: float) -> Collected:
-    """Return a dump unchanged: it is a pickle, and is never loaded here."""
-    with os.fdopen(_open(path), "rb") as file:
+def dump(path: Path, bytes_max: int, seconds: float, owner: Owner | None = None) -> Collected:
+    """Return a dump unchanged: it is a pickle, and is never loaded here. A job has chosen the path."""
+    with as_owner(owner), open_file(path, guest_uid(owner)) as file:
         data = file.read(bytes_max + 1)
     note = f"{path} as written by torch: pickled, not redacted"
     return data[:bytes_max], f"{note}; truncated after {bytes_max} bytes" if len(data) > bytes_max else note
@@ -167,15 +167,6 @@ def _read_ring_buffer(path: Path, bytes_max: int) -> Collected:
     finally:
         os.close(descriptor)
     return b"".join(kept), f"truncated: dropped the {dropped} oldest messages" if dropped else ""
-
-
-def _open(path: Path) -> int:
-    """Open a regular file without following a symlink: the path may come from a job's environment."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
-    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        os.close(descriptor)
-        raise OSError(errno.EINVAL, "not a regular file", str(path))
-    return descriptor
 
 
 def _text(data: bytes) -> bytes:

@@ -14,6 +14,9 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.users.claims import SECONDS_MAX
+from gridagent.users.untrusted import read_start
+
 #: The signals with which a person or a scheduler asks a job to end.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 DETAIL_CHARS_MAX = 200
@@ -74,17 +77,21 @@ def watch_stop_signals(folder: Path, session: str) -> None:
             _mute_in_children(descriptor)
 
 
-def read(folder: Path, name: str) -> list[Note]:
+def read(folder: Path, name: str, uid: int | None = None) -> list[Note]:
     """Return the notes under a name, with the last arrival of each watched signal."""
     notes = []
     for number in STOP_SIGNALS:
         with contextlib.suppress(OSError):
-            if (stat := (folder / f"{name}.{number.name}").stat()).st_size:
+            if (stat := (folder / f"{name}.{number.name}").lstat()).st_size:
                 notes.append(Note("stop", stat.st_mtime, status=-number))
-    for line in read_file(folder / f"{name}.notes").splitlines():
+    for line in read_file(folder / f"{name}.notes", uid).splitlines():
         with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             notes.append(msgspec.json.decode(line, type=Note))
-    return notes
+    return [note for note in notes if _is_plausible(note)]
+
+
+def _is_plausible(note: Note) -> bool:
+    return abs(note.t_unix_s) < SECONDS_MAX and abs(note.status or 0) < 2**31 and len(note.detail) <= DETAIL_CHARS_MAX
 
 
 def remove(folder: Path, name: str) -> None:
@@ -94,13 +101,9 @@ def remove(folder: Path, name: str) -> None:
             (folder / f"{name}.{suffix}").unlink()
 
 
-def read_file(path: Path) -> bytes:
+def read_file(path: Path, uid: int | None = None) -> bytes:
     """Return the start of a file; nothing if it cannot be read. A FIFO at the path does not block."""
-    try:
-        with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
-            return file.read(_FILE_BYTES_MAX) or b""
-    except OSError:
-        return b""
+    return read_start(path, uid, _FILE_BYTES_MAX)
 
 
 def _create(path: Path) -> int:

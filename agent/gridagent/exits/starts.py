@@ -11,6 +11,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.users.claims import flaw_in
+from gridagent.users.untrusted import files_in, runs_as
 from gridagent.environment import seat_from_environment
 from gridagent.exits import notes, process
 from gridagent.exits.notes import Note
@@ -21,6 +23,8 @@ from gridagent.wire.rehearsal import is_rehearsal
 
 #: An end whose status nobody saw is a failure only this early. Later, a script without a session may be done.
 STARTUP_S = 600.0
+#: How many of a guest's announcements are read, and their size.
+_GUEST_STARTS_MAX, _GUEST_BYTES_MAX = 128, 1024
 
 
 class _Stored(msgspec.Struct):
@@ -66,15 +70,23 @@ def announce_start(environment: Mapping[str, str], pid: int, error: str = "") ->
 class Starts:
     """The announced processes of this node that have no session yet."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, uid: int | None = None) -> None:
+        self._folder, self._uid = folder, uid
         self._starts: dict[Path, _Start] = {}
 
     def read(self) -> None:
         """Follow the processes that were announced since the last call."""
-        for path in set(self._folder.glob("*.start")) - self._starts.keys():
+        new = [path for path in files_in(self._folder, self._uid, ".start") if path not in self._starts]
+        for path in new if self._uid is None else new[: _GUEST_STARTS_MAX - len(self._starts)]:
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-                stored = msgspec.json.decode(notes.read_file(path), type=_Stored)
+                data = notes.read_file(path, self._uid)
+                stored = msgspec.json.decode(data if self._uid is None else data[:_GUEST_BYTES_MAX], type=_Stored)
+                if self._uid is not None:
+                    if flaw_in(stored.exit, self._uid):
+                        continue
+                    # The session names a file that the agent writes.
+                    stored.exit = replace(stored.exit, session=f"start-{secrets.token_hex(8)}", uid=self._uid)
+                    stored.identity *= runs_as(stored.pid, self._uid)
                 runs = _runs(stored)
                 self._starts[path] = _Start(stored, process.open_pidfd(stored.pid) if runs else None, runs)
 
@@ -103,7 +115,7 @@ class Starts:
 
     def _judge(self, start: _Start, gone_unix_s: float) -> Iterator[RankExit]:
         seen, name = start.stored.exit, str(start.stored.pid)
-        found = [note for note in notes.read(self._folder, name) if note.t_unix_s >= seen.started_unix_s]
+        found = [note for note in notes.read(self._folder, name, self._uid) if note.t_unix_s >= seen.started_unix_s]
         found += start.notes
         t_unix_s = min((note.t_unix_s for note in found if note.what == "status"), default=gone_unix_s)
         ended = judge(replace(seen, t_unix_s=t_unix_s), found)

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.users.untrusted import files_in
 from gridagent.exits import notes, process
 from gridagent.exits.notes import Note
 from gridagent.exits.starts import Starts
@@ -45,14 +46,17 @@ class _Followed:
 
 
 class Exits:
-    """The exits of this node's ranks. If the disk is full they are kept only in memory."""
+    """The exits of one user's ranks. If the disk is full they are kept only in memory.
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self.starts = Starts(folder)
+    `folder` has the processes' notes. If it is that of the guest `uid`, the agent writes to `records`.
+    """
+
+    def __init__(self, folder: Path, uid: int | None = None, records: Path | None = None) -> None:
+        self._notes, self._uid, self._folder = folder, uid, records or folder
+        self.starts = Starts(folder, uid)
         self._followed: dict[str, _Followed] = {}
         self._ended: dict[str, RankExit] = {}
-        for path in folder.glob("*.json"):
+        for path in files_in(self._folder, None, ".json"):
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
                 self._restore(path.stem, msgspec.json.decode(notes.read_file(path), type=_Stored))
 
@@ -65,6 +69,10 @@ class Exits:
     def exiting(self) -> list[str]:
         """Return the jobs of which a process has disconnected and has no exit yet."""
         return sorted({f.stored.exit.job for f in self._followed.values() if not f.connected})
+
+    def followed(self) -> Collection[str]:
+        """Return the sessions whose processes have no exit yet."""
+        return self._followed.keys()
 
     def see(self, rank: RankStatus) -> None:
         """Record a rank's state now. Call it while the process is connected, and as it disconnects."""
@@ -84,6 +92,7 @@ class Exits:
             t_step_unix_s=rank.t_step_unix_s or (followed.stored.exit.t_step_unix_s if followed else 0.0),
             absent=rank.protection.absent,
             allocation=rank.seat.allocation,
+            uid=self._uid,
         )
         if followed is None:
             self._ended.pop(rank.session, None)
@@ -100,18 +109,20 @@ class Exits:
 
     def sweep(self, sessions: Collection[str]) -> None:
         """Judge the processes that have ended. `sessions`: all that the agent knows, spares included."""
-        now_s = time.monotonic()
+        now_s, changed = time.monotonic(), False
         for ended in self.starts.sweep(STATUS_S):
             self._ended[ended.session] = ended
             self._save(ended.session, _Stored(ended))
-            self._prune(sessions)
+            changed = True
         for session, followed in list(self._followed.items()):
             if self._has_ended(followed, now_s):
                 self._end(session)
-                self._prune(sessions)
+                changed = True
             elif now_s - followed.saved_s >= SAVE_S:
                 followed.saved_s = now_s
                 self._save(session, followed.stored)
+        if changed:
+            self._prune(sessions)
 
     def _restore(self, session: str, stored: _Stored) -> None:
         if not stored.pids:
@@ -138,8 +149,8 @@ class Exits:
         if followed.pidfd is not None:
             os.close(followed.pidfd)
         seen, pids = followed.stored.exit, followed.stored.pids
-        of_parents = [note for pid in pids for note in notes.read(self._folder, str(pid))]
-        found = [*notes.read(self._folder, session), *followed.notes]
+        of_parents = [note for pid in pids for note in notes.read(self._notes, str(pid), self._uid)]
+        found = [*notes.read(self._notes, session, self._uid), *followed.notes]
         ended = judge(seen, [*found, *(note for note in of_parents if note.t_unix_s >= seen.started_unix_s)])
         if ended is None or followed.stored.frozen:
             with contextlib.suppress(OSError):
@@ -151,7 +162,7 @@ class Exits:
             if not self._save(session, _Stored(ended)):
                 return  # the next agent needs the notes
         for name in (session, str(pids[0])):
-            notes.remove(self._folder, name)
+            notes.remove(self._notes, name)
 
     def _save(self, session: str, stored: _Stored) -> bool:
         """Replace the file, without waiting for the disk: a handover may be waiting for the agent."""
@@ -168,12 +179,12 @@ class Exits:
         """Delete the exits that are no longer reported, and old notes that belong to no known process."""
         self._ended = {ended.session: ended for ended in self.recent()}
         known = {*sessions, *self._followed}
-        for path in self._folder.glob("*"):
+        for path in {*files_in(self._folder, None), *files_in(self._notes, self._uid)}:
             if path.stem in self._ended or (path.stem in known and path.suffix != ".json"):
                 continue
             with contextlib.suppress(OSError):
                 dropped = path.suffix == ".json" and path.stem not in self._followed
-                if dropped or time.time() - path.stat().st_mtime > KEPT_S:
+                if dropped or time.time() - path.lstat().st_mtime > KEPT_S:
                     path.unlink()
 
 

@@ -6,6 +6,7 @@ import json
 from http import HTTPStatus
 from typing import Any
 
+from gridagent.users.guest_home import GuestHome
 from gridagent import identity
 from gridagent.errors import AgentError
 from gridagent.home import Home
@@ -16,6 +17,8 @@ _REASON_BYTES_MAX = 200
 
 def query_agent(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
     """Send a request and return the JSON response. Raises `AgentError`."""
+    if isinstance(home, GuestHome):  # which has no certificate, and can only ask for the status
+        return home.status()
     try:
         host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
         connection = http.client.HTTPSConnection(

@@ -9,7 +9,11 @@ from typing import BinaryIO
 
 import msgspec
 
+from gridagent.users.claims import flaw_in
+from gridagent.users.untrusted import files_in, open_file, runs_as
 from gridagent.wire import Seat, SupervisorStatus
+
+_FILE_BYTES_MAX, _GUEST_FILES_MAX = 4096, 128
 
 
 def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
@@ -22,15 +26,19 @@ def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
     return file
 
 
-def supervisors_in(folder: Path) -> list[SupervisorStatus]:
-    """Return the running supervisors, and remove the files of killed ones."""
+def supervisors_in(folder: Path, uid: int | None = None) -> list[SupervisorStatus]:
+    """Return the running supervisors, and remove the files of killed ones. `uid`: the folder is a guest's."""
     found = []
-    for path in sorted(folder.glob("*.supervisor")):
-        with contextlib.suppress(OSError, msgspec.MsgspecError), path.open("rb") as file:
-            status = msgspec.json.decode(file.read(), type=SupervisorStatus)  # written after it was locked
+    for path in files_in(folder, uid, ".supervisor")[: None if uid is None else _GUEST_FILES_MAX]:
+        with contextlib.suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError), open_file(path, uid) as file:
+            # It is written after it was locked.
+            status = msgspec.json.decode(file.read(_FILE_BYTES_MAX), type=SupervisorStatus)
+            if uid is not None and flaw_in(status, uid):
+                continue
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 path.unlink()
             except BlockingIOError:
-                found.append(status)
+                if not status.pid or runs_as(status.pid, uid):
+                    found.append(msgspec.structs.replace(status, uid=uid))
     return found

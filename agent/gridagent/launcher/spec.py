@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.users.claims import flaw_in
+from gridagent.users.untrusted import open_file
 from gridagent.environment import carried_variables, count_withheld
 from gridagent.errors import AgentError
 from gridagent.home import PODS_FOLDER, AgentConfig, Home
@@ -15,13 +17,14 @@ from gridagent.names import job_name_error
 from gridagent.redact import is_secret
 from gridagent.reserve import with_reserve
 from gridagent.script import with_auto
-from gridagent.wire import LaunchSpec
+from gridagent.wire import LaunchSpec, Owner
 
 _SRUN_VARIABLES = {
     "RANK": "SLURM_PROCID",
     "WORLD_SIZE": "SLURM_STEP_NUM_TASKS",
     "LOCAL_RANK": "SLURM_LOCALID",
 }
+_GUEST_SPEC_BYTES_MAX = 256 << 10
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
 
@@ -59,6 +62,22 @@ class Launches:
     def put(self, spec: LaunchSpec) -> None:
         """Register a rank. Raises `LaunchError` for an invalid job name, or `OSError`."""
         self._write(self._rank_file(spec.job, spec.rank), spec)
+
+    def adopt(self, folder: Path, job: str, rank: int, owner: Owner) -> None:
+        """Move here the spec that a guest has left in its `folder`. Raises `LaunchError` or `OSError`."""
+        path = folder / self._rank_file(job, rank).name
+        try:
+            with open_file(path, owner.uid) as file:
+                spec = msgspec.json.decode(file.read(_GUEST_SPEC_BYTES_MAX), type=LaunchSpec)
+        except FileNotFoundError:
+            return
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            self.drop(job, rank)  # that of an earlier run
+            raise LaunchError(f"{path} is damaged or too large: {error}") from None
+        if flaw := flaw_in(msgspec.structs.replace(spec, argv=[], env={}), owner.uid):
+            raise LaunchError(f"{path} is damaged: {flaw}")
+        self.put(msgspec.structs.replace(spec, job=job, rank=rank, owner=owner))
+        path.unlink()
 
     def drop(self, job: str, rank: int) -> None:
         """Delete the spec of a rank that has left this node."""

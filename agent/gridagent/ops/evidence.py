@@ -18,7 +18,7 @@ from gridagent.evidence import BYTES_MAX, Order, Outcome, RankProcess
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.ops import arguments
-from gridagent.wire import Evidence, NodeStatus, OpRequest, plain
+from gridagent.wire import Evidence, NodeStatus, OpRequest, RankStatus, plain
 
 #: Disk space that a collection must leave free for the journal and the spool.
 RESERVE_BYTES = 64 << 20
@@ -121,22 +121,19 @@ class CollectEvidence:
             spool=str(self._home.spool.absolute()),
             about={**about, "incident": arguments(request, _Collect).incident},
             status=plain(status),
-            ranks=[self._process(rank.job, rank.rank, rank.pid, rank.state) for rank in status.ranks],
+            ranks=[self._process(rank) for rank in status.ranks],
             logs=[log for log in logs if log.startswith("/")],
             t_unix_s=time.time(),
             deadline_s=max(1.0, request.deadline_s - MARGIN_S),
             bytes_max=self._available_bytes(),
         )
 
-    def _process(self, job: str, rank: int, pid: int, state: str) -> RankProcess:
+    def _process(self, rank: RankStatus) -> RankProcess:
         spec = None
         with contextlib.suppress(LaunchError, OSError):
-            spec = self._launches.get(job, rank)
+            spec = self._launches.get(rank.job, rank.rank)
         return RankProcess(
-            job=job,
-            rank=rank,
-            pid=pid,
-            state=state,
+job=rank.job, rank=rank.rank, pid=rank.pid, state=rank.state, owner=rank.owner,
             argv=spec.argv if spec else [],
             env=spec.env if spec else {},
         )

@@ -1,12 +1,12 @@
 """rank.kill: kill a hung process, so that its peers notice and a new one can take its rank."""
 
-import os
 import signal
 import time
 from typing import Any
 
 import msgspec
 
+from gridagent.users.untrusted import send_signal
 from gridagent.errors import Refused
 from gridagent.exits.notes import Note
 from gridagent.ops import arguments
@@ -38,6 +38,7 @@ class KillRank:
     async def run(self, request: OpRequest) -> Any:
         """Send SIGKILL, which also ends a stopped process."""
         session = target_session(request, self._sessions)
-        self._sessions.exits.note(session.id, Note("stop", time.time(), f"fenced by {request.who}"))
-        os.kill(session.pid, signal.SIGKILL)
+        exits = self._sessions.accounts.of(session.guest).exits
+        exits.note(session.id, Note("stop", time.time(), f"fenced by {request.who}"))
+        send_signal(session.pid, session.guest, signal.SIGKILL)
         return {}

@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from gridagent.wire.owner import uid_in
 from gridagent.errors import OpFailed, Refused, SessionLost
 from gridagent.identity import Peer
 from gridagent.launcher.spec import Launches
@@ -160,7 +161,15 @@ class SpecialiseSpare(Relay):
             raise Refused(
                 "quarantined", f"this node is quarantined: {self._cordons.state.reason}; choose another"
             )
-        secrets = sorted(name for name in arguments(request, Specialise).launch.env if is_secret(name))
+        launch = arguments(request, Specialise).launch
+        # By the name too: an older controller drops the owner.
+        if uid_in(launch.job) != spare.guest or (launch.owner and not launch.owner.has_rights_of(spare.owner)):
+            raise Refused(
+                "forbidden",
+                f"session {spare.id} runs as {spare.owner}, not with the user and groups of {launch.job}:"
+                " park a spare as the job's user",
+            )
+        secrets = sorted(name for name in launch.env if is_secret(name))
         if secrets:
             raise Refused(
                 "bad-request", f"the launch spec contains {', '.join(secrets)}: secrets must not be sent"

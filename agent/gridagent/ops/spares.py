@@ -10,13 +10,16 @@ from typing import Any
 
 import msgspec
 
+from gridagent.users.rights import child_environment, child_options, guest_uid
+from gridagent.users.folders import guest_folder
+from gridagent.users.untrusted import open_file, send_signal
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
 from gridagent.plural import plural
 from gridagent.sessions import Sessions
-from gridagent.wire import OpRequest
+from gridagent.wire import OpRequest, Owner
 
 COUNT_MAX = 64
 POLL_S = 0.1
@@ -26,6 +29,7 @@ TAIL_BYTES = 2000
 class _Park(msgspec.Struct):
     count: int = 1
     gpus: list[int] = []
+    owner: Owner | None = None  #: None: the agent's user
 
 
 class SparePark:
@@ -45,6 +49,8 @@ class SparePark:
         args = arguments(request, _Park)
         if not 1 <= args.count <= COUNT_MAX:
             raise Refused("bad-request", f"spare.park: count must be between 1 and {COUNT_MAX}")
+        if guest_uid(args.owner) is not None and os.geteuid() != 0:
+            raise Refused("forbidden", f"this agent is not root: run `gridagent park` as {args.owner}")
         if len(args.gpus) % args.count:
             raise Refused(
                 "bad-request",
@@ -56,7 +62,7 @@ class SparePark:
         args = arguments(request, _Park)
         share = len(args.gpus) // args.count
         started = [
-            self._start(args.gpus[i * share : (i + 1) * share] if share else []) for i in range(args.count)
+            self._start(args.gpus[i * share : (i + 1) * share] if share else [], args.owner) for i in range(args.count)
         ]
         try:
             sessions = [await self._wait_until_parked(child, log, gpus) for child, log, gpus in started]
@@ -66,19 +72,24 @@ class SparePark:
             raise
         return {"sessions": sessions, "pids": [child.pid for child, _, _ in started]}
 
-    def _start(self, gpus: list[int]) -> tuple[subprocess.Popen[bytes], Path, list[int]]:
-        taken = {path.name for path in self._home.root.glob("spare-*.log")}
+    def _start(self, gpus: list[int], owner: Owner | None) -> tuple[subprocess.Popen[bytes], Path, list[int]]:
+        guest = self._sessions.accounts.open(guest_uid(owner)).uid
+        folder = self._home.root if guest is None else guest_folder(self._home.socket, guest)
+        taken = {path.name for path in folder.glob("spare-*.log")}
         number = next(n for n in range(len(taken) + 1) if f"spare-{n}.log" not in taken)
-        log = self._home.root / f"spare-{number}.log"
-        environment = dict(os.environ)
+        log = folder / f"spare-{number}.log"
+        environment = child_environment(owner)
         command = [sys.executable, "-m", "gridagent", "park", "--home", str(self._home.root.absolute())]
-        if (before := self._sessions.last_user(gpus)) and before.visible > 1:
+        if (before := self._sessions.last_user(gpus, guest)) and before.visible > 1:
             command += ["--gpu", before.uuid]  # it sees all GPUs too, and so keeps a rank's LOCAL_RANK
         elif gpus:  # the driver numbers them by bus
             environment |= {
                 "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus)),
                 "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
             }
+        log.touch(mode=0o600)
+        if guest is not None:
+            os.chown(log, guest, -1)
         with log.open("wb") as output:
             child = subprocess.Popen(
                 command,
@@ -87,6 +98,8 @@ class SparePark:
                 stderr=subprocess.STDOUT,
                 env=environment,
                 start_new_session=True,
+                cwd=None if guest is None else "/",
+                **child_options(owner),
             )
         self._children.append(child)
         return child, log, gpus
@@ -94,7 +107,9 @@ class SparePark:
     async def _wait_until_parked(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
         while (session := self._sessions.parked_by(child.pid)) is None:
             if child.poll() is not None:
-                tail = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").strip()
+                with open_file(log, None) as file:
+                    file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+                    tail = file.read(TAIL_BYTES).decode(errors="replace").strip()
                 raise OpFailed(f"a spare exited with status {child.returncode} before it was parked: {tail}")
             await asyncio.sleep(POLL_S)
         session.gpus = gpus or session.gpus
@@ -116,7 +131,7 @@ class SpareEnd:
     async def run(self, request: OpRequest) -> Any:
         """Kill the spare and wait until it is gone."""
         spare = target_session(request, self._sessions)
-        os.kill(spare.pid, signal.SIGKILL)
+        send_signal(spare.pid, spare.guest, signal.SIGKILL)
         while not spare.ended:
             await asyncio.sleep(POLL_S)
         return {}

@@ -1,15 +1,14 @@
 """supervisor.end: let a task of srun end with status 0 before its node is taken out of the job."""
 
 import asyncio
-import os
 import signal
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gridagent.users.untrusted import send_signal
 from gridagent.errors import Refused
-from gridagent.launcher.registry import supervisors_in
 from gridagent.ops import arguments
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest, SupervisorStatus
@@ -24,8 +23,8 @@ class _End(msgspec.Struct):
 class SupervisorEnd:
     """Ends only a supervisor of this node whose job has no rank here."""
 
-    def __init__(self, folder: Path, sessions: Sessions) -> None:
-        self._folder, self._sessions = folder, sessions
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` while the supervisor may have a rank here."""
@@ -37,7 +36,7 @@ class SupervisorEnd:
     async def run(self, request: OpRequest) -> Any:
         """Send SIGTERM and wait until the supervisor is gone."""
         if supervisor := self._find(request):
-            os.kill(supervisor.pid, signal.SIGTERM)
+            send_signal(supervisor.pid, supervisor.uid, signal.SIGTERM)
             while Path(f"/proc/{supervisor.pid}").exists():  # until Slurm has collected its status
                 await asyncio.sleep(_POLL_S)
         return {}
@@ -47,5 +46,5 @@ class SupervisorEnd:
         if pid <= 0:  # that of a pod, which Kubernetes ends
             return None
         return next(
-            (supervisor for supervisor in supervisors_in(self._folder) if supervisor.pid == pid), None
+            (supervisor for supervisor in self._sessions.accounts.supervisors() if supervisor.pid == pid), None
         )

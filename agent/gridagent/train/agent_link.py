@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from gridagent.users.allowance import STEPS_MAX
+from gridagent.users.names import own_uid
 from gridagent import framing, wire
 from gridagent.errors import GridagentError
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
@@ -42,8 +44,9 @@ class Link:
         self._pending_requests: dict[int, tuple[threading.Event, list[wire.Answer]]] = {}
         self._next_id = 0
         self._closed = False
+        self._refusal = ""
         #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
-        self._steps: deque[tuple[int, wire.StepEntry]] = deque(maxlen=_PENDING_STEPS_MAX)
+        self._steps: deque[tuple[int, wire.StepEntry]] = deque(maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX)
         self._commands: list[threading.Thread] = []
         self.connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-link", daemon=True)
@@ -185,6 +188,9 @@ class Link:
             if waiting is not None:
                 waiting[1].append(message)
                 waiting[0].set()
+            elif message.id == 0 and message.error != self._refusal:
+                self._refusal = message.error
+                _log.warning("the agent has refused this process: %s", message.error)
         elif isinstance(message, wire.Command):
             thread = threading.Thread(
                 target=self._execute, args=(message,), name=f"gridagent-{message.kind}", daemon=True

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from gridagent.users.names import own_uid
 from gridagent import wire
 from gridagent.train import device
 from gridagent.train.errors import SessionError
@@ -48,8 +49,9 @@ def guess_node_indices(gpu: wire.Gpu | None) -> list[int]:
 
 def claim(gpu: wire.Gpu, home: Path) -> bool:
     """Mark a GPU as used until this process ends. Return whether it was free."""
+    folder = home if own_uid() is None else home / "launch"  # where a guest can write
     try:
-        descriptor = os.open(home / f"{gpu.uuid}.lock", os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = os.open(folder / f"{gpu.uuid}.lock", os.O_RDWR | os.O_CREAT, 0o600)
     except OSError:  # a full disk: a plan still refuses two processes on one GPU
         return True
     try:

@@ -53,6 +53,11 @@ def is_guest(owner: Owner | None) -> bool:
     return owner is not None and owner.uid not in (0, os.geteuid())
 
 
+def guest_uid(owner: Owner | None) -> int | None:
+    """Return a guest's uid; None for anyone else."""
+    return owner.uid if owner and is_guest(owner) else None
+
+
 @contextlib.contextmanager
 def as_owner(owner: Owner | None) -> Iterator[None]:
     """Have the kernel check this thread's file operations as a guest's; no change for anyone else.

@@ -1,5 +1,6 @@
 """Who runs a process."""
 
+import re
 from typing import Annotated
 
 import msgspec
@@ -18,5 +19,15 @@ class Owner(Message):
     groups: tuple[Id, ...] = ()  #: supplementary, sorted, without `gid`
     user: str = ""  #: the uid's name on that node; "": it has none
 
+    def has_rights_of(self, other: "Owner | None") -> bool:
+        """Return whether both have the same uid and groups."""
+        return other is not None and (self.uid, self.gid, self.groups) == (other.uid, other.gid, other.groups)
+
     def __str__(self) -> str:
         return f"{self.user} (uid {self.uid})" if self.user else f"uid {self.uid}"
+
+
+def uid_in(job: str) -> int | None:
+    """Return the uid at the end of a guest's job name. A guest is neither root nor the agent's user."""
+    found = re.search(r"\.uid([1-9][0-9]{0,9})\Z", job)
+    return int(found[1]) if found else None

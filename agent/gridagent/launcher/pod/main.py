@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter
 
+from gridagent.users.guest_home import guest_of
 from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.home import AgentConfig, Home
@@ -47,10 +48,10 @@ class PodLauncher:
     """`rank_args` are the `gridagent` arguments that start a rank. Raises `LaunchError`."""
 
     def __init__(self, home: Home, layout: Layout, rank_args: list[str]) -> None:
-        if not os.access(home.pods, os.W_OK):
+        if not os.access(home.pods if guest_of(home) is None else home.launch, os.W_OK):
             raise LaunchError(
                 f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath"
-                " volume), and run the container as the agent's user"
+                " volume)"
             )
         self._home, self._layout, self._rank_args = home, layout, rank_args
         self._ledger = Ledger(layout, secrets.token_hex(8), hold_s())

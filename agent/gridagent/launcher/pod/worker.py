@@ -5,6 +5,7 @@ import os
 import secrets
 import signal
 import socket
+import struct
 import subprocess
 import sys
 
@@ -15,6 +16,7 @@ from gridagent.exits.starts import announce_start
 from gridagent.launcher.pod.reports import REPORT_TO, Report
 
 _REPORT_BYTES_MAX = 1 << 17
+_SENDER = struct.Struct("iII")  # pid, uid, gid
 _PID_MAX = 1 << 22
 
 
@@ -24,6 +26,8 @@ class Worker:
     def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int]) -> None:
         name = f"gridagent-{secrets.token_hex(16)}"
         self._reports = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        # With the host's network, all users of the node can reach it.
+        self._reports.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self._reports.bind(f"\0{name}")
         self._environment = {**environment, REPORT_TO: name}
         self._process = subprocess.Popen(
@@ -38,7 +42,9 @@ class Worker:
         status = self._process.poll()
         with contextlib.suppress(BlockingIOError, msgspec.MsgspecError):
             while True:
-                self.report = msgspec.json.decode(self._reports.recv(_REPORT_BYTES_MAX), type=Report)
+                data, sender, *_ = self._reports.recvmsg(_REPORT_BYTES_MAX, socket.CMSG_SPACE(_SENDER.size))
+                if _SENDER.unpack(sender[0][2])[1] == os.getuid():
+                    self.report = msgspec.json.decode(data, type=Report)
         if status is None:
             return None
         self._reports.close()
