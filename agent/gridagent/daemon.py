@@ -20,7 +20,7 @@ from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.http_log import server_log
 from gridagent.journal import JournalError
-from gridagent.launcher.registry import supervisors_in
+from gridagent.users.folders import open_home
 from gridagent.launcher.spec import Launches
 from gridagent.open_files import BACKLOG, make_room
 from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
@@ -86,7 +86,7 @@ class Daemon:
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
         self.sessions = Sessions(
-            home.socket, self.spool, self.launches, self._on_session_request, successor=successor
+            home.socket, self.spool, self.launches, self._on_session_request, successor=successor, about_node=self._about_node
         )
         self.lease = Lease(home.lease_file)
         self.freezes = Freezes(home.freeze_file)
@@ -152,7 +152,7 @@ class Daemon:
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
-            "supervisor.end": SupervisorEnd(self.home.launch, self.sessions),
+            "supervisor.end": SupervisorEnd(self.sessions),
             "spare.park": self._park,
             "evidence.collect": self.evidence,
         }
@@ -202,17 +202,21 @@ class Daemon:
             spares=self.sessions.spares(),
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
-            exits=self.sessions.exits.recent(),
-            exiting=self.sessions.exits.exiting(),
+            exits=self.sessions.accounts.exits(),
+            exiting=self.sessions.accounts.exiting(),
             running_op=self.dispatcher.running,
             resets=[name for name, command in commands.items() if command],
             power_caps=list(self._caps.caps.values()),
             series=sorted(self.snapshots.snapshot_store.series),
             object_store=config.checkpoint_object,
             stream_seq=self.spool.seq,
-            supervisors=supervisors_in(self.home.launch),
+            supervisors=self.sessions.accounts.supervisors(),
             rehearsal=self._rehearsal.status(),
         )
+
+    def _about_node(self) -> dict[str, Any]:
+        """Not the reason for a cordon: it may name another user's job."""
+        return {"node": self._config.node, "version": __version__, "cordoned": bool(self._cordons.state.owner)}
 
     async def run(self) -> None:
         """Serve until SIGTERM or SIGINT. Raises `AgentError` if a component fails."""
@@ -228,6 +232,7 @@ class Daemon:
             logger=server_log("gridagent.http"),
         )
         await runner.setup()
+        open_home(self.home, self._config)
         await self._listen(runner)
         await self.sessions.start()
         parts = [
@@ -309,6 +314,7 @@ class Daemon:
         renew_at_s = 0.0
         while True:
             self._park.reap()
+            open_home(self.home, self._config)
             self._coverage.remember()
             self._maintenance.sweep()
             self.freezes.save()

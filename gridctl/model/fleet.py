@@ -11,6 +11,7 @@ from gridagent.wire import (
     Checkpointing,
     Following,
     NodeStatus,
+    Owner,
     Protection,
     RankStatus,
     Replication,
@@ -75,6 +76,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     loss: float | None = None
     protection: Protection = Protection()
     seat: Seat = Seat()
+    owner: Owner | None = None  #: None: its agent is too old to say
 
 
 ACTIVE_STATES = ("training", "standing")
@@ -153,6 +155,7 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
     following: Following | None = None
     seat: Seat = Seat()
     tenant: str = ""  #: the only tenant that it may serve; "": any
+    owner: Owner | None = None
 
 
 NAMED_MAX = 6
@@ -164,6 +167,11 @@ def join_names(names: Iterable[str]) -> str:
     found = sorted(names)
     named = ", ".join(found[:NAMED_MAX])
     return f"{named} and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else named
+
+
+def user_of(process: Rank | Spare) -> str:
+    """Return the name of a process's user, or else the uid; "" if it is unknown."""
+    return (process.owner.user or str(process.owner.uid)) if process.owner else ""
 
 
 def state_of(node: Node) -> str:
@@ -337,6 +345,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         loss=rank.loss,
         protection=rank.protection,
         seat=rank.seat,
+        owner=rank.owner,
     )
 
 
@@ -392,5 +401,6 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
         environment=spare.environment,
         following=spare.following,
         seat=spare.seat,
+        owner=spare.owner,
         tenant=spare.tenant,
     )

@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from gridagent.wire import Owner
+
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
 from gridctl.model.rollout import AUTO_DISARMED
@@ -81,6 +83,7 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     cordoned: bool = False
     hardware: Hardware = {}
     parks: list[list[int]] = []  #: the GPUs of each spare that its agent must park again
+    park_owners: list[Owner | None] = []  #: as whom, in the same order
     allocations: list[str] = []  #: Slurm jobs that had ranks or spares on the node
     pods: list[str] = []  #: the UIDs of its training pods
     pooled: bool = False  #: its spares ran in a dedicated Slurm job

@@ -6,6 +6,7 @@ MEANINGS: dict[str, str] = {
     "spare-size": "the spare has a different number or model of GPUs",
     "spare-driver": "the spare has a different driver, and the policy requires the same",
     "spare-rack": "the spare is in a different rack, and the policy requires the same",
+    "other-user": "the spare does not run with the user and groups of the rank",
     "spare-barred": "the spare belongs to another job, its node is held in Slurm, or its machine is in"
     " quarantine",
     "unknown-maintenance": "there is no such maintenance",

@@ -5,6 +5,7 @@
 
 from collections.abc import Mapping
 
+from gridctl.runbook.swap.owners import park_args
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Request, Step
@@ -77,7 +78,7 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
         for member, (_, follow) in zip(members, found, strict=True)
     ]
     park = [
-        to_node(nodes[s.node], "spare.park", "", {"count": 1, "gpus": s.gpus}, 60.0)
+        to_node(nodes[s.node], "spare.park", "", park_args(s.gpus, s.owner), 60.0)
         for s, _ in found
         if not s.seat.managed
     ]

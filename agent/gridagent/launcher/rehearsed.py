@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import signal
+import stat
 import subprocess
 import sys
 from fnmatch import fnmatchcase
@@ -48,6 +49,29 @@ def check_program(program: Program, config: AgentConfig) -> None:
         raise Refused("no-command", f"{missing[0]} does not exist: every node needs it at that path")
     if "/" in python and Path(program.cwd, python).parent.resolve() != Path(sys.executable).parent.resolve():
         raise Refused("no-command", f"a rehearsal runs in the agent's Python, {sys.executable}, not {python}")
+    if os.geteuid() == 0 and Path("/") not in folders:
+        named = script if words[0] == "-m" else Path(program.cwd, words[0])
+        if path := _open_to_users({script.parent, named.parent, Path(program.cwd)}, script):
+            raise Refused(
+                "forbidden",
+                f"a rehearsal runs as root here, and other users can change {path}: copy the code to a folder"
+                " that only root can write, and start the rehearsal from there",
+            )
+
+
+def _open_to_users(folders: set[Path], script: Path) -> Path | None:
+    """Return a path through which a user could change the script, or a module in one of these folders."""
+    trusted = (0, Path(__file__).stat().st_uid)  # who can change the agent itself
+    folders = folders | {folder.resolve() for folder in folders}
+    code = {path for folder in folders for pattern in ("*.py", "*/__init__.py") for path in folder.glob(pattern)}
+    direct = {script, *folders, *filter(Path.exists, code)}
+    for path in sorted(direct.union(*(path.parents for path in direct))):
+        found = path.stat()
+        shared = found.st_mode & (stat.S_IWOTH | stat.S_IWGRP * bool(found.st_gid))
+        only_adds = found.st_mode & stat.S_ISVTX and path not in direct
+        if {found.st_uid, path.lstat().st_uid}.difference(trusted) or (shared and not only_adds):
+            return path
+    return None
 
 
 def _script_file(words: list[str], cwd: Path) -> Path:

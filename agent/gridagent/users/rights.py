@@ -40,7 +40,7 @@ def named(uid: int, gid: int, groups: Iterable[int]) -> Owner:
         user = _account(uid).pw_name
     except KeyError:
         user = ""
-    return Owner(uid, gid, tuple(sorted(set(groups) - {gid})), user)
+    return Owner(uid, gid, tuple(sorted(set(groups) - {gid})), user, is_guest(only_uid(uid)))
 
 
 def only_uid(uid: int) -> Owner:

@@ -18,6 +18,7 @@ class Owner(Message):
     gid: Id
     groups: tuple[Id, ...] = ()  #: supplementary, sorted, without `gid`
     user: str = ""  #: the uid's name on that node; "": it has none
+    guest: bool = False  #: it is neither root nor its agent's user
 
     def has_rights_of(self, other: "Owner | None") -> bool:
         """Return whether both have the same uid and groups."""
@@ -28,6 +29,6 @@ class Owner(Message):
 
 
 def uid_in(job: str) -> int | None:
-    """Return the uid at the end of a guest's job name. A guest is neither root nor the agent's user."""
+    """Return the uid at the end of a guest's job name."""
     found = re.search(r"\.uid([1-9][0-9]{0,9})\Z", job)
     return int(found[1]) if found else None

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import secrets
 import time
+from itertools import zip_longest
 from typing import Any
 
 import msgspec
@@ -19,6 +20,8 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.wire import LoadReport, NodeStatus, ResetReport
+from gridagent.wire import RankStatus, SpareStatus
+from gridctl.runbook.swap.owners import park_args
 from gridctl.assess import acceptance
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.streams import NodeStreams
@@ -311,11 +314,11 @@ class NodeMaintenance:
             process.gpus for process in active_ranks(scene.nodes[self._name])
         ]
         try:
-            for number, gpus in enumerate(visit.parks):
+            for number, (gpus, owner) in enumerate(zip_longest(visit.parks, visit.park_owners)):
                 if gpus in had:
                     had.remove(gpus)
                 else:
-                    await self._operate("spare.park", {"gpus": gpus}, f"park-{number}", 300.0)
+                    await self._operate("spare.park", park_args(gpus, owner), f"park-{number}", 300.0)
             if rejoins_pool(scene, visit):
                 await self._slurm("hold")
         except Refused as error:
@@ -390,17 +393,16 @@ class NodeMaintenance:
 
     def _with_initial_state(self) -> MaintenanceEntry:
         node = self._fleet.nodes[self._name]
-        seated = [(rank.seat, rank.gpus) for rank in active_ranks(node)] + [
-            (s.seat, s.gpus) for s in status_of(node).spares
-        ]
+        seated: list[RankStatus | SpareStatus] = [*active_ranks(node), *status_of(node).spares]
         return replace(
             self._entry,
             jobs=self._jobs(),
             ranks=len(active_ranks(node)),
             cordoned=status_of(node).cordoned,
             hardware=self._quarantine.hardware(self._name),
-            parks=[gpus for seat, gpus in seated if not seat.managed],
-            allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
+            parks=[p.gpus for p in seated if not p.seat.managed],
+            park_owners=[p.owner for p in seated if not p.seat.managed],
+            allocations=sorted({p.seat.allocation for p in seated} - {""}),
             pods=sorted(pods_of(status_of(node))),
             pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )

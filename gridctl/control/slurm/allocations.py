@@ -3,6 +3,7 @@
 from collections import Counter
 from functools import partial
 
+from gridagent.wire.owner import uid_in
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
@@ -167,8 +168,9 @@ async def _vacate(fleet: FleetState, name: str, job: SlurmJob, request: SlurmReq
 
 def _why_needed(fleet: FleetState, job: SlurmJob, name: str) -> str:
     """Return why the job may still need the node, even a silent one; "" if its ranks are elsewhere."""
-    moved = {move.allocation for plan in fleet.state.plans.values() for move in plan.moves}
-    if str(job.id) not in moved | allocations_in(fleet.nodes.values()):
+    plans = (plan for plan in fleet.state.plans.values() if uid_in(plan.job) in (None, job.user_id))
+    moved = {move.allocation for plan in plans for move in plan.moves}
+    if str(job.id) not in moved | allocations_in(fleet.nodes.values(), job.user_id):
         return "it is unknown what its tasks there are doing"
     for training in jobs(fleet.nodes.values()):
         if not any(rank.seat.allocation == str(job.id) for rank in training.ranks):

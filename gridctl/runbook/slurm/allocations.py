@@ -13,11 +13,15 @@ POOL = "gridctl-spare-"
 _LIVE_STATES = ("training", "standing", "frozen")
 
 
-def allocations_in(nodes: Iterable[Node]) -> set[str]:
-    """Return the Slurm jobs in which our ranks or spares run or have run."""
+def allocations_in(nodes: Iterable[Node], user_id: int | None = None) -> set[str]:
+    """Return the Slurm jobs in which our ranks or spares run or have run.
+
+    A process names its job itself. With `user_id`, the word of no other guest counts.
+    """
     statuses = [node.status for node in nodes if node.status]
     return {
         p.seat.allocation for status in statuses for group in (status.ranks, status.spares) for p in group
+        if not (p.owner and p.owner.guest) or user_id in (None, p.owner.uid)
     }
 
 

@@ -9,6 +9,7 @@ from operator import attrgetter
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
+from gridctl.runbook.swap.owners import owner_blockers
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
 
@@ -143,7 +144,9 @@ def spare_blockers(
 
 def seat_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
     """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
-    if spare.seat.slot_of not in ("", rank.job):
+    if foreign := list(owner_blockers(rank, spare)):
+        yield from foreign
+    elif spare.seat.slot_of not in ("", rank.job):
         yield fatal(
             "spare-barred", f"the spare on {spare.node} belongs to job {spare.seat.slot_of} and exits with it"
         )
