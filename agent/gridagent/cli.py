@@ -63,7 +63,9 @@ def _parser() -> argparse.ArgumentParser:
     pod.add_argument("--spares", type=int, default=0, metavar="N", help="the last N pods begin as spares")
     pod.add_argument("--ranks-per-pod", metavar="N", help="default: $PET_NPROC_PER_NODE, or one for each GPU")
     for sub in (execute, pod):
-        sub.add_argument("--tenant", help="the job's owner: only that tenant can decrypt its checkpoints")
+        sub.add_argument(
+            "--tenant", help="whose key encrypts its state; ignored once the site defines tenants"
+        )
         sub.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
         sub.add_argument(
             "--auto",
@@ -101,7 +103,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.command import default_job, rewrite_launcher_command
     from gridagent.launcher.detect import SUPERVISED, launcher_name
-    from gridagent.launcher.spec import LaunchError, command_to_run, check_job, place_in_job, register
+    from gridagent.launcher.spec import LaunchError, check_job, command_to_run, place_in_job, register
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 

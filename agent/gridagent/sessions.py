@@ -17,15 +17,15 @@ from typing import Any
 
 import msgspec
 
-from gridagent.users import allowance
-from gridagent.users.accounts import Account, Accounts
-from gridagent.users.claims import flaw_in
 from gridagent.errors import OpFailed, SessionLost
 from gridagent.exits.notes import Note, folder_of, remove
 from gridagent.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import SESSION_ID, job_name_error
 from gridagent.telemetry.spool import Spool
+from gridagent.users import allowance
+from gridagent.users.accounts import Account, Accounts
+from gridagent.users.claims import flaw_in
 from gridagent.users.rights import guest_uid, peer_of
 from gridagent.wire import (
     WIRE_VERSION,
@@ -155,7 +155,14 @@ class Sessions:
     """
 
     def __init__(
-        self, path: Path, spool: Spool, launches: Launches, on_request: AskHandler, *, successor: bool, about_node: Callable[[], dict[str, Any]] = dict
+        self,
+        path: Path,
+        spool: Spool,
+        launches: Launches,
+        on_request: AskHandler,
+        *,
+        successor: bool,
+        about_node: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._path = path
         self._about_node = about_node
@@ -345,7 +352,12 @@ class Sessions:
         return self.accounts.open(guest)
 
     async def _read(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pid: int, owner: Owner, account: Account
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        pid: int,
+        owner: Owner,
+        account: Account,
     ) -> None:
         session: Session | None = None
         bytes_max = FRAME_BYTES_MAX if account.uid is None else allowance.FRAME_BYTES_MAX
@@ -414,7 +426,10 @@ class Sessions:
         if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
         if (guest := guest_uid(owner)) is not None:
-            held = {*(s.id for s in self._of(guest) if not s.ended), *self.accounts.of(guest).exits.followed()}
+            held = {
+                *(s.id for s in self._of(guest) if not s.ended),
+                *self.accounts.of(guest).exits.followed(),
+            }
             if len(held - {message.session}) >= allowance.CONNECTIONS_MAX:
                 raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
         return self._attach(known, message, pid, owner, writer)
@@ -529,7 +544,9 @@ class Sessions:
             if reason == "released" and (session.job, session.rank) not in live_ranks:
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
-            self._log(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}", session.guest)
+            self._log(
+                f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}", session.guest
+            )
         for command, (owner, kind, future) in self._waiting.items():
             if owner != session.id or future.done():
                 continue
@@ -593,7 +610,8 @@ def _builtin(value: Any) -> Any:
 
 def _session_fields(session: Session) -> dict[str, Any]:
     keys = ("role", "job", "rank", "epoch", "pid")
-    return {"session": session.id, **{key: getattr(session, key) for key in keys}}
+    guest = {} if session.guest is None else {"uid": session.guest}
+    return {"session": session.id, **guest, **{key: getattr(session, key) for key in keys}}
 
 
 async def _send(writer: asyncio.StreamWriter, message: Message) -> None:

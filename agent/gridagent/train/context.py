@@ -16,6 +16,7 @@ from gridagent.train.agent_link import Link
 from gridagent.train.code_digest import AGENT_CODE, script_digest
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.numerics import numeric_facts
+from gridagent.users.names import own_uid, session_of
 
 
 @dataclass
@@ -23,7 +24,7 @@ class Context:
     """One per process. `park` fills in the spare's fields before the user's script starts."""
 
     registry: GroupRegistry = field(default_factory=GroupRegistry)
-    session_id: str = field(default_factory=lambda: uuid.uuid4().hex[:16])
+    session_id: str = field(default_factory=lambda: session_of(own_uid(), uuid.uuid4().hex[:16]))
     link: Link | None = None
     spare: wire.Specialise | None = None
     warm: threading.Event = field(default_factory=threading.Event)

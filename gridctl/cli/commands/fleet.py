@@ -36,6 +36,7 @@ from gridctl.model.fleet import (
     state_of,
     superseded_ranks,
     unmonitored,
+    user_of,
 )
 from gridctl.model.lag import lag_warning
 from gridctl.model.runs import ENDS, Incident, Run
@@ -169,6 +170,7 @@ SPARES = (
     Column("gpus", lambda s: s.gpus),
     Column("session", lambda s: s.session),
     Column("why", lambda s: s.why),
+    Column("user", user_of),
 )
 
 
@@ -294,6 +296,7 @@ def jobs(
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
         facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
+        facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)

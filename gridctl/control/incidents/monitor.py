@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import NodeStatus, StreamRecord
+from gridagent.wire.owner import uid_in
 from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
@@ -250,6 +251,8 @@ class IncidentMonitor:
         if handover not in self._handovers or tuple(key) in self._state.journaled_keys:
             return
         incident, run = self._handovers[handover]
+        if "uid" in v and (run not in self._state.runs or uid_in(self._state.runs[run].job) != v["uid"]):
+            return  # a user may add nothing to the timeline of another's job
         about = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
         where = {"incident": incident, "run": run, "node": record.node, "handover": handover}
         self._state.append("note", {**where, **about, "t_unix_s": record.t_unix_s, "key": key})

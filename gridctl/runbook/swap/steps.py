@@ -36,6 +36,7 @@ from gridctl.runbook.engine.references import (
     result_reference,
 )
 from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STALLED
+from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import Selection, status_of
 
 #: An operation of a rolled-back run may keep running on the node for this long.
@@ -192,7 +193,7 @@ class Steps:
                     node=move.target.node,
                     url=move.target.url,
                     kind="spare.park",
-                    args={"count": 1, "gpus": spare.gpus},
+                    args=park_args(spare.gpus, spare.owner),
                     deadline_s=60.0,
                     undoes=["specialise", index],
                 )

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from gridctl.model.fleet import Spare
+from gridctl.model.fleet import Spare, user_of
 from gridctl.model.live import IncidentRow, JobRow, NodeRow
 from gridctl.model.runs import Run
 from gridctl.tui.widgets.table import Column
@@ -125,6 +125,7 @@ SPARES: tuple[Column[Spare], ...] = (
     Column("state", "STATE", lambda s: s.state, column_width=12, tone=lambda s: tone(s.state)),
     Column("rack", "RACK", lambda s: s.rack, lambda text: text or "-", column_width=8),
     Column("gpus", "GPUS", lambda s: s.gpus, lambda v: " ".join(map(str, v)) or "-", column_width=10),
+    Column("user", "USER", user_of, lambda text: text or "-", column_width=8),
     Column("session", "SESSION", lambda s: s.session, column_width=14, share=1),
     Column("why", "WHY", lambda s: s.why, lambda text: text or "-", column_width=10, share=2),
 )

@@ -117,8 +117,8 @@ def test_a_session_with_an_invalid_job_name_is_refused(
     assert len(agent.log) < 2_000
 
 
-def test_only_its_owner_can_use_the_socket(agent: Agent) -> None:
-    assert stat.S_IMODE((agent.home / "agent.sock").stat().st_mode) == 0o600
+def test_only_a_root_agent_opens_its_socket_to_others(agent: Agent) -> None:
+    assert stat.S_IMODE((agent.home / "agent.sock").stat().st_mode) == (0o600 if os.geteuid() else 0o666)
     if os.geteuid() == 0:
         agent.home.chmod(0o755)
         agent.home.parent.chmod(0o755)
