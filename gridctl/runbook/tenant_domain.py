@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gridagent.wire import Blocker
 from gridctl.model.fleet import WAITING, Job, Node, Rank, Spare, join_names, spares
-from gridctl.model.tenants import REHEARSAL, UNKNOWN
+from gridctl.model.tenants import REHEARSAL, UNKNOWN, Tenants
 
 
 def is_foreign(tenant: str, node: Node) -> bool:
@@ -49,6 +49,24 @@ def job_blockers(job: Job) -> Iterator[Blocker]:
     """Yield a blocker if it is unknown whose state would move."""
     if why := why_unknown(job):
         yield Blocker(code="no-tenant", text=why, fatal=True)
+
+
+def why_not_load(tenants: Tenants, job: Job, what: str, owner: str) -> str:
+    """Return why a job may not load `what`, which is under the key of `owner`; "" if it may."""
+    if not tenants or tenants.may_restore(job.tenant, owner):
+        return ""
+    verb = "change" if job.tenant in tenants.by_name else "add"
+    return (
+        f"{what} belongs to tenant {owner}, and job {job.name} to {job.tenant}: it can be loaded only after"
+        f" an admin's `gridctl tenant {verb} {job.tenant} --restores-from {owner}`"
+    )
+
+
+def why_no_rollback(tenants: Tenants, job: Job) -> str:
+    """Return why a job may not load the snapshots that its ranks name as theirs, or ""."""
+    if not (order := job.replication) or not order.escrow:
+        return ""
+    return why_not_load(tenants, job, f"snapshot series {order.series}", order.tenant)
 
 
 def node_blockers(tenant: str, nodes: Iterable[Node], advice: str) -> Iterator[Blocker]:

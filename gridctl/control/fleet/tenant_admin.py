@@ -44,13 +44,16 @@ def rows(fleet: FleetState) -> list[TenantRow]:
             owns=sorted(node.name for node in nodes.values() if node.tenant == name),
             jobs={job.name: join_names({r.protection.tenant_by for r in job.ranks}) for job in own},
             spares=0 if name == UNKNOWN else len(list(usable)),
-            warnings=[*warnings, *(text for job in own for text in _job_warnings(job, nodes))],
+            warnings=[
+                *warnings,
+                *(text for job in own for text in _job_warnings(job, nodes, fleet.tenancy.tenants)),
+            ],
         )
 
     return [row(name) for name in (*sorted(defined), *others)]
 
 
-def _job_warnings(job: Job, nodes: Mapping[str, Node]) -> Iterator[str]:
+def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iterator[str]:
     """Yield where a job does not fit its tenant: a scheduler put it there, or the tenants have changed."""
     if why := tenant_domain.why_unknown(job):
         yield why
@@ -66,6 +69,8 @@ def _job_warnings(job: Job, nodes: Mapping[str, Node]) -> Iterator[str]:
     for command, names in copies.items():
         if barred := tenant_domain.barred(job.tenant, names & nodes.keys(), nodes):
             yield f"{job.name} still sends copies to {join_names(barred)}: repeat its `{command}` command"
+    if why := tenant_domain.why_no_rollback(tenants, job):
+        yield f"{why}; or repeat its `replicate` command"
     if (order := job.checkpointing) and order.tenant != job.tenant:
         yield f"{job.name} still writes checkpoints for {order.tenant}: repeat its `checkpoint start` command"
 

@@ -121,7 +121,10 @@ class Planner:
             if error.code not in ("state-lost", "called-before") or request.shrink:
                 raise
             because = error.text
-        replication = resolve_request(request, nodes)[1].replication
+        job = resolve_request(request, nodes)[1]
+        if why := tenant_domain.why_no_rollback(self._fleet.tenancy.tenants, job):
+            raise Refused("other-tenant", why)
+        replication = job.replication
         copies = await _copies(self._fleet, replication.series, nodes) if replication else []
         return await self._plan_handover(request, nodes, StoredSnapshots(copies, because))
 

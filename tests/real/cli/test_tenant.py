@@ -7,8 +7,12 @@ from pathlib import Path
 import pytest
 from textual.widgets import Input
 
+from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
+from gridctl.errors import Refused
 from gridctl.home import Home
+from gridctl.model.fleet import Node
+from gridctl.model.runbooks import ROLLBACK
 from gridctl.model.runs import Incident
 from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken
 from support.fleets.command_line import data, gridctl
@@ -65,6 +69,25 @@ def test_a_job_stays_in_its_tenants_domain_and_loads_only_what_it_may(crashing: 
 
 
 @pytest.mark.matrix
+def test_a_job_rolls_back_to_another_tenants_snapshots_only_if_allowed(crashing: CrashFleet) -> None:
+    with drill(crashing, Job(world=3), spares=0) as it:
+        tenant(it.home, "add zeta --nodes n3")
+        assert "no snapshots of other nodes are kept on n3" in str(
+            it.do(runbook="replicate", cadence=Cadence(5)).notes
+        )
+        it.hold(12)
+        it.release()
+        wait_for("buddies are reported", lambda: all(r.protection.replication for r in it.job_view().ranks))
+        assert {rank.protection.replication.buddy for rank in it.job_view().ranks} == {"n1", "n2"}
+        assert "--restores-from default" in tenant(it.home, f"add acme {ME}")
+        with pytest.raises(Refused, match="belongs to tenant default"):
+            it.plan(runbook=ROLLBACK)
+        tenant(it.home, "change acme --restores-from default")
+        it.do(runbook=ROLLBACK)
+        it.finish()
+
+
+@pytest.mark.matrix
 @needs_swtpm
 def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched() -> None:
     with Tpms() as tpms, swap_fleet() as fleet:
@@ -72,6 +95,13 @@ def test_a_rank_moves_to_another_tenants_node_once_that_is_allowed_and_patched()
         def swap(allowed: str, kernel: str, expect: Exit) -> str:
             tables = f'{tpms.policy("require")}[attestation.min_versions]\nkernel = "{kernel}"\n'
             fleet.home.policy_file.write_text(f"allow_cross_tenant = {allowed}\n{tables}")
+            wait_for(  # a view also makes the controller read the file
+                "all nodes are judged",
+                lambda: all(
+                    node.attestation_problem if kernel == "999" else node.status.attestation == "attested"
+                    for node in client.view("nodes", Node)
+                ),
+            )
             done = gridctl(fleet.root, "swap", "now", "n2", *YES, expect=expect)
             return " ".join((done.stdout + done.stderr).split())
 
