@@ -1,12 +1,14 @@
 """Collect what is wrong in the files of a home, for commands, `gridctl doctor` and the console."""
 
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
 from gridagent.toml_file import WARNINGS_MAX, nearest
+from gridagent.wire import DEFAULT_TENANT
 from gridctl import toml_file
-from gridctl.config import PLACES, Fleet, check_fleet, check_policy, check_tenants
+from gridctl.config import PLACES, Fleet, check_fleet, check_policy, check_tenants, load_tenants
 from gridctl.errors import ConfigError
 from gridctl.home import CONFIG_ENDINGS, Home
 from gridctl.model.maintenance import TICKETS
@@ -92,6 +94,9 @@ def _notify_warnings(home: Home, fleet: Fleet | None, reported: Mapping[str, str
         if all(node.rack or node.name in reported for node in fleet.node):
             racks = {node.name: reported.get(node.name, node.rack) for node in fleet.node}
             values["rack"] = set(racks.values())
+    if any("tenant" in route.match for route in config.route):
+        with suppress(ConfigError):  # reported with its own file
+            values["tenant"] = {*load_tenants(home).by_name, DEFAULT_TENANT}
     if any("kind" in route.match for route in config.route):
         values["kind"] = incident_kinds()
     return [*warnings, *islice(route_warnings(config, values, racks, file.where), WARNINGS_MAX)]

@@ -12,12 +12,14 @@ from msgspec.structs import replace
 
 from gridagent.journal import Record
 from gridctl.journal.incidents import ACTION_TEXTS
-from gridctl.model.masking import masked
+from gridctl.model.masking import GROUNDS_HIDDEN, masked
 from gridctl.model.tenants import UNKNOWN, Tenants
 
 #: How much an incident is the tenant's: of a node that it may see; of one that ran only its jobs; its own.
 SEEN, AFFECTED, OWN = 1, 2, 3
 FLEET = "fleet"  #: the scope of a freeze of all jobs
+#: Besides facts, incidents, plans and what belongs to runs.
+_KINDS = ("finding", "decision", "checkpoint", "note", "audit")
 _Data = dict[str, Any]
 
 
@@ -44,6 +46,7 @@ class TenantShare:
         self.since_unix_s: dict[str, float] = {}  #: a job's name that was somebody else's -> until when
         self._own_jobs: set[str] = set()  #: names that it has ever used
         self._job_tenants: dict[str, str] = {}  #: kept after a job has ended
+        self._known_runs: dict[str, bool] = {}  #: whether each is a restore or trial of the tenant
         self._incident_jobs: dict[str, str] = {}
         self._running: dict[str, Mapping[str, str]] = {}  #: node -> job -> tenant
         self._foreign_nodes: dict[str, set[str]] = {}  #: job -> where somebody else runs one of this name
@@ -65,7 +68,16 @@ class TenantShare:
             data = self._incident(record.data)
         else:
             data = record.data if self._shows(record.kind, record.data) else None
+            if data and data.get("type") == "choice" and not self._is_alone(data):
+                data = data | GROUNDS_HIDDEN
         return replace(record, data=masked(data, self.is_foreign), prev="", hash="") if data else None
+
+    def _is_alone(self, choice: _Data) -> bool:
+        tenants = set(self._running.get(choice.get("node", ""), {}).values())
+        name = choice.get("incident", "")
+        return name in self._incident_jobs or (
+            self.incidents.get(name, 0) > SEEN and tenants <= {self.tenant}
+        )
 
     def _sees_node(self, node: str) -> bool:
         is_guest = self.tenant in self._running.get(node, {}).values()
@@ -147,12 +159,18 @@ class TenantShare:
             return own
         if kind in ("gate", "run") and data.get("plan") in self.plans:
             self.runs.add(data["run"])
-        if (run := data.get("run")) and (run in self.runs or not data.get("job")):  # a restore has no plan
-            return run in self.runs
-        if kind == "notice" or "sending" in data or "rehearsal" in data:  # these cover the whole site
+        if kind == "exposure" and not data.get("job"):  # of a node that leaves for repair
+            return self._sees_node(data.get("node", ""))
+        if run := data.get("run"):
+            if run not in self._known_runs and data.get("job"):
+                self._known_runs[run] = kind == "audit" and self.owns_job(
+                    data["job"]
+                )  # a restore has no plan
+            return run in self.runs or self._known_runs.get(run, False)
+        if kind not in _KINDS or "sending" in data or "rehearsal" in data:  # these cover the whole site
             return False
         stake = self.incidents.get(data.get("incident", ""), 0)
-        if (data.get("incident") and not stake) or kind in ("gate", "run", "step"):
+        if data.get("incident") and not stake:
             return False
         if data.get("job"):
             return self._is_own_job(data) and data.get("tenant", self.tenant) in ("", self.tenant)

@@ -9,6 +9,11 @@ from gridctl.model.fleet import Node
 HIDDEN = "[hidden]"
 #: In place of an error that quotes a file of the site.
 CONFIG_HIDDEN = "a file of the controller has an error: ask an admin to fix it"
+#: In place of the grounds of a recommendation, which quote the size and the errors of a node's jobs.
+GROUNDS_HIDDEN = {
+    "why": ["the reasons are hidden: they may concern another tenant's job"],
+    "alternatives": [],
+}
 _WORD = re.compile(r"[A-Za-z0-9_.:-]+")
 
 

@@ -4,7 +4,9 @@ A filtering view would not do: a query can read every table and file under it. S
 that was only ever given copies of the tenant's rows.
 """
 
+import shutil
 import tempfile
+import weakref
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,14 +28,15 @@ class LimitedHistory(History):
     """A tenant's share of `whole`, as of the first query."""
 
     def __init__(self, whole: History, share: TenantShare) -> None:
-        self._scratch = tempfile.TemporaryDirectory(prefix="gridctl-")
+        self._scratch = Path(tempfile.mkdtemp(prefix="gridctl-"))
+        weakref.finalize(self, shutil.rmtree, self._scratch, ignore_errors=True)
         # What is inherited sees an empty journal and store.
-        super().__init__(Path(self._scratch.name) / "journal")
+        super().__init__(self._scratch / "journal")
         self._folder.mkdir()
         self._whole, self._share = whole, share
 
     def _copy(self, name: str) -> Path:
-        return Path(self._scratch.name) / name
+        return self._scratch / name
 
     def _load(self) -> "duckdb.DuckDBPyConnection":
         if not self._copy("records").exists():

@@ -207,6 +207,20 @@ async def test_each_route_hears_of_a_cause_once_and_a_silence_covers_only_its_no
         assert "on 4 nodes of rack r0" in site.web.received[1][1]["subject"]
 
 
+@in_loop
+async def test_a_tenants_route_hears_nothing_of_the_other_nodes_of_a_cause(opened: Open) -> None:
+    async with opened('[[route]]\nname = "acme"\nreceivers = ["to0"]\nmatch = {tenant = "acme"}\n') as site:
+        site.state.tenants.tenant_of = lambda job, node: {"n3": "acme", "": ""}.get(node, "zeta")
+        wish = SilenceRequest(match={"node": "n*"}, until_unix_s=NOW + 3600, who="zoe", reason="known")
+        site.harness.notifier.silence(wish, {"tenant": "zeta"})
+        for index in range(6):
+            await site.throttles(index, f"n{index}")
+        assert site.pages() == [("opened", "n3")]
+        sent = site.web.received[0][3].decode()
+        assert "other nodes or jobs share" in sent
+        assert not [word for word in ("n[0", "4 nodes", "zeta") if word in sent]
+
+
 @pytest.mark.parametrize("by_cause", [True, False])
 @in_loop
 async def test_a_cause_is_acknowledged_and_closed_as_one(opened: Open, *, by_cause: bool) -> None:

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from gridagent.wire.devices import GpuProcess
 from gridctl.control.api.limited.call import Call, Rule
 from gridctl.control.api.limited.sight import BATCH
-from gridctl.control.api.routes import whole_number
+from gridctl.control.api.routes import read_body, whole_number
 from gridctl.journal.tenant_share import FLEET, TenantShare
+from gridctl.model.attestation import Attestations, Selection
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.devices import NodeDevices
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import Job, Node, jobs, spares
-from gridctl.model.masking import CONFIG_HIDDEN
+from gridctl.model.fleet import Job, Node, jobs, jobs_on, spares
+from gridctl.model.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
 from gridctl.model.notices import NotifyStatus
 from gridctl.model.plans import Plan
 from gridctl.model.rollout import RolloutStatus
@@ -101,7 +102,28 @@ async def _run(call: Call) -> _Data:
 
 async def _risk(call: Call) -> _Data:
     call.sight.node(call.name)
-    return await call.answer(_Data)
+    return _own_grounds(call, await call.answer(_Data))
+
+
+async def _risks(call: Call) -> list[_Data]:
+    return [_own_grounds(call, risk) for risk in await _rows_by_node(call)]
+
+
+def _own_grounds(call: Call, risk: _Data) -> _Data:
+    node = call.controller.fleet.nodes[risk["node"]]
+    named = jobs_on(node) | {found.job for found in call.controller.monitor.findings(node.name) if found.job}
+    return (
+        risk
+        if all(map(call.sight.share.owns_job, named))
+        else risk | {"choice": risk["choice"] | GROUNDS_HIDDEN}
+    )
+
+
+async def _attestations(call: Call) -> Attestations:
+    found, wanted = await call.answer(Attestations), await read_body(call.request, Selection)
+    for verdict in found.nodes if wanted.nodes else ():  # one that is left out must not pass as attested
+        call.sight.node(verdict.node)
+    return replace(found, nodes=[verdict for verdict in found.nodes if call.sight.sees(verdict.node)])
 
 
 async def _findings(call: Call) -> list[Finding]:
@@ -187,7 +209,7 @@ RULES: dict[str, Rule] = {
     "GET /v1/view/nodes": _nodes,
     "GET /v1/view/judged-nodes": _nodes,
     **{f"GET /v1/view/{what}": _list for what in "jobs spares incidents open-incidents plans runs".split()},
-    "GET /v1/view/risk": _rows_by_node,
+    "GET /v1/view/risk": _risks,
     "GET /v1/view/places": _rows_by_node,
     "GET /v1/view/tenants": _tenants,
     "GET /v1/incident/{id}": _incident,
@@ -202,5 +224,6 @@ RULES: dict[str, Rule] = {
     "GET /v1/team": _team,
     "GET /v1/notify": _notify,
     "GET /v1/events": _events,
+    "POST /v1/attest/status": _attestations,
     "POST /v1/checkpoint/ls": _checkpoints,
 }

@@ -91,6 +91,7 @@ class TeamView(DetailedList):
     shown = (
         column("name", 20, share=1),
         column("role", 10),
+        column("tenant", 16),
         column("until", 20, attrgetter("until_unix_s"), text=utc),
     )
 
