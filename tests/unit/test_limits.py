@@ -45,6 +45,7 @@ ROWS = {
     "Agent: a line": "gridagent.telemetry.logs.cursor LINE_BYTES_MAX",
     "The agent's spool": "gridagent.home SPOOL_BYTES_MAX",
     "A message": "gridagent.framing FRAME_BYTES_MAX",
+    "A [user]": "gridagent.checkpoint.server GUEST_CONNECTIONS_MAX GUEST_MESSAGE_BYTES_MAX",
     "An archive of evidence": "gridctl.ports.archive BYTES_MAX",
 }
 

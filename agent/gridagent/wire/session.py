@@ -81,6 +81,7 @@ class Ask(Message, tag="ask"):
     saved     a checkpoint just written    {}
     shelf     {series}                     the in-memory folder of the series' snapshots
     snapshot  `Snapshot`, written there    {}
+    snapshot_key  {}                       the key of the snapshot that it was told to load, once
     vault     {}                           the path of the checkpoint server's socket
     """
 

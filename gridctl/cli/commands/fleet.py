@@ -319,7 +319,8 @@ def _protection(job: Job) -> list[tuple[str, str]]:
         cadence = job.replication.cadence
         tiers = {"memory": cadence.memory_steps, "disk": cadence.disk_steps, "remote": cadence.remote_steps}
         intervals = (f"{tier} every {plural(n, 'step')}" for tier, n in tiers.items() if n)
-        facts.append(("snapshots", ", ".join(intervals)))
+        stored = "encrypted" if job.replication.escrow else "NOT encrypted"
+        facts.append(("snapshots", ", ".join([*intervals, stored])))
     failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
     return [*facts, ("snapshot FAILED", join_names(failed)), *_checkpoints(job)]
 

@@ -20,7 +20,8 @@ _LISTS = ("protection", "checkpoints", "standbys")
 
 def _snapshots(job: Job) -> str:
     steps = job.replication.cadence.memory_steps if job.replication else 0
-    return f"every {steps} steps" if steps else "none"
+    in_clear = ", NOT encrypted" if job.replication and not job.replication.escrow else ""
+    return f"every {steps} steps{in_clear}" if steps else "none"
 
 
 class _SavedJob(Job, frozen=True, kw_only=True):
