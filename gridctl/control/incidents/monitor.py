@@ -251,7 +251,8 @@ class IncidentMonitor:
         if handover not in self._handovers or tuple(key) in self._state.journaled_keys:
             return
         incident, run = self._handovers[handover]
-        if "uid" in v and (run not in self._state.runs or uid_in(self._state.runs[run].job) != v["uid"]):
+        plan = self._state.plans.get(self._state.runs[run][0]) if run in self._state.runs else None
+        if "uid" in v and not (plan and uid_in(plan.job) == v["uid"]):
             return  # a user may add nothing to the timeline of another's job
         about = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
         where = {"incident": incident, "run": run, "node": record.node, "handover": handover}

@@ -61,6 +61,23 @@ def open_folder() -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@contextmanager
+def open_fleet(kind: type) -> Iterator:
+    """A `Fleet` of this class whose agents' homes all users can reach."""
+    from unittest import mock
+
+    with open_folder() as folder:
+        with mock.patch.object(tempfile, "tempdir", str(folder)):
+            fleet = kind()
+        fleet.root.chmod(0o755)
+        try:
+            yield fleet
+        finally:
+            for log in fleet.root.glob("*/*.log"):  # pytest shows them if the test fails
+                print(f"== {log}\n{log.read_text(errors='replace')[-2000:]}")
+            fleet.close()
+
+
 def _call(function: str, *args: object) -> None:
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*args):
         raise OSError(ctypes.get_errno(), f"{function}{args}")
