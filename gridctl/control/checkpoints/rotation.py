@@ -15,7 +15,7 @@ from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
-from gridctl.model.fleet import active_ranks, join_names
+from gridctl.model.fleet import ACTIVE_STATES, join_names, ranks_of
 from gridctl.runbook.engine import gates
 from gridctl.trust.escrow import Escrow
 
@@ -54,7 +54,12 @@ class Rotation:
         old = escrow.older()
         # In the order in which a key travels, so that none slips through: plan, rank, checkpoint.
         self._check_no_action_needs(old)
-        await fleet.survey(set())
+        nodes = (await fleet.survey(set())).values()
+        if old and (
+            starting := [n.name for n in nodes if n.reachable and n.status and not n.status.complete]
+        ):
+            text = f"ranks may still be reconnecting to the restarted agent of {join_names(starting)}"
+            raise Refused("busy", f"{text}; try again in a moment")
         if using := self._jobs_using(old):
             raise Refused(
                 "not-now",
@@ -80,8 +85,11 @@ class Rotation:
         return [*closed, *(f"possibly more: {why}" for why in catalog.blind)]
 
     def _jobs_using(self, keys: Collection[str]) -> list[str]:
-        ranks = (rank for node in self._fleet.nodes.values() for rank in active_ranks(node))
-        return sorted({rank.job for rank in ranks if _mentions(rank.protection, keys)})
+        ranks = (rank for node in self._fleet.nodes.values() for rank in ranks_of(node))
+        alive = (*ACTIVE_STATES, "frozen")  # in a swap, the source may be the only rank that shows
+        return sorted(
+            {rank.job for rank in ranks if rank.state in alive and _mentions(rank.protection, keys)}
+        )
 
     def _check_no_action_needs(self, keys: Collection[str]) -> None:
         if not keys:

@@ -99,6 +99,7 @@ def test_rotation_during_a_swap_a_restore_and_an_outage_strands_nothing(fleet: C
             change(it, "retire")
         fleet.node(3).start("--allow-damage")
         wait_for("n3 is back", lambda: all(node["reachable"] for node in data(it.home.state, "nodes")))
+        wait_for("n3 knows its ranks", lambda: fleet.node(3).client().status().complete)
         assert newest.id not in str(change(it, "retire"))
         fleet.node(3).end()
         assert change(it, "rotate") == [it.run.name]
