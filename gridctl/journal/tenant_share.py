@@ -46,7 +46,7 @@ class TenantShare:
         self.since_unix_s: dict[str, float] = {}  #: a job's name that was somebody else's -> until when
         self._own_jobs: set[str] = set()  #: names that it has ever used
         self._job_tenants: dict[str, str] = {}  #: kept after a job has ended
-        self._known_runs: dict[str, bool] = {}  #: whether each is a restore or trial of the tenant
+        self._restores: set[str] = set()  #: the runs that have no plan
         self._incident_jobs: dict[str, str] = {}
         self._running: dict[str, Mapping[str, str]] = {}  #: node -> job -> tenant
         self._foreign_nodes: dict[str, set[str]] = {}  #: job -> where somebody else runs one of this name
@@ -161,12 +161,11 @@ class TenantShare:
             self.runs.add(data["run"])
         if kind == "exposure" and not data.get("job"):  # of a node that leaves for repair
             return self._sees_node(data.get("node", ""))
+        if kind == "audit" and data.get("run") not in self.runs and self._is_own_checkpoint(data):
+            self._restores.update(filter(None, (one.get("run") for one in (data, *data.get("exposes", ())))))
+            return True
         if run := data.get("run"):
-            if run not in self._known_runs and data.get("job"):
-                self._known_runs[run] = kind == "audit" and self.owns_job(
-                    data["job"]
-                )  # a restore has no plan
-            return run in self.runs or self._known_runs.get(run, False)
+            return run in self.runs or run in self._restores
         if kind not in _KINDS or "sending" in data or "rehearsal" in data:  # these cover the whole site
             return False
         stake = self.incidents.get(data.get("incident", ""), 0)
@@ -190,5 +189,12 @@ class TenantShare:
                 return self.node_tenants.get(audit.get("node", "")) == self.tenant
             case "silence":
                 return bool(audit["match"].get("tenant") == self.tenant)
-        job, is_checkpoint, _ = str(audit.get("id", "")).partition("@")
-        return bool(is_checkpoint) and self.owns_job(job) and job not in self.since_unix_s
+        return False
+
+    def _is_own_checkpoint(self, audit: _Data) -> bool:
+        if not audit.get("what", "").startswith(("checkpoint-", "key-release")):
+            return False
+        if "tenant" in audit:
+            return bool(audit["tenant"] == self.tenant)
+        jobs = {one["job"] for one in audit.get("exposes", ())}  # the job that is restored
+        return all(map(self.owns_job, jobs or [audit.get("id", "").partition("@")[0]]))

@@ -108,7 +108,7 @@ def silence(
     """Silence notifications of matching incidents.
 
     Notifications that still apply when the silence ends are sent then. Labels: incident, kind, severity,
-    node, rack, job, owner.
+    node, rack, job, owner, tenant.
     """
     console = Console.of(context)
     console.require_writable("add a silence")

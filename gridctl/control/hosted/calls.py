@@ -33,7 +33,7 @@ class Terms(NamedTuple):
 
 #: "module.function" in this package. Nothing else can be called.
 CALLS = {
-    "checks.check_files": Terms(deadline_s=SCAN_S),
+    "checks.check_files": Terms(deadline_s=SCAN_S, limited=True),
     "config.policy": Terms(light=True, limited=True),
     "config.problems": Terms(light=True, limited=True),
     "controllers.members": Terms(light=True),

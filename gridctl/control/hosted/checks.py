@@ -27,6 +27,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 @hosted
 def check_files(home: Home, racks: dict[str, str]) -> list[Check]:
     """Check the home. `racks` has the racks that agents report, which fleet.toml may lack."""
+    if home.tenant:
+        return [Check(what="home", state="warn", text="the site's files are not checked for a tenant")]
     parts = {
         "home": _home(home),
         "config": _config(home, racks),

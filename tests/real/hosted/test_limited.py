@@ -41,10 +41,11 @@ CLOSED = """
     approvals approval approval/{id} approval/{id}/{approve|deny}
     trust/{enroll|invite|revoke} tenants/{add|change|remove} kube/{nodes|jobs|checks}
     attest/{baseline|save|verify} attest/{name}/forget keys keys/{lock|unlock|split|merge} targets
-    maintain/{list|show|preview|plan|replan|apply|pause|resume|done|cancel} quarantine/{list|add|release|return}
+    maintain/{list|show|preview|plan|replan|apply|pause|resume|done|cancel}
+    quarantine/{list|add|release|return}
     slurm/{nodes|jobs|reservations|down|drain|hold|reboot|release|reserve|resume|shrink|signal|unreserve}
     checkpoint/{rotate|retire|export|file}
-    hosted/checks.check_files hosted/controllers.members hosted/evidence.archive hosted/notify.send_test
+    hosted/controllers.members hosted/evidence.archive hosted/notify.send_test
     hosted/journal.{export|verify} hosted/reports.skills hosted/settings.{settings|validate}
     hosted/signatures.{public_key|sign|verify} hosted/store.{compact|due|export|retain|stats}
 """
@@ -246,7 +247,10 @@ def test_the_limit_outlasts_renewal_and_ends_with_its_tenant(site: Site) -> None
 @pytest.mark.matrix
 def test_questions_and_reports(site: Site) -> None:
     wait_for("steps are stored", lambda: site.data(site.ann, "sql 'FROM progress LIMIT 1'"))
-    site.fleet.finish_job()
+    site.run(site.ann, "checkpoint verify {job}")
+    site.run(site.ann, "checkpoint restore {job} !")
+    site.run(site.ann, "doctor")
+    (site.fleet.out / "stop").touch()
     site.run(site.host, "history compact")
     test_sql_has_only_the_tenants_rows(site)
     for line in ("incident report {fault} -f json", "audit show -o json", "sql 'FROM jobs' -o json"):

@@ -44,6 +44,10 @@ def test_a_record_stays_with_the_tenant_whose_job_had_the_name(seed: int) -> Non
             ("run", {**about, "plan": f"p{n}", "run": f"r{n}", "job": job}),
             ("step", {**about, "run": f"r{n}"}),
             ("checkpoint", {"job": job}),
+            ("audit", {"what": "checkpoint-restore", "id": job, "run": f"c{n}"}),
+            ("exposure", {"job": job, "run": f"c{n}"}),
+            ("audit", {"what": "key-release", "tenant": tenant, "exposes": [{"run": f"k{n}"}]}),
+            ("exposure", {"job": job, "run": f"k{n}"}),
             ("audit", {"what": "freeze", "scope": job}),
         ):
             assert bool(shown(share, kind, data)) == (tenant == "a"), (kind, data)
