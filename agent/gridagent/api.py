@@ -25,6 +25,7 @@ from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import Handovers, affected_jobs, meet_here
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
+from gridagent.ops.purge import Remains
 from gridagent.ops.snapshots import Snapshots
 from gridagent.peers import Meetings
 from gridagent.probe import round_trip_us
@@ -47,6 +48,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
 from gridagent.wire.batches import CONTENT_TYPE
+from gridagent.wire.exposure import Inquiry
 
 T = TypeVar("T")
 
@@ -77,6 +79,7 @@ class Node(Protocol):
     evidence: CollectEvidence
     snapshots: Snapshots
     checkpoints: Checkpoints
+    remains: Remains
 
     async def devices(self) -> DeviceReport:
         """Return the body of GET /v1/devices."""
@@ -131,6 +134,7 @@ class Service:
                     "/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for_roles(NODE, self._hook)
                 ),
                 web.post("/v1/tpm/{what:identity|activate|quote}", self._for_roles(OPERATOR, self._tpm)),
+                web.post("/v1/gone", self._for_roles(OPERATOR, self._gone)),
                 web.post("/v1/probe", self._for_roles(OPERATOR, self._probe)),
                 web.put("/v1/controllers", self._for_roles(OPERATOR, self._controllers)),
                 web.get("/v1/crl", self._for_roles(OPERATOR, self._get_crl)),
@@ -235,6 +239,9 @@ class Service:
         call = await _body(request, MeetCall)
         self._node.handovers.check_incoming(call.request, peer)
         return _json(await meet_here(self._node.sessions, call.request))
+
+    async def _gone(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.remains.confirm(await _body(request, Inquiry)))
 
     async def _introduce(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         return _json(await self._node.meetings.introduce((await _body(request, Introduction)).urls))

@@ -17,10 +17,10 @@ from gridagent.api import Service
 from gridagent.checkpoint.orders import Orders
 from gridagent.disk import DiskWatch
 from gridagent.errors import AgentError, ConfigError, OpFailed
+from gridagent.exits.holders import Holders
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.http_log import server_log
 from gridagent.journal import JournalError
-from gridagent.users.folders import open_home
 from gridagent.launcher.spec import Launches
 from gridagent.open_files import BACKLOG, make_room
 from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
@@ -33,6 +33,7 @@ from gridagent.ops.handover import RELAYED, Handovers, Relay, RetireSpare, Speci
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.power import PowerCaps
+from gridagent.ops.purge import Purge, Remains
 from gridagent.ops.reset import ResetNode
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.ops.snapshots import KINDS, Snapshots
@@ -49,6 +50,7 @@ from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.tpm.device import Tpm
+from gridagent.users.folders import open_home
 from gridagent.wire import Ask, DeviceReport, NodeStatus
 
 HOUSEKEEPING_S = 1.0
@@ -86,7 +88,12 @@ class Daemon:
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
         self.sessions = Sessions(
-            home.socket, self.spool, self.launches, self._on_session_request, successor=successor, about_node=self._about_node
+            home.socket,
+            self.spool,
+            self.launches,
+            self._on_session_request,
+            successor=successor,
+            about_node=self._about_node,
         )
         self.lease = Lease(home.lease_file)
         self.freezes = Freezes(home.freeze_file)
@@ -121,6 +128,8 @@ class Daemon:
         self._rehearsal = rehearsal.NodeRehearsal(
             home, config, self.sessions, self._cordons, self.checkpoints, self._coverage
         )
+        holders = Holders(home.root / "holders.json", self._boot)
+        self.remains = Remains(holders, self.sessions, self.checkpoints, self.snapshot_keys, self.log)
         self.dispatcher = Dispatcher(
             self.log, self.lease, self.freezes, self.spool, self._effects(), allow_damage=allow_damage
         )
@@ -150,6 +159,7 @@ class Daemon:
             "node.reset": self._reset,
             **dict.fromkeys(maintenance.KINDS, self._maintenance),
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
+            "node.purge": Purge(self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons),
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.sessions),
@@ -170,6 +180,7 @@ class Daemon:
         coverage = self._coverage
         sources = coverage.statuses()
         self.sessions.locate_gpus(self.samples.index_of)
+        self.remains.look()
         return NodeStatus(
             node=config.node,
             url=self._url,
@@ -216,7 +227,11 @@ class Daemon:
 
     def _about_node(self) -> dict[str, Any]:
         """Not the reason for a cordon: it may name another user's job."""
-        return {"node": self._config.node, "version": __version__, "cordoned": bool(self._cordons.state.owner)}
+        return {
+            "node": self._config.node,
+            "version": __version__,
+            "cordoned": bool(self._cordons.state.owner),
+        }
 
     async def run(self) -> None:
         """Serve until SIGTERM or SIGINT. Raises `AgentError` if a component fails."""
@@ -321,6 +336,7 @@ class Daemon:
             self.snapshots.sweep(self.sessions)
             self.snapshot_keys.sweep()
             self.checkpoints.sweep()
+            self.remains.sweep()
             now_s = time.monotonic()
             if now_s >= renew_at_s:
                 renew_at_s = now_s + RENEWAL_S

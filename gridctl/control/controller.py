@@ -14,6 +14,7 @@ from gridctl.control.archive.telemetry import TelemetryArchiver
 from gridctl.control.checkpoints.manager import CheckpointManager
 from gridctl.control.drains.manager import DrainManager
 from gridctl.control.fleet.cursors import CursorFile, load_cursors
+from gridctl.control.fleet.exposures import ExposureWatch
 from gridctl.control.fleet.freezes import relay_missed
 from gridctl.control.fleet.inventory import journal_facts
 from gridctl.control.fleet.peer_probes import PeerProbes
@@ -101,6 +102,7 @@ class Controller:
         """Build the services that act. What they must remember is in the journal."""
         fleet = self.fleet
         self.checkpoint_manager = CheckpointManager(fleet)
+        self.exposure_watch = ExposureWatch(fleet)
         self.node_reporter = NodeReporter(fleet, self.monitor)
         self.job_deaths = JobDeaths(fleet, self.streams.seqs)
         self.monitor.is_undecided = self.job_deaths.is_undecided
@@ -169,6 +171,7 @@ class Controller:
             ("following the drains of others", self.drain_manager.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
+            ("confirming the ends of exposures", self.exposure_watch.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
             ("archiving the history", self.archiver.tick),
         )
@@ -216,6 +219,7 @@ class Controller:
         await self.quarantine_manager.close()
         await self.rehearsals.close()
         await self.runs.close()
+        await self.exposure_watch.close()
         await self.job_deaths.close()
         await self.node_reporter.close()
         await self.checkpoint_manager.close()

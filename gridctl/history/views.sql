@@ -618,6 +618,46 @@ LEFT JOIN taken t ON t.node = w.node AND t.started_unix_s >= w.from_unix_s
                  AND (w.until_unix_s IS NULL OR t.started_unix_s <= w.until_unix_s)
 GROUP BY ALL;
 
+-- exposures: one row per window in which a node may have held a job's keys or plaintext
+--   run             run, restore, verified checkpoint, maintenance or quarantine ticket
+--   node            the node that held it
+--   holder          the process's session, the offer of a key's release, or the chassis serial
+--   job             whose state it is
+--   rank            the rank, for a process
+--   role            source, donor, target, restored, reader or repair
+--   holds           plaintext (with its transfer's keys), key, or stored (all that a departing node keeps)
+--   state           open until the node confirms, then closed
+--   from_unix_s     just before anything was sent
+--   until_unix_s    when the node saw that it was gone
+--   window_s        the time between; null while it is open
+--   how             what the node confirmed
+CREATE VIEW exposures AS
+WITH opened AS (
+    SELECT one.run AS run, one.node AS node, one.holder AS holder, arg_min(one, seq) AS its,
+           arg_min(t_unix_s, seq) AS from_unix_s, max(seq) AS opened_seq
+    FROM (
+        SELECT seq, t_unix_s, unnest(json_transform(data -> '$.exposes', '[{"run": "VARCHAR", "node": "VARCHAR",
+               "holder": "VARCHAR", "job": "VARCHAR", "rank": "BIGINT", "role": "VARCHAR", "holds": "VARCHAR"}]')) AS one
+        FROM records WHERE kind IN ('step', 'audit', 'exposure') AND contains(data::VARCHAR, '"exposes"')
+    ) GROUP BY ALL
+), ended AS (
+    SELECT run, node, one.holder AS holder, arg_max(one, seq) AS gone, max(seq) AS ended_seq
+    FROM (
+        SELECT seq, data ->> '$.run' AS run, data ->> '$.node' AS node, unnest(json_transform(data -> '$.gone',
+               '[{"holder": "VARCHAR", "how": "VARCHAR", "gone_unix_s": "DOUBLE"}]')) AS one
+        FROM records WHERE kind = 'exposure'
+    ) GROUP BY ALL
+)
+SELECT o.run, o.node, o.holder, its.job AS job, its.rank AS rank, its.role AS role, its.holds AS holds,
+       CASE WHEN ended_seq IS NULL THEN 'open' ELSE 'closed' END AS state,
+       from_unix_s,
+       -- A dead rank's process has ended before its recovery begins.
+       CASE WHEN ended_seq IS NOT NULL THEN greatest(from_unix_s, gone.gone_unix_s) END AS until_unix_s,
+       until_unix_s - from_unix_s AS window_s,
+       gone.how AS how
+FROM opened o
+LEFT JOIN ended e ON o.run = e.run AND o.node = e.node AND o.holder = e.holder AND ended_seq > opened_seq;
+
 -- audit: actions of people and programs
 --   seq             journal record number
 --   t_unix_s        time of the event

@@ -28,6 +28,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.attestations import AttestationRecords
 from gridctl.journal.continuity import Continuity
+from gridctl.journal.exposures import OpenExposures
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
@@ -89,6 +90,7 @@ class JournalState:
         self.maintenance = MaintenanceRecords()
         self.operator_runs: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> its last journaled inventory
+        self.exposures = OpenExposures(self.facts)
         self.journaled_keys: set[tuple[Any, ...]] = set()  #: keys of journaled records, for deduplication
         self._appended = asyncio.Event()
         try:
@@ -262,6 +264,7 @@ class JournalState:
         self.continuity.take(record.kind, data, record.t_unix_s)
         self.waiting_drains.take(record.kind, data, record.t_unix_s)
         self.tenants.take(record.kind, data)
+        self.exposures.take(record.kind, data)
         self.marks.take(record.kind, data)
         self.job_ends.take(record.kind, data, record.t_unix_s)
         self.incidents.take(record)

@@ -5,7 +5,6 @@ from typing import Annotated, Literal
 import msgspec
 
 from gridagent.wire import Owner
-
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
 from gridctl.model.rollout import AUTO_DISARMED
@@ -24,7 +23,7 @@ TRANSITIONS = {
     "cancel": (("scheduled", "running", "paused"), "ending"),
 }
 #: Kinds of incident that need a person. No finding or plan is attached to them.
-TICKETS = ("quarantine", "quarantine_overdue", "maintenance", AUTO_DISARMED, NODE_DRAINED)
+TICKETS = ("quarantine", "quarantine_overdue", "not_purged", "maintenance", AUTO_DISARMED, NODE_DRAINED)
 
 SECONDS_MAX = 366 * 86400
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
@@ -131,6 +130,8 @@ class QuarantineCase(msgspec.Struct, frozen=True, kw_only=True):
     incidents: list[str]  #: its ticket, and the ticket for being overdue
     attempts: int = 0  #: attempts to return to service with this hardware
     test: str = ""  #: the maintenance of its last attempt
+    purged: bool = False  #: it has confirmed that no snapshot, key or process is left
+    why_not_purged: str = ""
 
 
 class MaintenanceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

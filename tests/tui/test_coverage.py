@@ -32,7 +32,8 @@ REASONS = {
     " audit key, audit checkpoint",
     "sets up the controllers themselves": "ha enable, ha invite, ha join, ha forget, ha disable,"
     " deploy systemd, deploy prometheus",
-    "writes files or streams for other programs": "record, incident record, audit export, history export",
+    "writes files or streams for other programs": "deploy firewall,"
+    " record, incident record, audit export, history export",
     "upkeep of the history's files": "history stats, history compact, history retain, history import",
     "works without a fleet": "diagnose, simulate, detect score, demo",
     "describes the command line": "version, help exit-codes, help man, help schema, config schema",

@@ -31,6 +31,7 @@ READ_ONLY = frozenset(
 )
 #: These touch no rank and must not delay a recovery: allowed without a lease and during another run.
 LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
+LEASE_FREE |= {"node.purge"}  # only on a cordoned node without ranks
 LEASE_FREE |= {"rehearsal.pace", "rehearsal.clear", "rehearsal.end"}  # only the rehearsal's own processes
 
 

@@ -1,4 +1,4 @@
-"""`gridctl deploy`: write systemd units, and alert rules for Prometheus."""
+"""`gridctl deploy`: write systemd units, alert rules and firewall rules."""
 
 import os
 import pwd
@@ -11,14 +11,17 @@ from typing import Annotated
 
 import typer
 
+from gridctl.cli import complete
 from gridctl.cli.commands.trust import change_trust
 from gridctl.cli.context import Console, seconds
 from gridctl.cli.output import emit, print_notice
+from gridctl.deploy.firewall import PORTS, rules_for
 from gridctl.errors import GridctlError, NoResponse, UsageError
 from gridctl.home import Home
+from gridctl.model.fleet import Node
 from gridctl.model.team import TrustRequest
 
-app = typer.Typer(help="Write systemd units, and alert rules for Prometheus.", no_args_is_help=True)
+app = typer.Typer(help="Write systemd units, alert rules and firewall rules.", no_args_is_help=True)
 
 Folder = Annotated[Path, typer.Argument(help="Write the files into this directory.")]
 FOLDER = Path("gridctl-deploy")
@@ -116,6 +119,23 @@ def _listen_address(home: Home) -> str:
     if settings := load_settings(home):
         return settings.listen
     return home.listen_file.read_text("utf-8", "replace").strip() if home.listen_file.exists() else ""
+
+
+@app.command()
+def firewall(
+    context: typer.Context,
+    job: Annotated[str, typer.Argument(help="Specify the job.", autocompletion=complete.jobs)],
+    allow: Annotated[
+        list[str] | None, typer.Option(metavar="NETWORK", help="Also admit this address or network.")
+    ] = None,
+    ports: Annotated[str, typer.Option(metavar="LIST", help="Confine these ports.")] = PORTS,
+) -> None:
+    """Print nftables rules that confine a job's ports to its nodes and the spares.
+
+    They cover all listeners of the job's user on these ports. Nothing is applied.
+    """
+    emit(rules_for(job, Console.of(context).controller.view("nodes", Node), ports, allow or ()))
+    print_notice("print and load them again before this user's ranks or spares start on another node")
 
 
 def _running_at(home: Home) -> list[str]:

@@ -23,6 +23,7 @@ CASES = (
     Column("since_unix_s", lambda c: c.since_unix_s, age),
     Column("due_unix_s", lambda c: c.due_unix_s, local_time),
     Column("attempts", lambda c: c.attempts),
+    Column("purged", lambda c: c.purged),
     Column("tickets", lambda c: c.incidents),
     Column("reason", lambda c: c.reason, wraps=True),
 )
@@ -33,6 +34,9 @@ def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List quarantined nodes, with reasons and repair deadlines."""
     found = quarantine(Console.of(context).controller)
     present(listing(found, CASES, "no node is in quarantine"), output)
+    for case in found:
+        if case.why_not_purged:
+            print_notice(f"{case.node} is not purged: {case.why_not_purged}")
 
 
 @app.command()

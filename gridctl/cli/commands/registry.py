@@ -5,7 +5,7 @@ TASKS = {
     "Set up": {
         "init": ("trust:init", "Create a fleet: a private CA and your certificate."),
         "enroll": ("trust:enroll", "Print one join token for a node or a list of nodes."),
-        "deploy": ("deploy:app", "Write systemd units, and alert rules for Prometheus."),
+        "deploy": ("deploy:app", "Write systemd units, alert rules and firewall rules."),
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
         "keys": ("keys:app", "Split escrow keys among people; replace the issuer."),

@@ -28,6 +28,7 @@ def audited_release(
     try:
         yield
     except Refused as error:
+        record.pop("exposes", None)
         state.append("audit", {**record, "state": "refused", "text": error.text})
         raise
     text, key_ids = f"keys of {checkpoint.id} {purpose}", [shard.key_id for shard in checkpoint.shards]

@@ -27,6 +27,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
+from gridctl.model.exposure import of_key, of_restore, opening
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.rules.cluster import limits
@@ -123,7 +124,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     run, trials = _Restore(fleet, job, nodes, request.gate, max(epochs) + 1, schedule), []
     await fleet.take_lease(run.name, Scope.of_job(rank.node for rank in job.ranks))
     try:
-        run.audit("begun", request.name)
+        run.audit("begun", request.name, **opening(of_restore(run.name, job.name, members_of(job, nodes))))
         for checkpoint in found:
             if checkpoint not in candidates:
                 trials.append(
@@ -267,7 +268,9 @@ class _Restore:
     async def _load(self, checkpoint: Checkpoint, name: str) -> Call:
         allowed = self._fleet.tenancy.tenants.may_restore(self._job.tenant, checkpoint.tenant)
         tenant = checkpoint.tenant if allowed else self._job.tenant
-        call = await _release_keys(self._fleet, checkpoint, self._nodes[name], tenant, self._gate, "load")
+        call = await _release_keys(
+            self._fleet, checkpoint, self._nodes[name], tenant, self._gate, "load", self.name
+        )
         sessions = [member.session for member in self._members if member.node == name]
         return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
 
@@ -325,7 +328,7 @@ def _read_s(checkpoint: Checkpoint) -> float:
 
 
 async def _release_keys(
-    fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, gate: Gate, use: str
+    fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, gate: Gate, use: str, run: str = ""
 ) -> Call:
     """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
     offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), gate.who)
@@ -338,7 +341,9 @@ async def _release_keys(
         status_of(node).attestation,
     )
     purpose = f"(tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
-    with audited_release(fleet.state, checkpoint, gate, {"what": "key-release", **plain(terms)}, purpose):
+    about = {"what": "key-release", **plain(terms)}
+    about |= opening([of_key(run or checkpoint.id, checkpoint.job, terms)])
+    with audited_release(fleet.state, checkpoint, gate, about, purpose):
         wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms)
     release = Release(
         terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()})

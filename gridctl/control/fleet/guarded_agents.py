@@ -14,6 +14,7 @@ from gridagent.wire import (
     OpStatus,
 )
 from gridagent.wire.attestation import TpmRequest
+from gridagent.wire.exposure import Gone, Inquiry
 from gridctl.control.fleet.role import Role
 from gridctl.errors import Refused
 from gridctl.ports.agents import READ_S, AgentRefused, Agents, T
@@ -50,6 +51,10 @@ class GuardedAgents(Agents):
         """Ask the node's TPM, which changes nothing. An agent of an earlier release refuses."""
         read_s = request.timeout_s + READ_S
         return await self._call("POST", f"{url}/v1/tpm/{what}", answer, body=request, read_s=read_s)
+
+    async def gone(self, url: str, inquiry: Inquiry) -> list[Gone]:
+        """Return what the node confirms to be gone. An agent of an earlier release refuses."""
+        return await self._call("POST", f"{url}/v1/gone", list[Gone], content=msgspec.json.encode(inquiry))
 
     def _check_leads(self) -> None:
         try:

@@ -19,14 +19,13 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.plural import plural
-from gridagent.wire import LoadReport, NodeStatus, ResetReport
-from gridagent.wire import RankStatus, SpareStatus
-from gridctl.runbook.swap.owners import park_args
+from gridagent.wire import LoadReport, NodeStatus, RankStatus, ResetReport, SpareStatus
 from gridctl.assess import acceptance
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.streams import NodeStreams
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.maintenance.purge import purge
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate_with_lease
@@ -53,6 +52,7 @@ from gridctl.runbook.maintenance import (
     skip_reason,
 )
 from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
 
 _POLL_S, _RETRY_S_MAX = 0.2, 30.0
@@ -216,16 +216,29 @@ class NodeMaintenance:
         ):
             await self._slurm("shrink")
         await self._operate("node.clear", {})
-        return ("testing" if visit.work == "none" else "working"), "no longer in use"
+        purged = await self._purge(status.serial) if visit.work in ("repair", "replace") else ""
+        return ("testing" if visit.work == "none" else "working"), f"no longer in use{purged}"
+
+    async def _purge(self, serial: str) -> str:
+        """Purge the node, or flag it with a ticket. Returns a note to append."""
+        try:
+            await purge(self._fleet, self._id, self._name, serial, self._gate.who)
+        except Refused as error:
+            if error.code not in ("step-failed", "unknown-op", "disk-full"):
+                raise
+            self._quarantine.ticket("not_purged", self._name, f"leaves for repair unpurged: {error.text}")
+            return f"; not purged: {error.text}"
+        return "; purged"
 
     async def _work(self) -> Next:
         work = self._entry.work
         if work in ("repair", "replace"):
             if time.time() > self._maintenance.end_unix_s:
                 return "quarantined", "the window ended before the work was marked as done"
+            flag = "" if self._fleet.state.exposures.is_purged(self._id, self._name) else ", but NOT PURGED"
             raise Refused(
                 "not-confirmed",
-                f"ready for manual work; then run `gridctl maintain done {self._id} {self._name}`",
+                f"ready for manual work{flag}; then run `gridctl maintain done {self._id} {self._name}`",
             )
         if not self._runs(reset=True):
             stale = self.tries or time.time() - self._entry.at_unix_s > _RETRY_S_MAX

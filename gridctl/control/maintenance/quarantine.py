@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridctl.assess.handover_limits import DAY_S
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.maintenance.purge import QuarantinePurges
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.errors import GridctlError, Refused
@@ -28,6 +29,7 @@ class QuarantineManager:
     def __init__(self, fleet: FleetState, plans: MaintenancePlans, records: QuarantineRecords) -> None:
         self._fleet, self._state = fleet, fleet.state.maintenance
         self._plans, self._records = plans, records
+        self._purges = QuarantinePurges(fleet)
         self._marking: asyncio.Task[None] | None = None
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
@@ -48,7 +50,7 @@ class QuarantineManager:
             else:
                 self._records.release(name, f"untested: {gate.reason}", gate.who)
                 await self._cordon(name, "released from quarantine, untested", quarantine=False)
-        return list(self._state.cases.values())
+        return [self._purges.flagged(case) for case in self._state.cases.values()]
 
     async def tick(self) -> None:
         fleet, cases = self._fleet, self._state.cases
@@ -64,10 +66,12 @@ class QuarantineManager:
                 self._records.record_change(
                     replace(case, incidents=[*case.incidents, ticket]), "overdue", why, POLICY
                 )
+        self._purges.tick()
         if cases and (self._marking is None or self._marking.done()):
             self._marking = asyncio.create_task(self._mark(list(cases)))
 
     async def close(self) -> None:
+        await self._purges.close()
         if self._marking:
             self._marking.cancel()
             await asyncio.gather(self._marking, return_exceptions=True)

@@ -15,6 +15,7 @@ from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import snapshot_keys
 from gridctl.errors import Refused
 from gridctl.model.evidence import EvidenceRequest
+from gridctl.model.exposure import of_step, opening
 from gridctl.model.plans import Call, Plan
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.all_checks import CHECKS
@@ -101,6 +102,9 @@ class Driver:
 
     def _start(self, effect: Effect) -> None:
         match effect:
+            case Record("step", {"state": "started", "step": step} as data):
+                exposed = of_step(self.state.run, self.state.plan, step, self._fleet.nodes)
+                self._fleet.state.append("step", data | opening(exposed))
             case Record(kind, data):
                 self._fleet.state.append(kind, data)
             case Arm(token, after_s):

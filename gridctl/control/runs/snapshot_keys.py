@@ -11,6 +11,7 @@ from gridagent.wire import Release, Snapshot, Terms, plain
 from gridagent.wire.protection import SnapshotOffer
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
+from gridctl.model.exposure import of_key, opening
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Call, Plan
 from gridctl.trust.escrow import Escrow
@@ -57,5 +58,6 @@ async def unlock(
         fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
         raise
     text = f"key of {call.job}'s {snapshot.name} (tenant {tenant}) to {call.node} ({attestation})"
+    record |= opening([of_key(run, call.job, terms)])
     fleet.state.append("audit", {**record, "state": "released", "text": text})
     await send(replace(call, args={"release": plain(Release(terms, wrapped, []))}))

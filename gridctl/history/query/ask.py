@@ -167,9 +167,10 @@ def _spans() -> str:
 
 def _rows(view: str, at: str, *, join_node: bool) -> str:
     """Select the rows in the time range. `join_node` joins node attributes, as slow as most whole queries."""
+    last = "coalesce(v.until_unix_s, a.until_unix_s)" if view == "exposures" else f"v.{at}"  # never hide one
     rows = f"""
         SELECT v.* FROM {view} v, asked a
-        WHERE v.{at} >= a.since_unix_s AND v.{at} < a.until_unix_s"""
+        WHERE {last} >= a.since_unix_s AND v.{at} < a.until_unix_s"""
     if not join_node:
         return rows
     return f"""

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 #: The public views; `views.sql` describes each.
 VIEWS = tuple(
     "incidents events findings decisions plans runs steps gates handovers stands checkpoints nodes node_spans"
-    " faults devices jobs progress spares audit samples rises incident_members".split()
+    " faults devices jobs progress spares audit samples rises incident_members exposures".split()
 )
 
 _SANDBOX_CONFIG: dict[str, str | bool | int | float | list[str]] = {

@@ -13,7 +13,16 @@ from gridctl.cli.exits import Exit
 from support.fleets.command_line import OnTerminal, data, gridctl
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\r\nok\u202e [/red] %s {}"
-QUESTIONS = ["covariance", "false-preemptions", "incident-cost", "lemons", "lost-gpu-hours", "mtbf", "mttr"]
+QUESTIONS = [
+    "covariance",
+    "exposure",
+    "false-preemptions",
+    "incident-cost",
+    "lemons",
+    "lost-gpu-hours",
+    "mtbf",
+    "mttr",
+]
 QUESTIONS += ["recovered-cost", "slo", "spare-use", "swaps"]
 
 

@@ -9,6 +9,8 @@ from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.runs import Incident
+from support.fleets.command_line import gridctl
+from support.fleets.exposures import await_windows
 from support.fleets.swap_fleet import ended, gate, parked, swap_fleet, training, wait_for
 
 
@@ -48,7 +50,11 @@ def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
             "gate",
             "run",
         ]
+        assert [step.values[0]["keyed"] for step in done.steps if step.name == "open"] == [True]
+        assert "on: n[1,3-4]\n" in gridctl(fleet.home.state, "deploy", "firewall", job.name).stdout
+        await_windows(fleet.home, {("n2", "source", "closed"), ("n4", "target", "open")})
         fleet.finish_job()
+        await_windows(fleet.home, {("n2", "source", "closed"), ("n4", "target", "closed")})
         client.stop()
         assert verify(fleet.home.journal).ok
         (act,) = list_actions(History(fleet.home.journal), ActionFilter(what="handover"))

@@ -18,6 +18,7 @@ from support.fleets.checkpoint_commands import do, is_identical, listed, refused
 from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet, server_pid
 from support.fleets.command_line import data, gridctl
 from support.fleets.drill import ENDLESS, drill
+from support.fleets.exposures import await_windows
 from support.fleets.fleet import Job
 from support.fleets.standbys import YES
 from support.marks import in_full
@@ -62,6 +63,8 @@ def test_a_checkpoint_is_verified_and_resumes_bit_identically_after_a_disk_is_lo
         releases = data(it.home.state, "audit", "show", "--what", "key-release")
         assert sorted(act["node"] for act in releases) == ["n3", "n4", "n4", "n5"]
         assert all("not_attested" in act["text"] for act in releases)
+        held = {(node, role, "closed") for node in ("n3", "n4", "n5") for role in ("reader", "restored")}
+        await_windows(it.home, held)
 
 
 def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fleet: CheckpointFleet) -> None:

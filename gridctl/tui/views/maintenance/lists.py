@@ -47,6 +47,7 @@ _CASES: tuple[Column[QuarantineCase], ...] = (
     Column("serial", "SERIAL", lambda case: case.hardware.get("chassis"), column_width=10, share=1),
     Column("since_unix_s", "SINCE", attrgetter("since_unix_s"), utc, column_width=20, wide=True),
     Column("due_unix_s", "REPAIR DUE", attrgetter("due_unix_s"), utc, column_width=20),
+    Column("purged", "PURGED", lambda case: "yes" if case.purged else "NO", column_width=6),
     Column("attempts", "TESTS", attrgetter("attempts"), column_width=5, right=True),
     Column("reason", "REASON", attrgetter("reason"), column_width=20, share=6),
 )
