@@ -23,6 +23,7 @@ from gridagent.checkpoint.tiers import TierStores, coder
 from gridagent.checkpoint.writer import GuestMemory, Writer
 from gridagent.home import Home
 from gridagent.launcher.spec import Launches
+from gridagent.users.claims import flaw_in
 from gridagent.users.rights import is_guest, peer_of
 from gridagent.wire import Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
 
@@ -37,6 +38,15 @@ def _verb(method: Callable[..., Any]) -> Callable[..., Any]:
     kinds = [kind for name, kind in get_type_hints(method).items() if name != "return"]
     _VERBS[method.__name__] = (method, tuple.__class_getitem__(tuple(kinds)))
     return method
+
+
+def _shard_flaw(shard: Shard, guest: Owner) -> str:
+    """Return what must not get into a manifest, which is listed together with those of other users."""
+    try:
+        float(shard.loss or 0)
+    except ValueError:
+        return "its loss is not a number"
+    return "its rank is not in the job" if shard.rank >= shard.world_size else flaw_in(shard, guest.uid)
 
 
 class CheckpointServer:
@@ -122,6 +132,8 @@ class _ClientConnection:
             raise CheckpointError(
                 f"these checkpoints were not ordered for {self._guest}: run `gridctl checkpoint start` again"
             )
+        if self._guest and (flaw := _shard_flaw(shard, self._guest)):
+            raise CheckpointError(f"invalid checkpoint: {flaw}")
         self._launch = msgspec.json.encode(self._server.launches.get(shard.job, shard.rank))
         self._schedule = shard.order.schedule
         self._writer.begin(msgspec.structs.replace(shard, owner=self._guest), self._memory)
