@@ -45,6 +45,10 @@ ROWS = {
     "Agent: a line": "gridagent.telemetry.logs.cursor LINE_BYTES_MAX",
     "The agent's spool": "gridagent.home SPOOL_BYTES_MAX",
     "A message": "gridagent.framing FRAME_BYTES_MAX",
+    "One [guest]": "gridagent.users.allowance CONNECTIONS_MAX REQUESTS_MAX FRAME_BYTES_MAX"
+    " gridagent.users.claims MESSAGE_BYTES_MAX",
+    "All guests": "gridagent.users.allowance ALL_CONNECTIONS_MAX",
+    "Steps that": "gridagent.users.allowance STEPS_MAX",
     "A [user]": "gridagent.checkpoint.server GUEST_CONNECTIONS_MAX GUEST_MESSAGE_BYTES_MAX",
     "An archive of evidence": "gridctl.ports.archive BYTES_MAX",
 }

@@ -21,6 +21,7 @@ from gridagent.users.untrusted import read_start
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 DETAIL_CHARS_MAX = 200
 _FILE_BYTES_MAX = 1 << 16
+_NOTES_MAX = 64
 _APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NONBLOCK
 
 
@@ -84,14 +85,18 @@ def read(folder: Path, name: str, uid: int | None = None) -> list[Note]:
         with contextlib.suppress(OSError):
             if (stat := (folder / f"{name}.{number.name}").lstat()).st_size:
                 notes.append(Note("stop", stat.st_mtime, status=-number))
-    for line in read_file(folder / f"{name}.notes", uid).splitlines():
+    for line in read_file(folder / f"{name}.notes", uid).splitlines()[-_NOTES_MAX:]:
         with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             notes.append(msgspec.json.decode(line, type=Note))
     return [note for note in notes if _is_plausible(note)]
 
 
 def _is_plausible(note: Note) -> bool:
-    return abs(note.t_unix_s) < SECONDS_MAX and abs(note.status or 0) < 2**31 and len(note.detail) <= DETAIL_CHARS_MAX
+    return (
+        abs(note.t_unix_s) < SECONDS_MAX
+        and abs(note.status or 0) < 2**31
+        and len(note.detail) <= DETAIL_CHARS_MAX
+    )
 
 
 def remove(folder: Path, name: str) -> None:

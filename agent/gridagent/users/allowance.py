@@ -4,7 +4,7 @@ CONNECTIONS_MAX = 128
 #: Of all guests together, so that descriptors remain for the controller and for other agents.
 ALL_CONNECTIONS_MAX = 2048
 REQUESTS_MAX = 256
-FRAME_BYTES_MAX = 4 << 20
+FRAME_BYTES_MAX = 2 << 20
 #: Of one message, and so of the time that an agent was away. Older steps are dropped.
 STEPS_MAX = 2000
 #: A guest gets this share of the agent's time, and may be ahead of it by `BURST_S`.

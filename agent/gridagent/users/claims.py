@@ -6,13 +6,14 @@ import msgspec
 
 from gridagent.names import job_name_error
 from gridagent.users.names import job_of, session_of
-from gridagent.wire import Ask, Hello, Message, Progress, RankExit, Reply, SupervisorStatus
+from gridagent.wire import Ask, Hello, Message, Phase, Progress, RankExit, Reply, SupervisorStatus
 
 #: Of a message that the agent keeps or streams.
 MESSAGE_BYTES_MAX = 64 << 10
 RANKS_MAX = 1 << 17
 #: Later times, and longer durations, overflow a date.
 SECONDS_MAX = 1e10
+_DEPTH_MAX = 16
 
 
 def flaw_in(message: Message, uid: int) -> str:
@@ -26,6 +27,11 @@ def flaw_in(message: Message, uid: int) -> str:
     for session in sessions:
         if session_of(uid, session) != session:
             return f"the session id {session[:64]!a} must end in -uid{uid}: upgrade gridagent in the job"
+    free_form = (
+        message.detail if isinstance(message, Phase) else message.args if isinstance(message, Ask) else {}
+    )
+    if _is_deeper(free_form, _DEPTH_MAX):  # a controller could not read the node's stream past it
+        return f"a {type(message).__name__} has more than {_DEPTH_MAX} levels"
     if not isinstance(message, Progress) and len(msgspec.msgpack.encode(message)) > MESSAGE_BYTES_MAX:
         return f"a {type(message).__name__} exceeds {MESSAGE_BYTES_MAX} bytes"
     return "" if isinstance(message, Ask) or _in_range("", message) else "a number is out of range"
@@ -42,6 +48,13 @@ def _names(message: Message) -> tuple[list[str], list[str]]:
     if isinstance(message, SupervisorStatus):
         return [message.job, message.seat.slot_of or message.job], []
     return [message.job] if isinstance(message, Progress | RankExit) else [], []
+
+
+def _is_deeper(value: Any, levels: int) -> bool:
+    if not isinstance(value, list | tuple | dict):
+        return False
+    items = [*value, *value.values()] if isinstance(value, dict) else value
+    return not levels or any(_is_deeper(item, levels - 1) for item in items)
 
 
 def _in_range(name: str, value: Any) -> bool:

@@ -46,7 +46,7 @@ def systemd(
         str, typer.Option(metavar="PATH", help="Name the nodes' training Python (default: gridctl's own).")
     ] = "",
     agent_user: Annotated[
-        str, typer.Option(metavar="USER", help="Run the agents as the user whose jobs they protect.")
+        str, typer.Option(metavar="USER", help="Run the agents as this user; only root serves all users.")
     ] = "root",
     agent_home: Annotated[
         str, typer.Option(metavar="PATH", help="Set the agents' directory.")
@@ -87,7 +87,8 @@ def systemd(
         print_notice(f"On this machine: sudo sh {shlex.quote(str(folder / here))}")
     each = f"ssh %h sudo sh < {shlex.quote(str(folder / there).replace('%', '%%'))}"
     print_notice(f"For the nodes: {shlex.join(['pdsh', '-S', '-R', 'exec', '-w', hosts, 'sh', '-c', each])}")
-    print_notice(f"The agents will run {agent.python}, and protect the jobs of {agent.user} (--agent-user).")
+    served = "all users" if agent.user in ("root", "0") else agent.user
+    print_notice(f"The agents will run {agent.python}, and protect the jobs of {served} (--agent-user).")
 
 
 @app.command()

@@ -64,7 +64,9 @@ def swap(client: Client, user: User) -> Job:
     assert (job.ranks[1].node, Path(f"/proc/{job.ranks[1].pid}").stat().st_uid) == ("n3", user.uid)
     wait_for(
         "phases",
-        lambda: any("armed" in m.text for m in client.get("incident", plan.incident, Incident).timeline),
+        lambda: any(
+            ": rank 0 on n1" in repr(m) for m in client.get("incident", plan.incident, Incident).timeline
+        ),
     )
     return job
 

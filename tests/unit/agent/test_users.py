@@ -1,5 +1,6 @@
 """Names, claims and allowances of an agent's guests."""
 
+import json
 import os
 import random
 import threading
@@ -44,6 +45,7 @@ def test_whatever_a_user_calls_a_job_its_name_is_valid_and_theirs() -> None:
         wire.Progress("j.uid77", 0, 0, []),
         wire.Progress("j.uid7", 0, 0, [wire.StepEntry(1, 1.0, float("nan"))]),
         wire.Phase("h", "armed", 1e300),
+        wire.Phase("h", "armed", 1.0, {"a": json.loads("[" * 99 + "]" * 99)}),
         wire.Farewell("failed", step=2**63),
     ],
 )
