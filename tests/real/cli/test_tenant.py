@@ -39,6 +39,7 @@ def test_a_job_stays_in_its_tenants_domain_and_loads_only_what_it_may(crashing: 
     last = f"n{len(crashing.agents)}"
     with drill(crashing, Job(world=3, options=("--tenant", "zeta"))) as it:
         home, name = it.home, it.run.name
+        wait_for("all ranks are reported", lambda: (job := it.job_view()) and job.state == "training")
         tenant(home, f"add acme {ME}")
         assert f"{name} runs on n3" in tenant(home, f"add zeta --nodes n3,{last}")
         assert list(data(home.state, "tenant", "show", "acme")["jobs"]) == [name]
