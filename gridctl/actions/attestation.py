@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from gridctl.actions.nodes import unknown_node
-from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, Verb
+from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Verb
 from gridctl.errors import Refused
 from gridctl.model.attestation import BASELINE, Attestations, Baseline, BaselineApproval, Reference, Selection
 from gridctl.model.plans import Gate
@@ -48,7 +48,7 @@ VERIFY = Verb(
     "v",
     "tpm",
     "verify: judge a fresh quote",
-    READ_ONLY,
+    REVERSIBLE,
     "attest verify {name}",
     lambda client, name, _: verify(client, name),
     lambda _, found: "\n".join(f"{one.node} is {one.state}: {one.text}" for one in found.nodes),

@@ -22,6 +22,8 @@ Nodes = Annotated[
     list[str] | None,
     typer.Argument(help="Names, hostlists or patterns; default: all.", autocompletion=complete.nodes),
 ]
+#: It binds new TPMs and journals verdicts.
+_QUOTE = "take quotes"
 VERDICTS = (
     Column("node", lambda v: v.node),
     Column("state", lambda v: v.state),
@@ -54,7 +56,9 @@ def status(
 @app.command()
 def verify(context: typer.Context, nodes: Nodes = None, output: Output = Format.table) -> None:
     """Judge a fresh quote of each node; exit with 7 unless all are attested."""
-    found = attestation.verify(Console.of(context).controller, " ".join(nodes or ()))
+    console = Console.of(context)
+    console.require_writable(_QUOTE)
+    found = attestation.verify(console.controller, " ".join(nodes or ()))
     _present(found, output)
     if not (found.nodes and all(verdict.attested for verdict in found.nodes)):
         raise typer.Exit(Exit.NOT_VERIFIED)
@@ -75,8 +79,8 @@ def baseline(
     Exits with 7 if a node was left out.
     """
     console = Console.of(context)
+    console.require_writable(_QUOTE)
     if save:
-        console.require_writable("save reference values")
         check_can_confirm(yes=yes, reason=reason)
     elif yes:
         raise UsageError("without --save there is nothing to confirm: add it to write to policy.toml")

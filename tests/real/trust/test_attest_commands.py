@@ -1,6 +1,6 @@
 """`gridctl attest`, doctor and the console, as docs/attestation.md leads through them."""
 
-from gridctl.actions.attestation import RECORD, status
+from gridctl.actions.attestation import RECORD, VERIFY, status
 from gridctl.actions.verb import Answers
 from gridctl.cli.exits import Exit
 from gridctl.control.doctor import checks
@@ -13,15 +13,12 @@ from support.services.swtpm import Tpms, needs_swtpm
 BECAUSE = ("--yes", "--reason", "newly installed")
 
 
-async def verifies_in_the_console(person: Person) -> None:
+async def sees_the_failed_node_first(person: Person) -> None:
     await person.types(":attestation")
     await person.presses("enter")
     views = person.app.views
     await person.sees("the failed node", lambda: "attestation" in views and views["attestation"].row())
     assert views["attestation"].row().changed_pcrs == [4]
-    before_unix_s = views["attestation"].row().t_unix_s
-    await person.presses("a", "v")
-    await person.sees("a new quote", lambda: views["attestation"].row().t_unix_s > before_unix_s)
 
 
 @needs_swtpm
@@ -53,8 +50,9 @@ def test_from_enrolled_nodes_to_an_update_and_a_new_board() -> None:
         for form in ("wide", "json", "yaml", "csv"):
             assert "PCR 4 (boot loader)" in attest("status", "n2", "-o", form)
         assert [check.state for check in checks(fleet.home) if check.what == "attestation"] == ["ok", "fail"]
-        sit(fleet, verifies_in_the_console)
+        sit(fleet, sees_the_failed_node_first)
         assert "baseline-2 for n2" in RECORD.do(client, "n2", Answers("ann", "updated", "baseline"))
+        assert "n2 is attested" in VERIFY.do(client, "n2", Answers("ann"))
 
         new = tpms.start("new")
         socket.unlink()
