@@ -248,9 +248,8 @@ def test_the_limit_outlasts_renewal_and_ends_with_its_tenant(site: Site) -> None
 def test_questions_and_reports(site: Site) -> None:
     wait_for("steps are stored", lambda: site.data(site.ann, "sql 'FROM progress LIMIT 1'"))
     site.run(site.ann, "checkpoint verify {job}")
-    site.run(site.ann, "checkpoint restore {job} !")
+    assert "only a waiting job" in site.run(site.ann, "checkpoint restore {job} !", Exit.REFUSED)
     site.run(site.ann, "doctor")
-    (site.fleet.out / "stop").touch()
     site.run(site.host, "history compact")
     test_sql_has_only_the_tenants_rows(site)
     for line in ("incident report {fault} -f json", "audit show -o json", "sql 'FROM jobs' -o json"):

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from gridagent.wire.devices import GpuProcess
+from gridagent.wire import GpuProcess
 from gridctl.control.api.limited.call import Call, Rule
 from gridctl.control.api.limited.sight import BATCH
 from gridctl.control.api.routes import read_body, whole_number
@@ -175,7 +175,8 @@ async def _checkpoints(call: Call) -> Catalog:
 async def _notify(call: Call) -> NotifyStatus:
     found, sight = await call.answer(NotifyStatus), call.sight
     routes = [r for r in call.controller.notifier.current_config().route if r.is_for(sight.tenant)]
-    own = {name for route in routes for level in (route, *route.escalate) for name in level.receivers}
+    own = {name for route in routes for name in route.receivers}
+    own |= {name for route in routes for level in route.escalate for name in level.receivers}
     told = [replace(r, threads=list(filter(sight.share.incidents.get, r.threads))) for r in found.receivers]
     return replace(
         found,
