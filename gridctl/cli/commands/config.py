@@ -33,6 +33,7 @@ class File(StrEnum):
     fleet = "fleet"
     policy = "policy"
     notify = "notify"
+    tenants = "tenants"
     ha = "ha"
 
 
@@ -57,7 +58,7 @@ def _locate(context: typer.Context, given: str) -> tuple[Home, list[File]]:
 def show(
     context: typer.Context,
     file: Annotated[
-        str, typer.Argument(help="Show only fleet, policy, notify or ha; or such a .toml file.")
+        str, typer.Argument(help="Show only fleet, policy, notify, tenants or ha; or such a .toml file.")
     ] = "",
     where: Annotated[str, where_option(SETTINGS)] = "",
     output: Output = Format.table,
