@@ -240,7 +240,8 @@ def test_what_a_user_puts_in_the_place_of_the_memory_tiers_is_not_followed():
         snapshots, checkpoints = SnapshotStore(*where), TierStores(*where).own["memory"]
         for root in (snapshots.roots["memory"], checkpoints.root):
             BOB.run("ln", "-s", "elsewhere", root, check=True)
-        assert not (snapshots.listed("memory", "0badcafe") or checkpoints.listed("") or checkpoints.glob("*"))
+        assert snapshots.listed("memory", "0badcafe") == []
+        assert (checkpoints.listed(""), checkpoints.glob("*")) == ({}, [])
         snapshots.free("0badcafe")
         snapshots.purge()
         checkpoints.remove(["0badcafe/0-0-5.snapshot"])
