@@ -29,7 +29,7 @@ from gridagent.ops.dispatcher import Dispatcher, RunEnd
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
 from gridagent.ops.freeze import Freezes
-from gridagent.ops.handover import RELAYED, Handovers, Relay, RetireSpare, SpecialiseSpare
+from gridagent.ops.handover import RELAYED, Handovers, PinKey, Relay, RetireSpare, SpecialiseSpare
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.power import PowerCaps
@@ -150,6 +150,7 @@ class Daemon:
             "handover.specialise": SpecialiseSpare(
                 self.sessions, self.handovers, self.launches, self._cordons
             ),
+            "handover.pin": PinKey(self.handovers),
             "handover.retire": RetireSpare(self.sessions, self.handovers),
             **dict.fromkeys(KINDS, self.snapshots),
             **dict.fromkeys(checkpoints.KINDS, self.checkpoints),

@@ -78,7 +78,11 @@ class Meetings:
         except msgspec.ValidationError as error:
             raise OpFailed(f"meet: {error}") from None
         node = self._handovers.check_outgoing(request, url, session).node
-        url = f"{url.rstrip('/')}/v1/meet"
+        reply = await self._exchange(f"{url.rstrip('/')}/v1/meet", node, request, ranks)
+        self._handovers.check_reply(request, reply, node)
+        return plain(reply)
+
+    async def _exchange(self, url: str, node: str, request: MeetRequest, ranks: int) -> MeetReply:
         if open_client := self._clients.get(node):
             with contextlib.suppress(OpFailed):  # an old connection's certificates may have expired
                 return await _call(open_client, url, node, request, ranks)
@@ -115,7 +119,7 @@ class Meetings:
 
 async def _call(
     client: aiohttp.ClientSession, url: str, node: str, request: MeetRequest, ranks: int
-) -> dict[str, Any]:
+) -> MeetReply:
     body = msgspec.json.encode(MeetCall(request=request))
     timeout = aiohttp.ClientTimeout(total=meet_deadline_s(ranks))
     try:
@@ -125,7 +129,7 @@ async def _call(
                 refusal = msgspec.json.decode(content, type=Refusal)
                 kind = _PeerNotReady if refusal.code == "starting" else OpFailed
                 raise kind(f"node {node} refused the channel setup: {refusal.text}")
-            return plain(msgspec.json.decode(content, type=MeetReply))
+            return msgspec.json.decode(content, type=MeetReply)
     except _FAILURES as error:
         unreachable = isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
             error, aiohttp.ClientSSLError

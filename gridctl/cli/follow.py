@@ -113,10 +113,13 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
                 if step.state != "planned" and reported.get(step.name) != step.state:
                     reported[step.name] = step.state
                     print_notice(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
-            if run.state in ENDS or run.state in ("held", "interrupted"):
+            if run.next_run:
+                print_notice(f"Run {run.id} was rolled back. Run {run.next_run} tries the next spare.")
+                reported.clear()
+            elif (run.state in ENDS and not run.replanning) or run.state in ("held", "interrupted"):
                 break
             time.sleep(POLL_S)
-            run = console.controller.driven_run(run.id)
+            run = console.controller.driven_run(run.next_run or run.id)
     except KeyboardInterrupt:
         print_notice(f"The run continues. To follow it again: gridctl run attach {run.id}")
         raise typer.Exit(Exit.INTERRUPTED) from None

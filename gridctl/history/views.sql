@@ -216,7 +216,7 @@ FROM row_decisions;
 --   expires_unix_s  deadline for confirming the plan
 --   action          for a reset: the kind of reset
 --   waiver          for a reset: the reason for proceeding without evidence
---   relied_on       JSON: facts that must still hold when it is applied, including its nodes' attestation
+--   relied_on       JSON: facts that must still hold when it is applied
 --   notes           notes for the operator, a list of lines
 --   digest          digest of the whole plan
 CREATE VIEW plans AS
@@ -335,7 +335,7 @@ FROM folded;
 --   t_resume_unix_s    end of the pause, by the same clock
 --   digests         JSON: rank -> part -> SHA-256 of its state, equal at source and target at every commit
 --   key_ids         JSON: rank -> half of the SHA-256 of the transfer's source and target X25519 public keys
---   attestation     list of attestations that the targets' agents reported; nothing attests nodes yet
+--   attestation     for each target: attested if the run took quotes and all passed, else not_attested
 --   step_s_before   median step time before the handover
 --   step_s_after    median step time after the handover
 CREATE VIEW handovers AS
@@ -345,6 +345,9 @@ WITH cut AS (
            digests, key_ids
     FROM row_steps WHERE step = 'cut' AND (outcome IS NOT NULL OR cut_ms IS NOT NULL)
     QUALIFY row_number() OVER (PARTITION BY run ORDER BY seq DESC) = 1
+), quoted AS (
+    SELECT run, list(node) AS nodes, list(node) FILTER (state <> 'attested') AS failed
+    FROM row_audit WHERE what = 'attestation' GROUP BY run
 ), watched AS (
     SELECT run, step_s_before, step_s_after FROM row_steps WHERE step = 'watch' AND step_s_after IS NOT NULL
     QUALIFY row_number() OVER (PARTITION BY run ORDER BY seq DESC) = 1
@@ -354,12 +357,16 @@ SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, 
        r.ended_unix_s, r.state, r.who, c.outcome, c.boundary_step, c.epoch, c.cut_ms AS pause_ms,
        c.state_bytes,
        c.t_boundary_unix_s, c.t_resume_unix_s, c.digests, c.key_ids,
-       [p.relied_on ->> ('attestation of ' || target) FOR target IN p.targets] AS attestation,
+       [CASE WHEN list_contains(q.failed, target) THEN 'not_attested'
+             WHEN list_contains(q.nodes, target) THEN 'attested'
+             WHEN (p.relied_on ->> ('attestation of ' || target)) IS NOT NULL THEN 'not_attested' END
+        FOR target IN p.targets] AS attestation,
        w.step_s_before, w.step_s_after
 FROM runs r
 JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device', 'recover-rank', 'recover-node',
                                                   'rollback-to-checkpoint')
 LEFT JOIN cut c ON c.run = r.run
+LEFT JOIN quoted q ON q.run = r.run
 LEFT JOIN watched w ON w.run = r.run
 WHERE NOT rehearsed(p.job);
 

@@ -179,7 +179,7 @@ class JournalState:
             raise Refused("unknown-run", f"unknown run {run}: see `gridctl run list`")
         plan, state = self.runs[run]
         driven = run in self.driven or self.continuity.goes_on(run)
-        return progress.view(run, self.plans[plan], state, driven=driven)
+        return self.attestations.with_sequel(progress.view(run, self.plans[plan], state, driven=driven))
 
     def plan(self, plan: str) -> Plan:
         """Raises `Refused` for an unknown id."""

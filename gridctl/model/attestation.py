@@ -12,6 +12,8 @@ from gridctl.model.name_patterns import matches, split
 from gridctl.model.plans import Gate
 
 ATTESTED, NOT_ATTESTED = "attested", "not_attested"
+#: The kind of a plan's attesting call, the code of its refusal, and the kind of its incident.
+ATTEST, REFUSAL, ATTESTATION_FAILED = "node.attest", "not-attested", "attestation_failed"
 #: What a person types to confirm new reference values.
 BASELINE = "baseline"
 MODES = {
@@ -178,7 +180,9 @@ class Baseline(msgspec.Struct, frozen=True, kw_only=True):
         lines = [f"this accepts a change on {line}" for line in by_text(self.changed)]
         for other in self.references[1:]:
             first = self.references[0]
-            if differing := [str(index) for index, value in other.pcrs.items() if first.pcrs.get(index) != value]:
+            if differing := [
+                str(index) for index, value in other.pcrs.items() if first.pcrs.get(index) != value
+            ]:
                 lines.append(f"{other.nodes} booted unlike {first.nodes}: PCR {', '.join(differing)}")
         lines += [f"left out {line}" for line in by_text(self.failed)]
         return lines if lines or self.references else ["nothing to add: no node lacks a matching reference"]

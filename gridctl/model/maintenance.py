@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from gridagent.wire import Owner
+from gridctl.model.attestation import ATTESTATION_FAILED
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
 from gridctl.model.rollout import AUTO_DISARMED
@@ -23,7 +24,15 @@ TRANSITIONS = {
     "cancel": (("scheduled", "running", "paused"), "ending"),
 }
 #: Kinds of incident that need a person. No finding or plan is attached to them.
-TICKETS = ("quarantine", "quarantine_overdue", "not_purged", "maintenance", AUTO_DISARMED, NODE_DRAINED)
+TICKETS = (
+    "quarantine",
+    "quarantine_overdue",
+    "not_purged",
+    "maintenance",
+    AUTO_DISARMED,
+    ATTESTATION_FAILED,
+    NODE_DRAINED,
+)
 
 SECONDS_MAX = 366 * 86400
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]

@@ -76,6 +76,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     differs: list[str] = []  #: known to differ, and accepted with the plan
     transfer: Outcome | None = None  #: once ranks have moved, or a standby is hot
     targets: list[str] = []  #: the nodes that its plan moves ranks to, or puts standbys on
+    replanning: bool = False  #: its spare failed attestation, and the controller is looking for another
+    next_run: str = ""  #: the run that then tries the next spare
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):

@@ -42,12 +42,18 @@ def _ring(names: set[str], nodes: Mapping[str, Node]) -> dict[str, str]:
 
 
 def steps(
-    job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Replication, tenant: str
+    job: str,
+    members: Sequence[Member],
+    nodes: Mapping[str, Node],
+    wanted: Replication,
+    tenant: str,
+    unattested: Collection[str] = (),
 ) -> list[Step]:
     """Return the idempotent steps that give nodes their senders, then ranks their buddies."""
     series, cadence = wanted.series, wanted.cadence
     names = {member.node for member in members}
-    buddy = buddies(names, nodes, tenant_domain.barred(tenant, names, nodes, encrypted=bool(wanted.escrow)))
+    foreign = tenant_domain.barred(tenant, names, nodes, encrypted=bool(wanted.escrow))
+    buddy = buddies(names, nodes, {*foreign, *unattested})
     senders: dict[str, list[str]] = {}
     for name, other in sorted(buddy.items()):
         senders.setdefault(other, []).append(name)

@@ -12,7 +12,6 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from gridagent.wire.owner import uid_in
 from gridagent.errors import OpFailed, Refused, SessionLost
 from gridagent.identity import Peer
 from gridagent.launcher.spec import Launches
@@ -39,6 +38,8 @@ from gridagent.wire import (
     Startup,
     plain,
 )
+from gridagent.wire.attestation import TransferKey
+from gridagent.wire.owner import uid_in
 
 
 class _Abort(msgspec.Struct):
@@ -46,8 +47,14 @@ class _Abort(msgspec.Struct):
     reason: str
 
 
-class _Release(msgspec.Struct):
+class _OfHandover(msgspec.Struct):
     handover: str
+
+
+class _Pin(msgspec.Struct):
+    handover: str
+    target: str  #: session
+    key: TransferKey
 
 
 class _Retire(msgspec.Struct):
@@ -95,7 +102,8 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.join": HandoverJoin,
     "handover.cut": HandoverCut,
     "handover.abort": _Abort,
-    "handover.release": _Release,
+    "handover.key": _OfHandover,
+    "handover.release": _OfHandover,
     "handover.retire": _Retire,
     "job.describe": _Describe,
     "job.interrupt": _Interrupt,
@@ -163,7 +171,9 @@ class SpecialiseSpare(Relay):
             )
         launch = arguments(request, Specialise).launch
         # By the name too: an older controller drops the owner.
-        if uid_in(launch.job) != spare.guest or (launch.owner and not launch.owner.has_rights_of(spare.owner)):
+        if uid_in(launch.job) != spare.guest or (
+            launch.owner and not launch.owner.has_rights_of(spare.owner)
+        ):
             raise Refused(
                 "forbidden",
                 f"session {spare.id} runs as {spare.owner}, not with the user and groups of {launch.job}:"
@@ -204,6 +214,22 @@ class RetireSpare(Relay):
             raise Refused("not-taken", f"session {spare.id} is {state}: handover {handover} cannot retire it")
 
 
+class PinKey:
+    """handover.pin: let this node's processes connect to a target only under the key that is attested."""
+
+    def __init__(self, handovers: "Handovers") -> None:
+        self._handovers = handovers
+
+    def check(self, request: OpRequest) -> None:
+        """Raise `Refused` for invalid args."""
+        arguments(request, _Pin)
+
+    async def run(self, request: OpRequest) -> Any:
+        """Record the key. A restarted agent reads it from its journal."""
+        self._handovers.remember(request)
+        return {}
+
+
 class Handovers:
     """The members of the handovers that this node knows. Unknown or expired handovers are refused."""
 
@@ -211,12 +237,13 @@ class Handovers:
         self._node = node
         self._rosters: dict[str, _Roster] = {}  #: by handover
         self._owners: dict[str, str] = {}  #: spare's session -> the handover it was specialised for
+        self._pinned: dict[tuple[str, str], str] = {}  #: by handover and target; expiry would admit any key
         for entry in log.entries.values():
             # Use the wall clock only for the time before this agent started; it may have been set back.
             self.remember(entry.request, max(0.0, time.time() - entry.status.t_unix_s))
 
     def remember(self, request: OpRequest, age_s: float = 0.0) -> None:
-        """Record a handover's members until their TTL expires, or the handover that owns a spare."""
+        """Record a handover's members until their TTL expires, a spare's handover, or a pinned key."""
         now_s = time.monotonic()
         self._rosters = {key: known for key, known in self._rosters.items() if known.until_s > now_s}
         if request.kind in ("handover.startup", "handover.shadow", "handover.open", "handover.join"):
@@ -228,6 +255,14 @@ class Handovers:
                 self._rosters[args.handover] = _Roster(members, now_s + args.ttl_s - age_s)
         elif request.kind == "handover.specialise":
             self._owners[request.args["session"]] = request.args["handover"]
+        elif request.kind == "handover.pin":
+            pin = arguments(request, _Pin)
+            self._pinned[pin.handover, pin.target] = pin.key
+
+    def check_reply(self, request: MeetRequest, reply: MeetReply, node: str) -> None:
+        """Raise `OpFailed` if a target answers with another key than the pinned one."""
+        if self._pinned.get((request.handover, request.to_session)) not in (None, reply.public_key.hex()):
+            raise OpFailed(f"{node} answered with another key than the attested one: nothing is sent to it")
 
     def owner(self, session: str) -> str:
         """Return the handover for which this node specialised the spare, or ""."""

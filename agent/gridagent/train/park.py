@@ -27,6 +27,7 @@ from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.errors import SessionError
+from gridagent.train.handover import transfer_key
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
 from gridagent.train.output_guard import OUTPUTS, Protected
@@ -78,7 +79,7 @@ def main(wanted_gpu: str = "") -> int:
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}
-    link.handlers |= {"startup": recordings.receive, "meet": recordings.meet}
+    link.handlers |= {"startup": recordings.receive, "meet": recordings.meet, "key": transfer_key.reserve}
     # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
     torch.optim.SGD([torch.zeros(1)]).step()
     importlib.import_module("torch.distributed.checkpoint")

@@ -10,6 +10,8 @@ from gridagent.wire.message import Message
 
 _Blob = Annotated[bytes, Meta(max_length=16_384)]
 _Text = Annotated[str, Meta(max_length=256)]
+#: A public X25519 key.
+TransferKey = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class TpmRequest(Message):

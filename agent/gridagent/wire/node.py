@@ -173,6 +173,7 @@ class OpRequest(Message):
 
     kinds: handover.startup|specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt|
     checkpoint|probe|resume (args: see `Command`, plus `session`), rank.kill {session, step},
+    handover.key {session, handover} -> `TransferKey`, handover.pin {handover, target, key},
     snapshot.list|expect|fetch|offer|unlock|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
     releases the node), spare.park {count, gpus, owner}, job.describe {session}, evidence.collect {incident}

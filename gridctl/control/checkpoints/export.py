@@ -28,8 +28,12 @@ async def export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | 
     gates.check_confirmed(checkpoint.job, gate)
     purpose = f"(tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
     with audited_release(fleet.state, checkpoint, gate, {"what": "checkpoint-export"}, purpose):
-        if fleet.policy.require_attestation:
-            raise Refused("not-attested", "policy.toml sets require_attestation, so no key goes to a person")
+        if fleet.policy.attestation_mode == "require":
+            raise Refused(
+                "not-attested",
+                'policy.toml requires attestation (mode = "require" or require_attestation), so no key'
+                " goes to a person",
+            )
         return grant_export(fleet.home.trust, checkpoint, request.offer, fleet.urls, gate.who)
 
 

@@ -24,14 +24,17 @@ from gridctl.assess.checkpoints import (
 from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs import admission
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.exposure import of_key, of_restore, opening
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
+from gridctl.model.policy import Policy
 from gridctl.rules.cluster import limits
 from gridctl.runbook import checkpointing, tenant_domain
+from gridctl.runbook.attestation import is_barred
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node, to_session
 from gridctl.runbook.engine.scope import Scope
@@ -57,7 +60,7 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
     if request.gate is None:
         raise Refused("not-confirmed", "releasing keys needs a confirmation that names the operator")
-    node = _choose_sandbox(checkpoint, request.other, nodes)
+    node = _choose_sandbox(checkpoint, request.other, nodes, fleet.policy)
     _check(fleet, [node], checkpoint.job)
     refuse_if_fatal(list(tenant_domain.node_blockers(checkpoint.tenant, [node], "name another with --on")))
     if checkpoint.job in marks.reading:
@@ -76,7 +79,7 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     return [trial]
 
 
-def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
+def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Node], policy: Policy) -> Node:
     """Choose an idle node: on a GPU shared with a rank, the sandbox could take memory that the rank needs."""
     if wanted:
         if wanted not in nodes:
@@ -88,6 +91,7 @@ def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Nod
 
     ready = sorted((n for n in nodes.values() if state_of(n) == "ready"), key=lambda n: (used(n), n.name))
     ready = [node for node in ready if not tenant_domain.is_foreign(checkpoint.tenant, node)] or ready
+    ready = [node for node in ready if not is_barred(node, policy)] or ready
     if not ready or (used(ready[0]) and "gpu" in checkpoint.shards[0].facts):
         raise Refused("not-idle", "no node is idle, and the sandbox needs a GPU: name one with --on")
     return ready[0]
@@ -332,13 +336,15 @@ async def _release_keys(
 ) -> Call:
     """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
     offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), gate.who)
+    asker = {"run": run, "who": gate.who, "id": checkpoint.id}
+    attestation = await admission.admit_key(fleet, node.name, offer, f"the keys of {checkpoint.id}", asker)
     terms = Terms(
         offer,
         node.name,
         tenant,
         checkpoint.id,
         time.time() + _read_s(checkpoint),
-        status_of(node).attestation,
+        attestation,
     )
     purpose = f"(tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
     about = {"what": "key-release", **plain(terms)}

@@ -366,7 +366,7 @@ class NodeMaintenance:
             if (opened := fleet.state.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
                 close_incident(fleet.state, opened.id, f"{self._id} leaves {self._name} to an operator")
             raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")
-        await self._manager.apply(plan.id, replace(gate, digest=plan.digest))
+        await self._manager.apply(plan.id, replace(gate, digest=plan.digest), next_spare=False)  # it pauses
 
     async def _follow(self, runs: list[Run]) -> str:
         """Wait for the runs to end. Returns a description of the first failure, or ""."""

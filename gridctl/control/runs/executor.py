@@ -12,8 +12,9 @@ from gridagent.wire import OpRequest, OpStatus
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
-from gridctl.control.runs import snapshot_keys
+from gridctl.control.runs import admission, snapshot_keys
 from gridctl.errors import Refused
+from gridctl.model.attestation import ATTEST
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.exposure import of_step, opening
 from gridctl.model.plans import Call, Plan
@@ -168,6 +169,8 @@ class Driver:
             if call.kind == "snapshot.unlock":
                 return await self._unlock(op, call, until_s)
             args = await self._resolve_args(call)
+            if call.kind == ATTEST:
+                return await self._attest(op, msgspec.structs.replace(call, args=args))
             status = await self._call_with_retries(op, call, args, until_s)
         except AgentRefused as error:
             if error.code == "fenced":  # another controller holds the lease: neither continue nor roll back
@@ -181,6 +184,18 @@ class Driver:
         code = "interrupted" if status.state == "interrupted" else "op-failed"
         text = status.error or f"it is {status.state}"
         return OpEnded(op, False, code=code, text=f"{call.kind} on {call.node}: {text}")
+
+    async def _attest(self, op: str, call: Call) -> Event:
+        async def send(part: Call) -> OpStatus:
+            until_s = time.monotonic() + part.deadline_s
+            return await self._call_with_retries(f"{op}-{secrets.token_hex(4)}", part, part.args, until_s)
+
+        about = {"incident": self.state.plan.incident, "run": self.state.run, "who": self._who}
+        try:
+            quoted = await admission.admit(self._fleet, call, send, about)
+        except Refused as error:
+            return OpEnded(op, False, code=error.code, text=error.text)
+        return OpEnded(op, True, value=msgspec.to_builtins(quoted, str_keys=True))
 
     async def _unlock(self, op: str, call: Call, until_s: float) -> Event:
         """Release a snapshot's key. Each try has new operation ids, as an offer serves only once."""

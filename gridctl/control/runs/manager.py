@@ -5,6 +5,7 @@ import contextlib
 import logging
 import secrets
 import time
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -13,14 +14,17 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.control.runs.executor import Driver
+from gridctl.control.runs.next_spare import NextSpare
 from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
 from gridctl.journal.state import close_incident
+from gridctl.model.attestation import REFUSAL
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import ENDS, Run
+from gridctl.runbook import attestation
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.dry_run import dry_run, dry_run_remaining, leases
 from gridctl.runbook.engine.events import Event, Halted, RollbackRequested, Started
@@ -42,11 +46,13 @@ class RunManager:
         self._drivers: dict[str, Driver] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
         self._applying = asyncio.Lock()
+        self._next_spare = NextSpare(fleet, planner, self.apply)
+        self._tasks: set[asyncio.Task[None]] = set()  #: also of runs that have ended and are followed up
         fleet.lease.on_user_lost = self.halt
 
     async def close(self) -> None:
         """Cancel the runs. They stay in the journal as interrupted."""
-        tasks = list(self._runs.values())
+        tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -86,10 +92,13 @@ class RunManager:
         taken = [] if run in self._drivers else leases(self._involved_urls(plan))
         return taken + dry_run_remaining(plan, state.progress, self._fleet.urls, back=verb != "resume")
 
-    async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
+    async def apply(
+        self, plan_id: str, gate: Gate, *, just_made: bool = False, next_spare: bool = True
+    ) -> Run:
         """Start a plan's run. Raises `Refused` without changing anything.
 
         Pass `just_made` if the plan was made just now from a fresh poll, to skip polling again.
+        With `next_spare`, the confirmation also covers other spares if the plan's fails attestation.
         """
         self._fleet.check_may_act()
         self._fleet.check_config_and_journal()
@@ -118,6 +127,7 @@ class RunManager:
                 ]
             )
             gates.check_fresh(plan, time.time(), nodes)
+            attestation.check_covered(plan, self._fleet.policy)
             if plan.assume_dead:
                 gates.check_still_unreachable(plan, await self._fleet.poll_now({plan.node}))
             run = f"r-{secrets.token_hex(4)}"
@@ -131,6 +141,8 @@ class RunManager:
             except Refused:
                 await self._fleet.lease.drop(run)
                 raise
+            if next_spare and plan.incident:
+                self._journal_state.attestations.confirmations[run] = gate
             return await self._drive(run, plan, Started(gate.who), gate.who)
 
     async def abort(self, run: str, gate: Gate) -> Run:
@@ -202,6 +214,8 @@ class RunManager:
         self._journal_state.driven.add(run)
         self._monitor.expect(plan.handover, plan.incident, run)
         self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
+        self._tasks.add(self._runs[run])
+        self._runs[run].add_done_callback(partial(self._forget, run))
         await asyncio.sleep(0)  # let the run write its first record
         if run not in self._journal_state.runs:
             await self._runs[run]
@@ -221,10 +235,19 @@ class RunManager:
                 text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
                 self._journal_state.append("note", {"incident": plan.incident, "run": run, "text": text})
         ended = self._journal_state.runs.get(run)
+        if ended and ended[1].state in ENDS and ended[1].code == REFUSAL:
+            await self._fleet.lease.drop(run)
+            with contextlib.suppress(Refused):
+                if await self._next_spare.after(run):
+                    return
         if ended and self._closes(plan.incident, ended[1].state):
             with contextlib.suppress(Refused):
                 close_incident(self._journal_state, plan.incident, f"run {run} is {ended[1].state}")
         await self._fleet.lease.drop(run)
+
+    def _forget(self, run: str, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self._journal_state.attestations.confirmations.pop(run, None)
 
     def _closes(self, incident: str, run_state: str) -> bool:
         found = self._journal_state.incidents.get(incident)

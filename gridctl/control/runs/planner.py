@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -22,10 +22,11 @@ from gridctl.assess.rehearsal import plan_notes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
+from gridctl.control.runs import admission
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.pod_check import check_pods
 from gridctl.control.runs.snapshot_keys import check_releasable
-from gridctl.control.runs.survey import survey_for
+from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Move, Plan, Request
@@ -33,7 +34,16 @@ from gridctl.model.rehearsals import Combination
 from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
-from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby, tenant_domain
+from gridctl.runbook import (
+    attestation,
+    checkpointing,
+    degrade,
+    fence,
+    replication,
+    reset,
+    standby,
+    tenant_domain,
+)
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
@@ -54,12 +64,14 @@ class Planner:
     ) -> None:
         self._fleet, self._monitor, self._assessor, self._candidates = fleet, monitor, assessor, candidates
 
-    async def plan(self, request: Request, poll_only: set[str] | None = None) -> Plan:
+    async def plan(
+        self, request: Request, poll_only: set[str] | None = None, without: Collection[str] = ()
+    ) -> Plan:
         """Return a digested plan, journaled with its incident. Raises `Refused` without writing anything.
 
-        If `poll_only` is given, only those nodes are polled again.
+        If `poll_only` is given, only those nodes are polled again. No spare on `without` is used.
         """
-        plan = await self._build(request, poll_only, preview=False)
+        plan = await self._build(request, poll_only, preview=False, without=without)
         if is_rehearsal(plan.job):
             stop = f"gridctl rehearse --stop {plan.job.partition('.')[0]}"
             raise Refused("not-now", f"{plan.job} is only a rehearsal; `{stop}` frees its nodes")
@@ -70,7 +82,14 @@ class Planner:
         # Record the power now: samples are later thinned to hours, and a year takes seconds to read.
         power = {"gpu_power_w": self._fleet.devices.gpu_power_w(plan.nodes)}
         state.append("plan", {"incident": plan.incident, **power, "plan": msgspec.to_builtins(plan)})
+        for node in attestation.passed_over(self._fleet.nodes, self._fleet.policy) if plan.moves else ():
+            if node.attestation_problem:
+                admission.report(state, node.name, node.attestation_problem)
         return plan
+
+    def restraints(self, plan: Plan) -> list[str]:
+        """Return the caps and holds that keep the plan from being applied unattended."""
+        return self._assessor.restraints(plan.node, plan.job)
 
     async def plan_rehearsed(self, request: Request) -> Plan:
         """Like `plan`, for a rehearsal's job. The plan has no incident, so nobody is notified."""
@@ -90,7 +109,9 @@ class Planner:
         state.keep_preview(plan)
         return plan
 
-    async def _build(self, request: Request, poll_only: set[str] | None, *, preview: bool) -> Plan:
+    async def _build(
+        self, request: Request, poll_only: set[str] | None, *, preview: bool, without: Collection[str] = ()
+    ) -> Plan:
         if request.runbook == "reset":
             return await _plan_reset(self._fleet, request)
         if request.runbook not in RUNBOOKS:
@@ -104,8 +125,17 @@ class Planner:
         nodes = {**self._fleet.nodes, **polled}
         if await self._fleet.tenancy.settle(request.job, request.node):
             nodes = dict(self._fleet.nodes)
+        moves = request.runbook in (*HANDOVER_RUNBOOKS, "standby-add")
+        if self._fleet.policy.attestation_mode == "require" and (moves or attestation.stores_state(request)):
+            await self._fleet.attestor.ensure(concerned(request, nodes) & polled.keys())
+            nodes = dict(self._fleet.nodes)
+        for name in nodes.keys() & without:
+            if status := nodes[name].status:
+                nodes[name] = msgspec.structs.replace(
+                    nodes[name], status=msgspec.structs.replace(status, spares=[])
+                )
         try:
-            if request.runbook in (*HANDOVER_RUNBOOKS, "standby-add"):
+            if moves:
                 return await self._from_best_source(request, nodes)
             return await _plan_job_command(self._fleet, request, nodes, preview=preview)
         except AgentUnreachable as error:
@@ -221,6 +251,12 @@ async def _plan_job_command(
         else:
             key = _public_key(Escrow(fleet.home.trust, job.tenant), preview=preview) if begins else ""
             job_command = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8), key)
+        if attestation.stores_state(request):
+            names = sorted({member.node for member in job_command.members})
+            refuse_if_fatal(list(attestation.blockers((nodes[name] for name in names), fleet.policy)))
+            key = _public_key(Escrow(fleet.home.trust, job.tenant), preview=preview)
+            first = attestation.of_keepers(job.name, job_command.members, key, nodes, fleet.policy)
+            job_command = msgspec.structs.replace(job_command, steps=[*first, *job_command.steps])
     return job_command.plan(request, nodes, fleet.policy, (_new_id("p"), _new_id("i")), time.time())
 
 

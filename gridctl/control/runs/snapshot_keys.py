@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from gridagent.wire import Release, Snapshot, Terms, plain
 from gridagent.wire.protection import SnapshotOffer
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs import admission
 from gridctl.errors import Refused
 from gridctl.model.exposure import of_key, opening
 from gridctl.model.fleet import Job
@@ -45,8 +46,9 @@ async def unlock(
         asked = msgspec.convert(answer, SnapshotOffer)
     except msgspec.ValidationError as error:
         raise Refused("version-skew", f"{call.node} sent an invalid offer: {error}") from None
-    status = fleet.nodes[call.node].status
-    attestation = status.attestation if status else "not_attested"
+    attestation = await admission.admit_key(
+        fleet, call.node, asked.offer, f"the key of {snapshot.name}", {"run": run, "who": who}
+    )
     terms = Terms(asked.offer, call.node, tenant, snapshot.name, time.time() + _VALID_S, attestation)
     record = {"what": "key-release", "who": who, "reason": fleet.state.reasons.get(run, ""), **plain(terms)}
     record |= {"id": snapshot.name, "run": run, "job": call.job, "rank": snapshot.rank, "snapshot": True}

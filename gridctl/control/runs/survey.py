@@ -11,12 +11,16 @@ from gridctl.runbook.engine.scope import job_nodes, jobs_on
 SMALL_FLEET_NODES = 32
 
 
+def concerned(request: Request, nodes: Mapping[str, Node]) -> set[str]:
+    """Return the request's nodes, those of their jobs and those with spares."""
+    about = {request.job} | (jobs_on(nodes[request.node]) if request.node in nodes else set())
+    with_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
+    return {request.node, request.to} | job_nodes(about, nodes) | with_spares
+
+
 async def survey_for(fleet: FleetState, request: Request) -> Mapping[str, Node]:
-    """Poll the request's nodes, those of their jobs and those with spares. Return all nodes."""
-    named = {request.node, request.to}
+    """Poll the nodes that are `concerned`. Return all nodes."""
     if len(fleet.nodes) <= SMALL_FLEET_NODES:
-        return await fleet.survey(named)
-    about = {request.job} | (jobs_on(fleet.nodes[request.node]) if request.node in fleet.nodes else set())
-    with_spares = {name for name, node in fleet.nodes.items() if node.status and node.status.spares}
-    polled = await fleet.poll_now(named | job_nodes(about, fleet.nodes) | with_spares)
+        return await fleet.survey({request.node, request.to})
+    polled = await fleet.poll_now(concerned(request, fleet.nodes))
     return {**fleet.nodes, **polled}

@@ -12,6 +12,7 @@ from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.incidents import Incidents
+from gridctl.model.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.model.plans import Plan, format_amount
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine import progress
@@ -259,7 +260,7 @@ def _cutover(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Pla
         "parts_ms": value.get("parts_ms", {}),
         "digests": value.get("digests", {}),
         "key_ids": value.get("key_ids", {}),
-        "attestation": _attestation(plan),
+        "attestation": _attestation(run, plan),
         "step_s_before": watched.get("step_s_before"),
         "step_s_after": watched.get("step_s_after"),
         "ranks": ranks,
@@ -268,10 +269,16 @@ def _cutover(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Pla
     return msgspec.convert(fields, facts.Cut)
 
 
-def _attestation(plan: Plan) -> dict[str, str]:
+def _attestation(run: Run, plan: Plan) -> dict[str, str]:
     """Return each target node's attestation; plans of earlier versions have none."""
     attested = {
         move.target.node: plan.relied_on.get(f"attestation of {move.target.node}") for move in plan.moves
+    }
+    # The plan's verdict was not over this transfer's key. A second quote is never better than its first.
+    attested = {node: NOT_ATTESTED if state == ATTESTED else state for node, state in attested.items()}
+    values = (value for step in run.steps for value in step.values if isinstance(value, dict))
+    attested |= {
+        v["verdict"]["node"]: v["verdict"]["state"] for v in values if {"keys", "verdict"} <= v.keys()
     }
     return {node: str(attestation) for node, attestation in attested.items() if attestation is not None}
 

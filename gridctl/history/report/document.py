@@ -199,7 +199,11 @@ def _short(text: str) -> str:
 def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
     if not report.evidence:
         by = "maintenance or quarantine" if report.incident.kind in TICKETS else "an operator"
-        by = {"auto_disarmed": "a rollback criterion", NODE_DRAINED: "a drain"}.get(report.incident.kind, by)
+        by = {
+            "attestation_failed": "a failed attestation",
+            "auto_disarmed": "a rollback criterion",
+            NODE_DRAINED: "a drain",
+        }.get(report.incident.kind, by)
         yield Text(f"No findings: the incident was opened by {by}.")
     for found in report.evidence:
         by = ", ".join(filter(None, (found.layer, found.rule)))

@@ -119,7 +119,7 @@ class Cut(msgspec.Struct, frozen=True, kw_only=True):
     parts_ms: dict[str, float]
     digests: dict[str, dict[str, str]]  #: rank -> part of its state -> SHA-256
     key_ids: dict[str, str]  #: rank -> IDs of the keys that encrypted its state
-    attestation: dict[str, str]  #: target node -> the attestation its agent reported for the plan
+    attestation: dict[str, str]  #: target node -> the verdict on its quotes in this run
     step_s_before: float | None
     step_s_after: float | None
     ranks: int  #: ranks that waited

@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from gridctl.model.attestation import ATTEST
 from gridctl.model.plans import Call, DryCall, Plan, Step
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.references import launches_in
@@ -81,6 +82,9 @@ def redacted(value: Any, name: str = "") -> Any:
 
 
 def _calls(step: str, when: str, call: Call, urls: Mapping[str, str]) -> Iterator[DryCall]:
+    if call.kind == ATTEST:
+        yield from _attesting(step, call)
+        return
     for launch in launches_in(call.args):
         query = urlencode({"job": launch["job"], "rank": launch["rank"]})
         yield DryCall(
@@ -98,6 +102,16 @@ def _calls(step: str, when: str, call: Call, urls: Mapping[str, str]) -> Iterato
     )
     if call.kind == "evidence.collect":  # the controller then fetches the archive
         yield DryCall(step=step, when=when, method="GET", url=f"{call.url}/v1/evidence/ID")
+
+
+def _attesting(step: str, call: Call) -> Iterator[DryCall]:
+    for source, target in call.args.get("pairs", []):
+        for member, kind in ((target, "handover.key"), (source, "handover.pin")):
+            args = {"handover": call.args["handover"], "session": member["session"]}
+            yield DryCall(
+                step=step, when="do", method="POST", url=f"{member['url']}/v1/ops", kind=kind, args=args
+            )
+    yield DryCall(step=step, when="do", method="POST", url=f"{call.url}/v1/tpm/quote")
 
 
 def _readable(value: Any) -> Any:

@@ -93,7 +93,12 @@ def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> Non
         if plan.members
         else preconditions.node_facts(plan.node, nodes)
     )
-    before = {key: value for key, value in plan.relied_on.items() if key in now}
+    # A run takes its own quotes, of the nodes that get state.
+    before = {
+        key: value
+        for key, value in plan.relied_on.items()
+        if key in now and not key.startswith("attestation of ")
+    }
     if changed := preconditions.changes(before, now):
         raise Refused(
             "stale-plan",

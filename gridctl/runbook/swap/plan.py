@@ -23,6 +23,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
 from gridctl.model.transfers import Outcome
+from gridctl.runbook import attestation
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
@@ -74,6 +75,7 @@ def build(
     doubts = [text for report in reports for text in report.unverified]
     unverified = list(dict.fromkeys([*doubts, *_uncompared(selection, nodes)]))
     notes = [*_risks(selection, launches), *_standby_notes(selection, cost), *_notes(selection, nodes)]
+    notes += attestation.notes(request, selection.members, nodes, policy)
     return with_digest(
         Plan(
             id=plan_id,

@@ -9,9 +9,10 @@ from operator import attrgetter
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
-from gridctl.runbook.swap.owners import owner_blockers
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
+from gridctl.runbook import attestation
+from gridctl.runbook.swap.owners import owner_blockers
 
 
 def fatal(code: str, text: str) -> Blocker:
@@ -46,12 +47,6 @@ def node_blockers(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
         what = "the fleet" if scope == "fleet" else f"job {scope}"
         by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""  # older agents omit it
         yield fatal("frozen", f"{what} is frozen on {node.name}{by}: run `gridctl thaw` once it is safe")
-    if policy.require_attestation and status.attestation != "attested":
-        yield fatal(
-            "not-attested",
-            f"the policy requires attestation and {node.name} is {status.attestation}: attest it, or"
-            " change require_attestation in policy.toml",
-        )
 
 
 def job_blockers(job: Job) -> Iterator[Blocker]:
@@ -103,6 +98,7 @@ def spare_blockers(
     if status is None or not node.reachable:
         yield fatal("node-unreachable", f"the spare's node {node.name} is unreachable: its state is unknown")
         return
+    yield from attestation.blockers([node], policy)
     same_serial = bool(status.serial) and status.serial == source.serial
     if node.name == source.node or same_serial:
         why = f"both report chassis serial {status.serial}" if same_serial else "it is the source node"

@@ -26,7 +26,7 @@ from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import ROLLBACK
-from gridctl.runbook import checkpointing, replication
+from gridctl.runbook import attestation, checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
 from gridctl.runbook.engine.references import (
     RankOverrides,
@@ -110,13 +110,18 @@ class Steps:
 
     def all(self) -> list[Step]:
         """Return the steps in order."""
-        steps = [self._preflight(), self._engage(), self._cordon(), *self._fetch()]
+        selection = self.selection
+        attest = attestation.of_targets(
+            selection.job.name, self.handover, selection.moves, self.nodes, self.policy
+        )
+        steps = [self._preflight(), self._engage(), *attest, self._cordon(), *self._fetch()]
         if self.parked:
             steps += [self._startup(), self._reserve(), self._specialise(), self._hot_standby()]
         if self.selection.runbook != "standby-add":
             steps += [
                 self._open(),
                 self._join(),
+                *([] if selection.standing else map(attestation.repeated, attest)),  # a stalled job waits
                 self._cutover(),
                 *self._replicate(),
                 *self._checkpoint(),
@@ -309,7 +314,9 @@ class Steps:
             return []
         if back:
             settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, back[0].snapshot.step]])
-        return replication.steps(job.name, self._new_members(), self.nodes, settings, job.tenant)
+        members = self._new_members()
+        unattested = {m.node for m in members if attestation.is_barred(self.nodes[m.node], self.policy)}
+        return replication.steps(job.name, members, self.nodes, settings, job.tenant, unattested)
 
     def _checkpoint(self) -> list[Step]:
         """Reconfigure checkpointing, for the same reason as `_replicate`."""

@@ -54,6 +54,8 @@ def _obstacle(reports: Sequence[SessionReport], policy: Policy) -> str:
     """Return what rules the job's backend out, or ""."""
     if not policy.allow_unencrypted_transport:
         return "the job's backend needs allow_unencrypted_transport = true in policy.toml"
+    if policy.attestation_mode == "require":
+        return "the policy requires attestation, so state travels only under the attested key"
     for report in reports:
         if not report.backend:
             return f"the gridagent or the backend of rank {report.rank} cannot send state point to point"

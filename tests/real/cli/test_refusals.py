@@ -85,7 +85,7 @@ def agent_states(fleet: SwapFleet) -> dict[str, Any]:
         ("rack9", "require_same_rack = true", "rack9 is in rack r9, n2 in r1"),
         ("h200", "", "h200 has GPUs of model H200, n2 of H100"),
         ("late", "", "the clock of late is +3"),
-        ("rack9", "require_attestation = true", "n2 is not_attested"),
+        ("rack9", "require_attestation = true", "rack9 is not_attested"),
     ],
 )
 def test_a_plan_is_refused_and_nothing_has_changed(

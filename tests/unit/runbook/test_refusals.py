@@ -68,7 +68,7 @@ def skewed(nodes: dict[str, Node], name: str, skew_s: float) -> dict[str, Node]:
             "job lm is frozen on n1 by bob (smoke): run `gridctl thaw`",
         ),
         (fleet(n4={"wire": 99}), {}, "version-skew", "uses protocol version 99, this controller 2"),
-        (fleet(), {"require_attestation": True}, "not-attested", "n2 is not_attested"),
+        (fleet(), {"require_attestation": True}, "not-attested", "n4 is not_attested"),
         (unreachable(fleet(), "n2"), {}, "node-unreachable", "unknown, which is not the same as failed"),
         (unreachable(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which is unreachable"),
         (

@@ -16,6 +16,7 @@ from gridagent import wire
 from gridagent.train.agent_link import Link
 from gridagent.train.collectives.inner import node_address
 from gridagent.train.errors import HandoverError
+from gridagent.train.handover import transfer_key
 from gridagent.train.handover.events import COORDINATOR
 from gridagent.train.handover.star import Star
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
@@ -68,7 +69,7 @@ class Channels:
             raise HandoverError(f"{party} is not a member of handover {self._handover}")
         listener = self.listen()
         self._exchanged_keys[request.public_key] = f"{request.purpose} {party}"
-        public = listener.meet(request.public_key, request.purpose)
+        public = listener.meet(request.public_key, request.purpose, transfer_key.key_for(self._handover))
         return wire.MeetReply(public_key=public, host=listener.host, port=listener.port)
 
     def call(
@@ -168,6 +169,8 @@ class Channels:
         if purpose == "star":
             self._star.add(party, channel)
             return
+        if purpose == "state":
+            transfer_key.forget(self._handover)
         with self._changed:
             self._states[int(party.partition(":")[2])] = channel
             self._changed.notify_all()

@@ -311,9 +311,9 @@ class Listener:
         self.host, self.port = self._sock.getsockname()[:2]
         self._expected: dict[bytes, tuple[bytes, bytes, bytes]] = {}
 
-    def meet(self, peer_public: bytes, purpose: str) -> bytes:
+    def meet(self, peer_public: bytes, purpose: str, pair: KeyPair | None = None) -> bytes:
         """Answer a key exchange: derive this channel's keys and return our public key."""
-        pair = KeyPair()
+        pair = pair or KeyPair()
         to_us, from_us = pair.derive(peer_public, self._handover, purpose)
         self._expected[peer_public] = (from_us, to_us, pair.public)
         return pair.public

@@ -46,7 +46,7 @@ LEFT JOIN (SELECT incident, min(started_unix_s) AS begun_unix_s,
            FROM runs GROUP BY incident)
     USING (incident)
 WHERE coalesce(kind, '') NOT IN ('manual', 'maintenance', 'quarantine', 'quarantine_overdue', 'not_purged', 'auto_disarmed',
-                                 'node_drained')
+                                 'attestation_failed', 'node_drained')
   AND merged_into IS NULL
   AND incident NOT IN (SELECT incident FROM incident_members)  -- each of its nodes is repaired on its own
   AND incident NOT IN (SELECT incident FROM row_incidents WHERE (data ->> '$.follows') IS NOT NULL)
