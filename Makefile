@@ -11,7 +11,7 @@ WORKERS ?= 3
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
 # iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units.
 TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
-	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin openssl systemd
+	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.

@@ -64,7 +64,8 @@ def inside(pid: int, *command: str, text: str = "") -> str:
 )
 def test_only_the_jobs_nodes_and_spares_reach_its_ports() -> None:
     with namespace(LISTEN) as here, namespace("import sys; print(flush=True); sys.stdin.read()") as there:
-        link = f"link add v0 type veth peer name v1 netns {there}\naddr add 192.0.2.1/24 dev v0\nlink set v0 up\n"
+        link = f"link add v0 type veth peer name v1 netns {there}\n"
+        link += "addr add 192.0.2.1/24 dev v0\nlink set v0 up\n"
         assert not inside(here, "ip", "-b", "-", text=link)
         addresses = "".join(f"addr add 192.0.2.{last}/24 dev v1\n" for last in range(2, 6))
         assert not inside(there, "ip", "-b", "-", text=addresses + "link set v1 up\n")

@@ -108,6 +108,7 @@ REFUSED = """
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
     attest verify none; attest baseline none
     keys lock none !; keys merge none !
+    deploy firewall none
     cordon none !; swap now none !; tenant show none
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
 """
