@@ -156,12 +156,7 @@ def _for_tenant(
     refuse_if_fatal(list(tenant_domain.job_blockers(job)))
     refuse_if_fatal(list(tenant_domain.node_blockers(job.tenant, used, "start the job on other nodes")))
     if not (own := [c for c in found if tenants.may_restore(job.tenant, c.tenant)]):
-        theirs, verb = found[0].tenant, "change" if job.tenant in tenants.by_name else "add"
-        raise Refused(
-            "other-tenant",
-            f"{found[0].id} belongs to tenant {theirs}, and job {job.name} to {job.tenant}: run the job as"
-            f" {theirs}, or have an admin use `gridctl tenant {verb} {job.tenant} --restores-from {theirs}`",
-        )
+        raise Refused("other-tenant", tenant_domain.why_not_load(tenants, job, found[0].id, found[0].tenant))
     return own
 
 
