@@ -12,7 +12,8 @@ from support.services.swtpm import Tpms
 #: Keeps each real quote, or answers with a kept one.
 _QUOTE = """#!/bin/sh
 [ -d {folder}/replay ] && exec cp {folder}/replay/* .
-{tool} "$@" && kept=$(mktemp -d -p {folder}) && cp attest signature values $kept && echo $kept >> {folder}/kept
+{tool} "$@" && kept=$(mktemp -d -p {folder}) && cp attest signature values $kept &&
+    echo $kept >> {folder}/kept
 """
 
 
