@@ -162,7 +162,7 @@ class Attestations(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[Attestation]
 
 
-class Selection(msgspec.Struct, frozen=True, kw_only=True):
+class Selection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Nodes by name or pattern; empty: all."""
 
     nodes: str = ""
