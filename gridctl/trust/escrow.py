@@ -45,6 +45,10 @@ class Escrow:
     wrapped for `split`. `proposed` replaces `split` once its holders have shown their shares.
     """
 
+    generations: dict[str, str]
+    split: Split | None
+    proposed: Split | None
+
     def __init__(self, trust: Path, tenant: str) -> None:
         if not NAME.fullmatch(tenant):
             raise Refused("bad-request", f"invalid tenant name {tenant[:80]!a}")

@@ -47,7 +47,7 @@ def certify(
     # Kept until the end: if the answer is lost, the same key shows that this is not a second join.
     write_file(pending, enrolment.key_pem(key), 0o600)
     with enrolment.verified_controller(url, ca, min(timeout_s, enrolment.TIMEOUT_S)) as connection:
-        _refuse_revoked(home, ca, url, connection.sock.getpeercert(True))
+        _refuse_revoked(home, ca, url, connection.sock.getpeercert(True) or b"")
         connection.sock.settimeout(timeout_s)
         body = {**proof, **vars(wish), "csr": csr, "source": connection.sock.getsockname()[0]}
         answer = enrolment.request_json(connection, "POST", "/v1/join", body)
