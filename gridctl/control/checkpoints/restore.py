@@ -27,6 +27,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
+from gridctl.model.attestation import REFUSAL
 from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.exposure import of_key, of_restore, opening
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
@@ -67,7 +68,8 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified; wait until that finishes")
     marks.reading[checkpoint.job] = checkpoint.id
     try:
-        call = await _release_keys(fleet, checkpoint, node, checkpoint.tenant, request.gate, "verify")
+        terms = await _terms(fleet, checkpoint, node, checkpoint.tenant, request.gate.who)
+        call = _release_keys(fleet, checkpoint, terms, request.gate, "verify")
         vitals = msgspec.convert(await operate(fleet, call, request.gate.who), list[Vitals])
     except Refused as error:
         trial, vitals = _failed_trial(checkpoint, error), []
@@ -252,9 +254,11 @@ class _Restore:
 
     async def _try(self, checkpoint: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
         try:
-            loads = await asyncio.gather(*(self._load(checkpoint, name) for name in self._names))
+            loads = await self._loads(checkpoint)
             loaded = msgspec.convert(await self._operate_all(loads), list[list[Vitals]])
         except Refused as error:
+            if error.code == REFUSAL:
+                self.audit("failed", checkpoint.id)
             return _failed_trial(checkpoint, error), []
         vitals = [v for node in loaded for v in node]
         if force or not _implausibility(self._fleet, checkpoint, vitals):
@@ -264,13 +268,17 @@ class _Restore:
             vitals += [Vitals(probe_loss=loss) for loss in await self._operate_all(probes)]
         return _judge(self._fleet, checkpoint, vitals), vitals
 
-    async def _load(self, checkpoint: Checkpoint, name: str) -> Call:
-        allowed = self._fleet.tenancy.tenants.may_restore(self._job.tenant, checkpoint.tenant)
+    async def _loads(self, checkpoint: Checkpoint) -> list[Call]:
+        """Release no key until all nodes are admitted."""
+        fleet, who = self._fleet, self._gate.who
+        allowed = fleet.tenancy.tenants.may_restore(self._job.tenant, checkpoint.tenant)
         tenant = checkpoint.tenant if allowed else self._job.tenant
-        call = await _release_keys(
-            self._fleet, checkpoint, self._nodes[name], tenant, self._gate, "load", self.name
-        )
-        sessions = [member.session for member in self._members if member.node == name]
+        asked = (_terms(fleet, checkpoint, self._nodes[name], tenant, who, self.name) for name in self._names)
+        return [self._load(checkpoint, terms) for terms in await asyncio.gather(*asked)]
+
+    def _load(self, checkpoint: Checkpoint, terms: Terms) -> Call:
+        call = _release_keys(self._fleet, checkpoint, terms, self._gate, "load", self.name)
+        sessions = [member.session for member in self._members if member.node == terms.node]
         return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
 
     async def _commit(self, checkpoint: Checkpoint) -> None:
@@ -326,21 +334,21 @@ def _read_s(checkpoint: Checkpoint) -> float:
     return min(_READ_S + sum(checkpoint.bytes.values()) / _READ_BYTES, _READ_S_MAX)
 
 
-async def _release_keys(
-    fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, gate: Gate, use: str, run: str = ""
-) -> Call:
-    """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
-    offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), gate.who)
-    asker = {"run": run, "who": gate.who, "id": checkpoint.id}
+async def _terms(
+    fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, who: str, run: str = ""
+) -> Terms:
+    """Fetch the node's offer, and attest the node over it."""
+    offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), who)
+    asker = {"run": run, "who": who, "id": checkpoint.id}
     attestation = await admission.admit_key(fleet, node.name, offer, f"the keys of {checkpoint.id}", asker)
-    terms = Terms(
-        offer,
-        node.name,
-        tenant,
-        checkpoint.id,
-        time.time() + _read_s(checkpoint),
-        attestation,
-    )
+    return Terms(offer, node.name, tenant, checkpoint.id, time.time() + _read_s(checkpoint), attestation)
+
+
+def _release_keys(
+    fleet: FleetState, checkpoint: Checkpoint, terms: Terms, gate: Gate, use: str, run: str = ""
+) -> Call:
+    """Return the call that reads the checkpoint on a node. The key release is audited before it is sent."""
+    node, tenant = fleet.nodes[terms.node], terms.tenant
     purpose = f"(tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
     about = {"what": "key-release", **plain(terms)}
     about |= opening([of_key(run or checkpoint.id, checkpoint.job, terms)])

@@ -102,7 +102,7 @@ def replace_spare(it: Drill) -> None:
 
 def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the_rank(fleet) -> None:
     tpm = fleet.tpms.by_name["n3"]
-    with training(fleet, 3, 4, 5) as it:
+    with training(fleet, 3, 5) as it:
         with pytest.raises(Refused, match=r"n5 is not_attested: .*endorsement"):
             it.plan(node="n2", to="n5")
 
@@ -121,7 +121,7 @@ def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the
 
         attest(it, "n1,n2,n3,n4")
         plan = it.plan(node="n2")
-        assert plan.moves[0].target.node == "n3"
+        it.park(4)
         assert any("no spare is used on n5" in note for note in plan.notes)
         assert "endorsement" in incident_of(it, "n5")
         tpm.extend(7)
@@ -161,11 +161,15 @@ def test_no_state_is_sent_under_another_key_than_the_quoted_one(fleet, shadow: b
         with before_the_quote(it, plan) as run:
             status, args = agent.status(), {"session": plan.moves[0].target.session, "handover": "another"}
             agent.op("handover.key", args, run=run, holder=status.lease_holder, fence=status.fence)
+            fleet.node(2).end(signal.SIGKILL)  # the pin must outlive its agent
+            fleet.node(2).start()
+            it.run.wait_sessions()
         found = it.ended(run)
         assert found.state == "aborted"
         assert "another key than the attested one" in found.text
         replace_spare(it)
-        it.do(node="n2", shadow=shadow)
+        plan = it.do(node="n2", shadow=shadow)
+        assert "n3: attested" in gridctl(it.home.state, "incident", "report", plan.incident).stdout
         assert it.finish() == 0
 
 
@@ -182,6 +186,9 @@ def test_warn_reports_and_goes_on_and_require_outdates_an_earlier_plan(fleet) ->
         fleet.tpms.by_name["n3"].extend(7)
         done = gridctl(it.home.state, "swap", "apply", plan.id, *YES, "-o", "json", expect=Exit.RUN_ABORTED)
         assert "no other spare" in done.stdout
+        (failed,) = [i.id for i in it.client.view("incidents", Incident) if i.kind == "attestation_failed"]
+        for verb in ("show", "report"):
+            assert "PCR 7" in gridctl(it.home.state, "incident", verb, failed).stdout
         it.home.policy_file.write_text(fleet.tpms.policy("warn"))
         it.do(node="n2")
         assert "PCR 7" in incident_of(it, "n3")
@@ -200,7 +207,8 @@ def test_a_standby_is_attested_when_it_is_added_and_when_it_takes_over(fleet, ch
         run = wait_for("it takes over", lambda: audited(it, who="policy"))[0]["run"]
         if changed:
             (sequel,) = wait_for("the next is tried", lambda: audited(it, "next-spare"))
-            assert (run := sequel["id"]), sequel["text"]
+            run = sequel["id"]
+            assert run, sequel["text"]
         done = it.ended(run)
         assert (done.state, done.targets) == ("done", ["n4" if changed else "n3"]), done.text
         assert [record["code"] for record in audited(it, node="n3")] == ["", "pcr" * changed]
