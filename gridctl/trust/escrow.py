@@ -17,8 +17,7 @@ from gridagent.checkpoint import keys
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.fsync import make_folder
 from gridagent.identity import NAME, write_file
-from gridagent.wire import Release, Shard, Terms
-from gridagent.wire.protection import SnapshotKey
+from gridagent.wire import Release, Shard, SnapshotKey, Terms
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import EXPORTER, Checkpoint, ExportGrant
 from gridctl.model.keys import Split
