@@ -426,11 +426,8 @@ class Sessions:
         if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
         if (guest := guest_uid(owner)) is not None:
-            held = {
-                *(s.id for s in self._of(guest) if not s.ended),
-                *self.accounts.of(guest).exits.followed(),
-            }
-            if len(held - {message.session}) >= allowance.CONNECTIONS_MAX:
+            live = {other.id for other in self._of(guest) if not other.ended}
+            if not self.accounts.of(guest).admit(message.session, pid, live):
                 raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
         return self._attach(known, message, pid, owner, writer)
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.users.untrusted import files_in
 from gridagent.exits import notes, process
 from gridagent.exits.notes import Note
 from gridagent.exits.starts import Starts
 from gridagent.exits.verdict import AFTER_CLOSE_S, judge
+from gridagent.users.untrusted import files_in
 from gridagent.wire import RankStatus
 from gridagent.wire.exits import RankExit
 
@@ -69,10 +69,6 @@ class Exits:
     def exiting(self) -> list[str]:
         """Return the jobs of which a process has disconnected and has no exit yet."""
         return sorted({f.stored.exit.job for f in self._followed.values() if not f.connected})
-
-    def followed(self) -> Collection[str]:
-        """Return the sessions whose processes have no exit yet."""
-        return self._followed.keys()
 
     def see(self, rank: RankStatus) -> None:
         """Record a rank's state now. Call it while the process is connected, and as it disconnects."""

@@ -51,7 +51,8 @@ def check_program(program: Program, config: AgentConfig) -> None:
         raise Refused("no-command", f"a rehearsal runs in the agent's Python, {sys.executable}, not {python}")
     if os.geteuid() == 0 and Path("/") not in folders:
         named = script if words[0] == "-m" else Path(program.cwd, words[0])
-        if path := _open_to_users({script.parent, named.parent, Path(program.cwd)}, script):
+        searched = [Path(program.cwd)] * (program.auto or words[0] == "-m")
+        if path := _open_to_users({script.parent, named.parent, *searched}, script):
             raise Refused(
                 "forbidden",
                 f"a rehearsal runs as root here, and other users can change {path}: copy the code to a folder"
@@ -63,7 +64,9 @@ def _open_to_users(folders: set[Path], script: Path) -> Path | None:
     """Return a path through which a user could change the script, or a module in one of these folders."""
     trusted = (0, Path(__file__).stat().st_uid)  # who can change the agent itself
     folders = folders | {folder.resolve() for folder in folders}
-    code = {path for folder in folders for pattern in ("*.py", "*/__init__.py") for path in folder.glob(pattern)}
+    code = {
+        path for folder in folders for pattern in ("*.py", "*/__init__.py") for path in folder.glob(pattern)
+    }
     direct = {script, *folders, *filter(Path.exists, code)}
     for path in sorted(direct.union(*(path.parents for path in direct))):
         found = path.stat()

@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from gridagent.exits.notes import folder_of
+from gridagent.exits.process import identity
 from gridagent.exits.tracker import KEPT_S, Exits
 from gridagent.launcher.registry import supervisors_in
 from gridagent.names import SESSION_ID
-from gridagent.users.allowance import Allowance
+from gridagent.users.allowance import CONNECTIONS_MAX, Allowance
 from gridagent.users.folders import RECORDS_FOLDER, guest_folder, make_guest_folder
 from gridagent.users.names import USERS_FOLDER, session_of
 from gridagent.users.untrusted import files_in, read_start
@@ -34,6 +35,20 @@ class Account:
         self._notes = folder_of(folder / socket.name)
         self._records = self._notes if uid is None else folder / RECORDS_FOLDER
         self.exits = Exits(self._notes, uid, self._records)
+        self._processes: dict[str, tuple[int, str]] = {}  #: session -> pid and identity
+
+    def admit(self, session: str, pid: int, live: Collection[str]) -> bool:
+        """Count a guest's session, unless it has too many. One counts for as long as its process runs."""
+        if session not in self._processes:
+            self._processes = {
+                name: (number, known)
+                for name, (number, known) in self._processes.items()
+                if name in live or (known and identity(number) == known)
+            }
+            if len(self._processes) >= CONNECTIONS_MAX:
+                return False
+            self._processes[session] = pid, identity(pid)
+        return True
 
     def mark(self, session: str) -> str:
         """Return a process's last fingerprint (`train/state/fingerprint.py`); "" if there is none."""

@@ -20,7 +20,7 @@ from gridagent import wire
 from gridagent.framing import Unframer, frame
 from gridagent.users import allowance, untrusted
 from gridagent.users.rights import as_owner
-from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, wait_for
+from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, free_port, wait_for
 from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 
 #: A rank without torch, for `gridagent exec`. It ends with its stdin.
@@ -201,7 +201,7 @@ def test_a_user_with_too_many_connections_keeps_nobody_else_out(agent: Agent) ->
             wait_for("the last", lambda: agent.fleet.known(agent, spare.session)).owner.groups == carol.groups
         )
         assert "128 connections" in status_of(agent, carol).error
-        assert status_of(agent, ALICE).value["spares"] is not None
+        assert status_of(agent, ALICE).ok
     wait_for("she is served again", lambda: status_of(agent, carol).ok)
 
 
@@ -219,6 +219,28 @@ def test_evidence_has_only_the_dumps_that_are_the_users_own(agent: Agent) -> Non
     with tarfile.open(agent.home / "evidence" / f"{done.id}.tar.gz") as archive:
         assert [archive.extractfile(n).read() for n in archive.getnames() if "flight" in n] == [b"bob"]
     assert any("alice/dump0: Permission denied" in item.get("note", "") for item in done.value["items"])
+
+
+@pytest.mark.matrix
+def test_a_pod_runs_under_its_own_user(agent: Agent) -> None:
+    node = agent.fleet.agent("of-pods", "sources = []")
+    (node.home / "pods").mkdir(mode=0o755)
+    node.start()
+    pod = {
+        "POD_NAME": "lm-0",
+        "POD_NAMESPACE": "team",
+        "POD_UID": "p",
+        "POD_JOB_UID": "j",
+        "POD_IP": node.address,
+    }
+    pod |= {"JOB_COMPLETION_INDEX": "0", "MASTER_ADDR": "lm-0.localhost", "MASTER_PORT": str(free_port() + 1)}
+    words = ["pod", f"--home={node.home}", "--pods=1", "--ranks-per-pod=1", "--", sys.executable, "-c", RANK]
+    argv = [*ALICE.prefix, sys.executable, "-m", "gridagent", *words]
+    with subprocess.Popen(argv, env=os.environ | pod, cwd="/", stdin=subprocess.PIPE) as launcher:
+        (rank,) = wait_for("its rank", lambda: node.client().status().ranks)
+        (task,) = node.client().status().supervisors
+        assert (rank.job, rank.owner.uid) == (task.job, task.uid) == ("team.lm.uid60701", ALICE.uid)
+    assert launcher.returncode == 0
 
 
 def test_a_home_that_a_user_cannot_enter_says_what_to_do(agent: Agent) -> None:

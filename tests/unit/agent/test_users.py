@@ -15,6 +15,7 @@ from gridagent.home import AgentConfig
 from gridagent.launcher.rehearsed import check_program
 from gridagent.names import job_name_error
 from gridagent.users import allowance
+from gridagent.users.accounts import Account
 from gridagent.users.claims import flaw_in
 from gridagent.users.names import job_of, uid_in
 from gridagent.users.rights import as_owner
@@ -66,6 +67,13 @@ def test_a_greedy_user_gets_their_share_and_no_more() -> None:
         used.spend(cost_s := rng.random() / 10, now_s)
         now_s, spent_s = now_s + cost_s, spent_s + cost_s
     assert spent_s >= allowance.SHARE * now_s
+
+
+def test_one_process_cannot_pile_up_sessions(tmp_path: Path) -> None:
+    account, names = Account(tmp_path / "agent.sock", 7), [*map(str, range(allowance.CONNECTIONS_MAX + 1))]
+    assert all(account.admit(f"ended{name}", 1 << 23, ()) for name in names)
+    assert [name for name in names if not account.admit(name, os.getpid(), ())] == names[-1:]
+    assert account.admit(names[0], os.getpid(), ()), "it reconnects"
 
 
 @needs_root
