@@ -16,6 +16,7 @@ from support.fleets import agents
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, drill
+from support.fleets.exposures import await_windows, windows
 from support.fleets.fleet import Job
 from support.fleets.journal_records import records, until
 from support.fleets.standbys import EVERY, MOMENTS, YES, chosen, named
@@ -74,6 +75,8 @@ def test_fsdp_rolls_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment
         assert chosen(first) == chosen(second) == ["memory"]
         assert max(first.cost.steps_lost, second.cost.steps_lost) <= EVERY
         assert it.finish() == first.cost.steps_lost + second.cost.steps_lost
+        await_windows(it.home, {("n1", "source", "open")}, "state = 'open'")  # only assumed dead
+        assert {role for _, role, _ in windows(it.home)} == {"source", "target", "restored", "reader"}
 
 
 def test_without_a_state_source_the_job_exits_to_be_requeued(crashing: CrashFleet) -> None:

@@ -152,14 +152,6 @@ def _parse_header(header: bytearray) -> tuple[int, bool]:
     return size, bool(last)
 
 
-def decoded(message: Buffer, kind: Any) -> Any:
-    """Return a message as a value of type `kind`. Raises `ChannelError`."""
-    try:
-        return msgspec.msgpack.decode(message, type=kind)
-    except msgspec.MsgspecError as error:
-        raise ChannelError(f"the peer sent an unexpected message: {error}") from None
-
-
 class EncryptedSocket:
     """Frames over a connected TCP socket. Any threads may send, while one receives."""
 
@@ -262,7 +254,10 @@ class EncryptedSocket:
 
     def receive_value(self, kind: Any) -> Any:
         """Receive a value of type `kind`. Raises `ChannelError`."""
-        return decoded(self.receive(), kind)
+        try:
+            return msgspec.msgpack.decode(self.receive(), type=kind)
+        except msgspec.MsgspecError as error:
+            raise ChannelError(f"the peer sent an unexpected message: {error}") from None
 
     def has_ended(self) -> bool:
         """Return whether either end has closed the channel. Reads nothing and does not block."""

@@ -2,13 +2,11 @@
 
 from contextlib import ExitStack
 
-import msgspec
-
 from gridagent import wire
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.transport.backend import Backend
-from gridagent.train.transport.encrypted import EncryptedSocket, decoded
+from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pair import CONNECT_S, Pair
 from gridagent.train.transport.streams import Streams
@@ -34,15 +32,13 @@ def open_transport(channel: EncryptedSocket, planned: str, *, sends: bool) -> Tr
         channel.settimeout(2 * CONNECT_S)
         streams.widen(sends=sends)
         ours = _obstacle(planned, "source" if sends else "target")
-        # The frame's flag offers a keyed store. Older versions ignore it, but would refuse a third value.
-        channel.send(msgspec.msgpack.encode((ours, job_backend())), last=True)
-        answer, keyed = channel.receive_frame()
-        theirs, backend = decoded(answer, tuple[str, str])
+        channel.send_value((ours, job_backend()))
+        theirs, backend = channel.receive_value(tuple[str, str])
         why = ours or theirs or ("" if backend == job_backend() else "the two ends have different backends")
         if not why:
             pair = Pair(channel, sends=sends)
             on_error.callback(pair.close)
-            if why := pair.connect(backend, keyed=keyed):
+            if why := pair.connect(backend):
                 pair.close()
             else:
                 transport = Backend(streams, pair)

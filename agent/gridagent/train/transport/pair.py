@@ -51,7 +51,7 @@ class Pair:
         self._aborter.start()
         atexit.register(self._close_and_wait)
 
-    def connect(self, backend: str, *, keyed: bool = True) -> str:
+    def connect(self, backend: str) -> str:
         """Build the group and prove it with a message. Return why that failed at either end, or "".
 
         Raises `ChannelError` if the channel itself fails.
@@ -60,15 +60,14 @@ class Pair:
         if self._sends:
             server = serve_store(node_address(), timeout=timeout)
             self._channel.send_value((node_address(), server.port))
-            if secret := new_secret() if keyed else b"":
-                self._channel.send(secret)
+            self._channel.send(secret := new_secret())
         else:
             host, port = self._channel.receive_value(tuple[str, int])
-            secret = bytes(self._channel.receive()) if keyed else b""
+            secret = bytes(self._channel.receive())
 
         def build() -> None:
             plain = server or TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
-            store = self._store = KeyedStore(plain, secret) if keyed else plain
+            store = self._store = KeyedStore(plain, secret)
             # On a pooled stream of normal priority, a waiting send would block DDP's callbacks.
             settings = nccl.Settings("transport", high_priority=True)
             group = inner_group(store, 0 if self._sends else 1, 2, timeout, backend, settings)
