@@ -76,7 +76,7 @@ WORDS = {
 #: These must get as far as a plan, or the test would prove little.
 PLANS = {"swap now", "swap plan", "reset plan", "maintain plan", "replicate", "checkpoint start"}
 #: Kinds of records that the controller writes by itself.
-OBSERVATIONS = ("facts", "finding", "decision", "note")
+OBSERVATIONS = ("facts", "finding", "decision", "note", "exposure")
 
 
 @pytest.fixture(scope="module")
