@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.history.report.charts import Chart
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.model.drains import NODE_DRAINED
@@ -55,7 +56,7 @@ class Figure(msgspec.Struct, frozen=True):
     marks: Sequence[tuple[float, str]]
 
 
-Block = Text | Items | Raw | Table | Links | Figure
+Block = Text | Items | Raw | Table | Links | Figure | Chart
 
 
 class Section(msgspec.Struct, frozen=True):
