@@ -1,7 +1,10 @@
 """Render a document as Markdown (CommonMark with tables). Plots become pointers to the HTML form. Pure."""
 
+from gridctl.history.report import chart_text
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, code, fenced, markdown
+
+_CHART_CELLS = 96
 
 
 def write(document: Document) -> str:
@@ -35,6 +38,8 @@ def _block(block: Block) -> str:
             return "\n".join(f"| {' | '.join(row)} |" for row in table)
         case Figure():
             return _figure(block)
+        case _:
+            return fenced(chart_text.draw(block, _CHART_CELLS).plain.splitlines())
 
 
 def _link(target: str) -> str:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from functools import cache
 
+from gridctl.history.report import chart_html
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, markup
 from gridctl.history.report.svg import legend, svg
@@ -51,6 +52,8 @@ def _block(block: Block) -> str:
             return "\n".join(_table(heads, rows))
         case Figure():
             return _figure(block)
+        case _:
+            return chart_html.figure(block)
 
 
 def _item(text: str, command: str) -> str:

@@ -60,7 +60,7 @@ def legend(plot: Plot) -> str:
 
 
 def _axes(scale: _Scale) -> Iterator[str]:
-    for value in _round_values(scale.low, scale.high):
+    for value in round_values(scale.low, scale.high):
         y = scale.y(value)
         yield f'<path class="grid" d="M{LEFT} {y:.1f}H{WIDTH - RIGHT}"/>'
         yield f'<text class="y" x="{LEFT - 6}" y="{y + 4:.1f}">{value:.6g}</text>'
@@ -71,7 +71,7 @@ def _axes(scale: _Scale) -> Iterator[str]:
         yield f'<text text-anchor="{anchor}" x="{scale.x(t):.1f}" y="{HEIGHT - 8}">{_time_label(t)}</text>'
 
 
-def _round_values(low: float, high: float) -> Iterator[float]:
+def round_values(low: float, high: float) -> Iterator[float]:
     """Yield about `_Y_TICKS` round values in the range, spaced 1, 2 or 5 times a power of ten apart."""
     rough = (high - low) / _Y_TICKS
     power = 10.0 ** math.floor(math.log10(rough))

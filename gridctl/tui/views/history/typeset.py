@@ -5,6 +5,7 @@ from itertools import zip_longest
 
 from rich.cells import cell_len
 
+from gridctl.history.report import chart_text
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.tui.views.history.chart import time_plot
 from gridctl.tui.views.history.lines import Line, folded, paragraph
@@ -48,6 +49,8 @@ def _block(block: Block, width: int, ascii: bool) -> Iterator[Line]:  # noqa: A0
                 yield from time_plot(series.points, width, _PLOT_LINES, ascii=ascii)
             if plot.left_out:
                 yield from paragraph(f"{plot.left_out} more series not shown", width, "dim")
+        case _:
+            yield from chart_text.lines(block, width, ascii=ascii)
 
 
 def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> Iterator[Line]:
