@@ -91,6 +91,7 @@ def _band(chart: Band) -> Iterator[str]:
         yield f'<circle class="dot" cx="{x:.1f}" cy="{y(point.middle):.1f}" r="3"/>'
         yield f'<text text-anchor="middle" x="{x:.1f}" y="{HEIGHT - 8}">{markup(point.label)}</text>'
     if chart.limit is not None:
-        yield f'<path class="mark" d="M{_LEFT} {y(chart.limit):.1f}H{WIDTH - RIGHT}"/>'
-        yield f'<text class="word" x="{_LEFT}" y="{y(chart.limit) - 4:.1f}">{markup(chart.limit_label)}</text>'
+        level = y(chart.limit)
+        yield f'<path class="mark" d="M{_LEFT} {level:.1f}H{WIDTH - RIGHT}"/>'
+        yield f'<text class="word" x="{_LEFT}" y="{level - 4:.1f}">{markup(chart.limit_label)}</text>'
     yield "</svg>"
