@@ -118,6 +118,11 @@ class Home:
         return self._host.config / "tenants.toml"
 
     @property
+    def finops_file(self) -> Path:
+        """The site's prices and other inputs of `gridctl finops`."""
+        return self._host.config / "finops.toml"
+
+    @property
     def questions(self) -> Path:
         """The site's own queries for `gridctl ask`."""
         return self._host.config / "questions"

@@ -72,6 +72,10 @@ TASKS = {
         "journal": ("journal:app", "Verify the journal's hash chain."),
         "history": ("history:app", "Compact, export or import the history."),
     },
+    "Plan spending": {
+        "finops": ("finops:app", "Work out what failures cost, and how many spares to hold."),
+        "scorecard": ("scorecard:app", "Rate the fleet, its node classes and nodes on offer."),
+    },
     "Tune alerts": {
         "notify": ("notify:app", "Test, inspect or silence notifications."),
         "policy": ("policy:app", "Explain the detection rules; show and re-arm automation."),

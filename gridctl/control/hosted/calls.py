@@ -38,6 +38,7 @@ CALLS = {
     "config.problems": Terms(light=True, limited=True),
     "controllers.members": Terms(light=True),
     "evidence.archive": Terms(OPERATOR, SCAN_S, light=True),
+    "finops.record": Terms(limited=True),
     "journal.export": Terms(deadline_s=None, light=True),
     "journal.verify": Terms(deadline_s=SCAN_S),
     "notify.send_test": Terms(OPERATOR, SCAN_S, light=True, changes=True),

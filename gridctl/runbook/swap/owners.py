@@ -34,7 +34,9 @@ def _difference(rank: Rank, spare: Spare) -> str:
     if ours.guest != theirs.guest:
         return f"has an agent that runs as another user than that of {rank.node}: run both as root"
     if not ours.has_rights_of(theirs):
-        return f"has {_groups(theirs)}, and rank {rank.rank} has {_groups(ours)}: park it as the job was started"
+        return (
+            f"has {_groups(theirs)}, and rank {rank.rank} has {_groups(ours)}: park it as the job was started"
+        )
     return ""
 
 

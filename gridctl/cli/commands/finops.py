@@ -1,0 +1,14 @@
+"""`gridctl finops`: what failures cost, and what to buy."""
+
+import typer
+
+app = typer.Typer(no_args_is_help=True)
+
+
+@app.callback()
+def finops() -> None:
+    """Work out what failures cost, and how many spares to hold.
+
+    An input comes from its flag, else from --prices, --scenario, finops.toml, the fleet's record or a prior.
+    Write an uncertain one as LOW..HIGH or LOW..VALUE..HIGH.
+    """

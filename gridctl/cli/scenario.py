@@ -1,0 +1,100 @@
+"""What the `finops` and `scorecard` commands share: a flag for each input, and how a result is printed."""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import itemgetter
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from gridctl.cli import pager
+from gridctl.cli.context import Console
+from gridctl.cli.output import Column, Format, terminal_width
+from gridctl.cli.page import Page, present, to_full_builtins
+from gridctl.cli.sections import render
+from gridctl.errors import UsageError
+from gridctl.finops.figure import Figure, flat_rows
+from gridctl.finops.inputs import Input
+from gridctl.finops.record import Record
+from gridctl.finops.scenario import Scenario, parse
+from gridctl.finops.scenario_file import read_scenario
+from gridctl.history.report.document import Section
+
+Command = Callable[..., None]
+
+_SHARED = {
+    "scenario_file": (
+        Path | None,
+        None,
+        typer.Option("--scenario", metavar="FILE", help="Read inputs from a TOML file."),
+    ),
+    "no_fleet": (bool, False, typer.Option("--no-fleet", help="Ignore the fleet's record and settings.")),
+}
+_FIGURE_COLUMNS = [Column(name, itemgetter(name)) for name in ("figure", *Figure.__struct_fields__)]
+
+
+def with_scenario(inputs: Iterable[Input]) -> Callable[[Command], Command]:
+    """Give a command a flag for each input. It takes `context`, `scenario`, and `record` if it wants it."""
+    by_name = {one.name: one for one in inputs}
+
+    def decorate(function: Command) -> Command:
+        own = inspect.signature(function).parameters
+
+        def command(**given: Any) -> None:
+            flags = dict(_flags((one, given.pop(name)) for name, one in by_name.items()))
+            scenario, record = _load(given["context"], flags, **{name: given.pop(name) for name in _SHARED})
+            function(**given, scenario=scenario, **({"record": record} if "record" in own else {}))
+
+        options = {name: (str | None, None, _option(one)) for name, one in by_name.items()} | _SHARED
+        parameters = [one for name, one in own.items() if name not in ("scenario", "record")] + [
+            inspect.Parameter(
+                name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option]
+            )
+            for name, (kind, default, option) in options.items()
+        ]
+        command.__name__, command.__doc__ = function.__name__, function.__doc__
+        command.__annotations__ = {one.name: one.annotation for one in parameters}
+        vars(command)["__signature__"] = inspect.Signature(parameters)
+        return command
+
+    return decorate
+
+
+def _option(one: Input) -> Any:
+    default = f" Default: {one.default.text}." if one.default else ""
+    return typer.Option(one.flag, metavar="N", help=one.help + default)
+
+
+def _flags(texts: Iterable[tuple[Input, str | None]]) -> Iterator[tuple[str, Figure]]:
+    for one, text in texts:
+        try:
+            if text is not None:
+                yield one.name, parse(one, text, "flag")
+        except ValueError as error:
+            raise UsageError(f"{one.flag}: {error}") from None
+
+
+def _load(
+    context: typer.Context, flags: dict[str, Figure], scenario_file: Path | None, no_fleet: bool
+) -> tuple[Scenario, Record]:
+    from gridctl.control.hosted import finops
+
+    filed = read_scenario(scenario_file) if scenario_file else {}
+    record = Record() if no_fleet else finops.record(Console.of(context).home)
+    return Scenario(record.figures | filed | flags), record
+
+
+def show(
+    result: Any,
+    sections: Sequence[Section],
+    form: Format,
+    columns: Sequence[Column] = (),
+    items: Sequence[Any] = (),
+) -> None:
+    """Print a result. CSV has `columns` of `items`, or else a row for each of the result's values."""
+    if form.is_table:
+        pager.show(render(sections, None if form is Format.wide else terminal_width()))
+        return
+    data = to_full_builtins(result)
+    present(Page(data, columns or _FIGURE_COLUMNS, items if columns else list(flat_rows(data))), form)

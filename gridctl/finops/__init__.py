@@ -1,0 +1,1 @@
+"""What failures cost and what to buy: pure, seeded models of a scenario and a fleet's record."""

@@ -1,0 +1,43 @@
+"""Read a scenario file, such as a home's finops.toml. Tables only group its keys."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from gridctl import toml_file
+from gridctl.errors import ConfigError
+from gridctl.finops.figure import Figure
+from gridctl.finops.scenario import named, parse
+
+
+def read_scenario(path: Path) -> dict[str, Figure]:
+    """Return a file's figures by input. Raises `ConfigError`."""
+    try:
+        file = toml_file.document(path)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    figures: dict[str, Figure] = {}
+    for keys, given in _entries(file.table):
+        try:
+            wanted = named(keys[-1])
+            if wanted.name in figures:
+                raise ValueError("it is set twice; remove one")
+            figures[wanted.name] = parse(wanted, _text(given), path.name)
+        except ValueError as error:
+            raise ConfigError(f"{file.where(*keys)}: {keys[-1][:60]}: {error}") from None
+    return figures
+
+
+def _entries(table: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    for key, given in table.items():
+        if isinstance(given, dict) and not given.keys() & {"low", "value", "high"}:
+            yield from _entries(given, (*above, key))
+        else:
+            yield (*above, key), given
+
+
+def _text(given: Any) -> str:
+    parts = given if isinstance(given, list) else [given]
+    if not parts or any(isinstance(part, bool | dict | list) for part in parts):
+        raise ValueError("write a number, [low, high] or [low, value, high]")
+    return "..".join(map(str, parts))
