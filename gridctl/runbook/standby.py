@@ -5,12 +5,12 @@
 
 from collections.abc import Mapping
 
-from gridctl.runbook.swap.owners import park_args
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Request, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
+from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import member_of
 from gridctl.runbook.swap.spares import standbys_of
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from gridagent.users.rights import as_owner, guest_uid
-from gridagent.users.untrusted import open_file
 from gridagent.evidence import SPOOL_S, Order, RankProcess
 from gridagent.redact import SplitSecrets, redacted, redacted_text
 from gridagent.signals.lines import unwrap
+from gridagent.users.rights import as_owner, guest_uid
+from gridagent.users.untrusted import open_file
 from gridagent.wire import Owner, StreamRecord
 
 KMSG_BYTES = 8192

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.users.claims import flaw_in
-from gridagent.users.untrusted import files_in, runs_as
 from gridagent.environment import seat_from_environment
 from gridagent.exits import notes, process
 from gridagent.exits.notes import Note
 from gridagent.exits.verdict import judge
+from gridagent.users.claims import flaw_in
+from gridagent.users.untrusted import files_in, runs_as
 from gridagent.wire import RankStatus
 from gridagent.wire.exits import RankExit
 from gridagent.wire.rehearsal import is_rehearsal
@@ -80,7 +80,9 @@ class Starts:
         for path in new if self._uid is None else new[: _GUEST_STARTS_MAX - len(self._starts)]:
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
                 data = notes.read_file(path, self._uid)
-                stored = msgspec.json.decode(data if self._uid is None else data[:_GUEST_BYTES_MAX], type=_Stored)
+                stored = msgspec.json.decode(
+                    data if self._uid is None else data[:_GUEST_BYTES_MAX], type=_Stored
+                )
                 if self._uid is not None:
                     if flaw_in(stored.exit, self._uid):
                         continue
@@ -115,7 +117,9 @@ class Starts:
 
     def _judge(self, start: _Start, gone_unix_s: float) -> Iterator[RankExit]:
         seen, name = start.stored.exit, str(start.stored.pid)
-        found = [note for note in notes.read(self._folder, name, self._uid) if note.t_unix_s >= seen.started_unix_s]
+        found = [
+            note for note in notes.read(self._folder, name, self._uid) if note.t_unix_s >= seen.started_unix_s
+        ]
         found += start.notes
         t_unix_s = min((note.t_unix_s for note in found if note.what == "status"), default=gone_unix_s)
         ended = judge(replace(seen, t_unix_s=t_unix_s), found)

@@ -6,10 +6,10 @@ import json
 from http import HTTPStatus
 from typing import Any
 
-from gridagent.users.guest_home import GuestHome
 from gridagent import identity
 from gridagent.errors import AgentError
 from gridagent.home import Home
+from gridagent.users.guest_home import GuestHome
 
 TIMEOUT_S = 10.0
 _REASON_BYTES_MAX = 200

@@ -30,7 +30,10 @@ def supervisors_in(folder: Path, uid: int | None = None) -> list[SupervisorStatu
     """Return the running supervisors, and remove the files of killed ones. `uid`: the folder is a guest's."""
     found = []
     for path in files_in(folder, uid, ".supervisor")[: None if uid is None else _GUEST_FILES_MAX]:
-        with contextlib.suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError), open_file(path, uid) as file:
+        with (
+            contextlib.suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError),
+            open_file(path, uid) as file,
+        ):
             # It is written after it was locked.
             status = msgspec.json.decode(file.read(_FILE_BYTES_MAX), type=SupervisorStatus)
             if uid is not None and flaw_in(status, uid):

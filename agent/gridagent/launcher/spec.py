@@ -7,8 +7,6 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.users.claims import flaw_in
-from gridagent.users.untrusted import open_file
 from gridagent.environment import carried_variables, count_withheld
 from gridagent.errors import AgentError
 from gridagent.home import PODS_FOLDER, AgentConfig, Home
@@ -17,6 +15,8 @@ from gridagent.names import job_name_error
 from gridagent.redact import is_secret
 from gridagent.reserve import with_reserve
 from gridagent.script import with_auto
+from gridagent.users.claims import flaw_in
+from gridagent.users.untrusted import open_file
 from gridagent.wire import LaunchSpec, Owner
 
 _SRUN_VARIABLES = {

@@ -133,7 +133,11 @@ class CollectEvidence:
         with contextlib.suppress(LaunchError, OSError):
             spec = self._launches.get(rank.job, rank.rank)
         return RankProcess(
-job=rank.job, rank=rank.rank, pid=rank.pid, state=rank.state, owner=rank.owner,
+            job=rank.job,
+            rank=rank.rank,
+            pid=rank.pid,
+            state=rank.state,
+            owner=rank.owner,
             argv=spec.argv if spec else [],
             env=spec.env if spec else {},
         )

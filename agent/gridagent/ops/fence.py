@@ -6,12 +6,12 @@ from typing import Any
 
 import msgspec
 
-from gridagent.users.untrusted import send_signal
 from gridagent.errors import Refused
 from gridagent.exits.notes import Note
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
 from gridagent.sessions import Sessions
+from gridagent.users.untrusted import send_signal
 from gridagent.wire import OpRequest
 
 

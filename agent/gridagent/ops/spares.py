@@ -10,15 +10,15 @@ from typing import Any
 
 import msgspec
 
-from gridagent.users.rights import child_environment, child_options, guest_uid
-from gridagent.users.folders import guest_folder
-from gridagent.users.untrusted import open_file, send_signal
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
 from gridagent.plural import plural
 from gridagent.sessions import Sessions
+from gridagent.users.folders import guest_folder
+from gridagent.users.rights import child_environment, child_options, guest_uid
+from gridagent.users.untrusted import open_file, send_signal
 from gridagent.wire import OpRequest, Owner
 
 COUNT_MAX = 64
@@ -62,7 +62,8 @@ class SparePark:
         args = arguments(request, _Park)
         share = len(args.gpus) // args.count
         started = [
-            self._start(args.gpus[i * share : (i + 1) * share] if share else [], args.owner) for i in range(args.count)
+            self._start(args.gpus[i * share : (i + 1) * share] if share else [], args.owner)
+            for i in range(args.count)
         ]
         try:
             sessions = [await self._wait_until_parked(child, log, gpus) for child, log, gpus in started]

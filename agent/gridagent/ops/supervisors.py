@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
-from gridagent.users.untrusted import send_signal
 from gridagent.errors import Refused
 from gridagent.ops import arguments
 from gridagent.sessions import Sessions
+from gridagent.users.untrusted import send_signal
 from gridagent.wire import OpRequest, SupervisorStatus
 
 _POLL_S = 0.05
@@ -46,5 +46,6 @@ class SupervisorEnd:
         if pid <= 0:  # that of a pod, which Kubernetes ends
             return None
         return next(
-            (supervisor for supervisor in self._sessions.accounts.supervisors() if supervisor.pid == pid), None
+            (supervisor for supervisor in self._sessions.accounts.supervisors() if supervisor.pid == pid),
+            None,
         )

@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from gridagent.users.allowance import STEPS_MAX
-from gridagent.users.names import own_uid
 from gridagent import framing, wire
 from gridagent.errors import GridagentError
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
+from gridagent.users.allowance import STEPS_MAX
+from gridagent.users.names import own_uid
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S = 0.25
@@ -46,7 +46,9 @@ class Link:
         self._closed = False
         self._refusal = ""
         #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
-        self._steps: deque[tuple[int, wire.StepEntry]] = deque(maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX)
+        self._steps: deque[tuple[int, wire.StepEntry]] = deque(
+            maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX
+        )
         self._commands: list[threading.Thread] = []
         self.connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-link", daemon=True)

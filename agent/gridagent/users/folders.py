@@ -1,7 +1,7 @@
 """The part of the agent's home that guests use.
 
-`users/UID` is laid out like the home. It belongs to root, so the guest cannot replace the folders in it, which
-are the guest's. The agent reads and deletes files in those, and never writes one.
+`users/UID` is laid out like the home. It belongs to root, so the guest cannot replace the folders in it,
+which are the guest's. The agent reads and deletes files in those, and never writes one.
 """
 
 import contextlib

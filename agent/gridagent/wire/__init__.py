@@ -67,7 +67,7 @@ from gridagent.wire.node import (
     SpareStatus,
     StreamRecord,
 )
-from gridagent.wire.owner import Owner
+from gridagent.wire.owner import Owner, uid_in
 from gridagent.wire.protection import (
     TIERS,
     Cadence,
@@ -209,4 +209,5 @@ __all__ = [
     "Vitals",
     "XidCount",
     "plain",
+    "uid_in",
 ]

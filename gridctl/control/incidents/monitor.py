@@ -10,8 +10,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import NodeStatus, StreamRecord
-from gridagent.wire.owner import uid_in
+from gridagent.wire import NodeStatus, StreamRecord, uid_in
 from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title

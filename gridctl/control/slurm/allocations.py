@@ -3,7 +3,7 @@
 from collections import Counter
 from functools import partial
 
-from gridagent.wire.owner import uid_in
+from gridagent.wire import uid_in
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates

@@ -20,7 +20,10 @@ def allocations_in(nodes: Iterable[Node], user_id: int | None = None) -> set[str
     """
     statuses = [node.status for node in nodes if node.status]
     return {
-        p.seat.allocation for status in statuses for group in (status.ranks, status.spares) for p in group
+        p.seat.allocation
+        for status in statuses
+        for group in (status.ranks, status.spares)
+        for p in group
         if not (p.owner and p.owner.guest) or user_id in (None, p.owner.uid)
     }
 

@@ -3,8 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from gridagent.wire import Blocker, Owner, plain
-from gridagent.wire.owner import uid_in
+from gridagent.wire import Blocker, Owner, plain, uid_in
 from gridctl.model.fleet import Rank, Spare
 
 
@@ -34,7 +33,9 @@ def _difference(rank: Rank, spare: Spare) -> str:
     if ours.guest != theirs.guest:
         return f"has an agent that runs as another user than that of {rank.node}: run both as root"
     if not ours.has_rights_of(theirs):
-        return f"has {_groups(theirs)}, and rank {rank.rank} has {_groups(ours)}: park it as the job was started"
+        return (
+            f"has {_groups(theirs)}, and rank {rank.rank} has {_groups(ours)}: park it as the job was started"
+        )
     return ""
 
 

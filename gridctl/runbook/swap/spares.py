@@ -113,7 +113,9 @@ def _parked(
         free = list({(spare.node, spare.seat.gpu and spare.seat.gpu.uuid): spare for spare in free}.values())
     if len(free) < len(ranks):
         text = f"needs {plural(len(ranks), 'spare')}, only {len(free)} parked and usable: park more"
-        foreign = (b for found in objections.values() for b in found if b.code in ("other-tenant", "other-user"))
+        foreign = (
+            b for found in objections.values() for b in found if b.code in ("other-tenant", "other-user")
+        )
         return Chosen([], [fatal("no-spare", text), *dict.fromkeys(foreign)])
     unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
     by_node: dict[str, list[Spare]] = {}

@@ -12,7 +12,6 @@ import threading
 import time
 from collections import Counter
 
-from gridagent.users.guest_home import guest_of
 from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.home import AgentConfig, Home
@@ -23,6 +22,7 @@ from gridagent.launcher.pod.worker import Worker
 from gridagent.launcher.registry import announce
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
+from gridagent.users.guest_home import guest_of
 
 _POLL_S, _ROUND_S, _REMIND_S = 0.1, 0.5, 30.0
 #: How many pods are asked in a round. News reaches N pods in about log N rounds.
@@ -50,8 +50,7 @@ class PodLauncher:
     def __init__(self, home: Home, layout: Layout, rank_args: list[str]) -> None:
         if not os.access(home.pods if guest_of(home) is None else home.launch, os.W_OK):
             raise LaunchError(
-                f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath"
-                " volume)"
+                f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath volume)"
             )
         self._home, self._layout, self._rank_args = home, layout, rank_args
         self._ledger = Ledger(layout, secrets.token_hex(8), hold_s())
