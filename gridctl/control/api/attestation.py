@@ -62,7 +62,12 @@ class AttestationRoutes:
             advice = "add what `gridctl attest baseline` prints by hand"
             raise ConfigError(f"cannot add to {path} ({error}): {advice}") from None
         try:
-            self._audit(BASELINE, approval.gate, text, references=msgspec.to_builtins(approval.references, str_keys=True))
+            self._audit(
+                BASELINE,
+                approval.gate,
+                text,
+                references=msgspec.to_builtins(approval.references, str_keys=True),
+            )
         except Refused:
             write_file(path, before, mode)
             raise
@@ -85,7 +90,9 @@ class AttestationRoutes:
         check_confirmed(name, gate)
 
     def _audit(self, what: str, gate: Gate, value: str, **more: object) -> None:
-        self._fleet.state.append("audit", {"what": what, "who": gate.who, "reason": gate.reason, "value": value, **more})
+        self._fleet.state.append(
+            "audit", {"what": what, "who": gate.who, "reason": gate.reason, "value": value, **more}
+        )
 
     async def _quote(self, selection: Selection) -> list[Attestation]:
         fleet, names = self._fleet, self._select(selection)
@@ -104,6 +111,8 @@ class AttestationRoutes:
                 raise Refused("bad-request", str(error)) from None
             found = listed or [name for name in nodes if matches(word, name)] or [word]
             if missing := [name for name in found if name not in nodes]:
-                raise Refused("unknown-node", f"the fleet has no node {missing[0][:60]!a}: see `gridctl nodes`")
+                raise Refused(
+                    "unknown-node", f"the fleet has no node {missing[0][:60]!a}: see `gridctl nodes`"
+                )
             chosen.update(found)
         return sorted(chosen or nodes)

@@ -27,7 +27,9 @@ def baseline(verdicts: list[Attestation], policy: AttestationPolicy, *, named: b
         elif verdict.changed_pcrs and not named:
             failed.append(replace(verdict, text=f"{verdict.text}; name the node to accept this change"))
         else:
-            nearest = (r.min_versions for r in policy.references_of(verdict.node) if r.name == verdict.reference)
+            nearest = (
+                r.min_versions for r in policy.references_of(verdict.node) if r.name == verdict.reference
+            )
             key = tuple(verdict.pcrs.items()), next(nearest, MinVersions())
             groups.setdefault(key, []).append(verdict.node)
             changed += [verdict] * bool(verdict.changed_pcrs)

@@ -23,7 +23,9 @@ class AttestationView(DetailedList):
         column("state", 13, tone=lambda verdict: _TONES.get(verdict.cause, "bad")),
         column("cause", 13),
         column("why", 30, attrgetter("text"), share=3),
-        column("checked", 20, attrgetter("t_unix_s"), text=lambda t_unix_s: utc(t_unix_s) if t_unix_s else "-"),
+        column(
+            "checked", 20, attrgetter("t_unix_s"), text=lambda t_unix_s: utc(t_unix_s) if t_unix_s else "-"
+        ),
         column("versions", 12, attrgetter("versions_text"), share=1),
     )
 
