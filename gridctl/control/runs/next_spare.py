@@ -60,6 +60,4 @@ class NextSpare:
         if gate.who == POLICY and not by_standbys(plan):
             journal_rollout(fleet)
             why.append(fleet.state.rollout.why_plan_waits(fleet.policy, plan))
-            if by_standbys(confirmed) and not any(why):  # a takeover was not held against the caps
-                why += self._planner.restraints(plan)
         return list(filter(None, why))

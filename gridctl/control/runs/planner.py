@@ -87,10 +87,6 @@ class Planner:
                 admission.report(state, node.name, node.attestation_problem)
         return plan
 
-    def restraints(self, plan: Plan) -> list[str]:
-        """Return the caps and holds that keep the plan from being applied unattended."""
-        return self._assessor.restraints(plan.node, plan.job)
-
     async def plan_rehearsed(self, request: Request) -> Plan:
         """Like `plan`, for a rehearsal's job. The plan has no incident, so nobody is notified."""
         plan = await self._build(request, None, preview=False)

@@ -190,6 +190,7 @@ def test_warn_reports_and_goes_on_and_require_outdates_an_earlier_plan(fleet) ->
         for verb in ("show", "report"):
             assert "PCR 7" in gridctl(it.home.state, "incident", verb, failed).stdout
         it.home.policy_file.write_text(fleet.tpms.policy("warn"))
+        attest(it, "n1")  # reads the policy
         it.do(node="n2")
         assert "PCR 7" in incident_of(it, "n3")
         assert {record["state"] for record in audited(it, mode="warn")} == {"not_attested"}
