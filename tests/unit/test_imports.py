@@ -109,7 +109,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.errors", "gridagent.plural", "gridagent.fsync", "gridagent.redact",
         "gridagent.script", "gridagent.reserve", "gridagent.exits", "torch", "msgspec", "cryptography",
         "gridagent.launcher.detect", "gridagent.launcher.notices", "gridagent.open_files",
-        "gridagent.users",
+        "gridagent.users", "gridagent.checkpoint.keys", "gridagent.checkpoint.snapshot_file",
     )  # fmt: skip
     unexpected = {
         n

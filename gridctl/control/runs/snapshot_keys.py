@@ -7,8 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire import Release, Snapshot, Terms, plain
-from gridagent.wire.protection import SnapshotOffer
+from gridagent.wire import Release, Snapshot, SnapshotOffer, Terms, plain
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.errors import Refused
