@@ -119,17 +119,6 @@ def test_a_session_with_an_invalid_job_name_is_refused(
 
 def test_only_a_root_agent_opens_its_socket_to_others(agent: Agent) -> None:
     assert stat.S_IMODE((agent.home / "agent.sock").stat().st_mode) == (0o600 if os.geteuid() else 0o666)
-    if os.geteuid() == 0:
-        agent.home.chmod(0o755)
-        agent.home.parent.chmod(0o755)
-        (agent.home / "agent.sock").chmod(0o666)
-        script = (
-            "import os, socket, sys; os.setuid(65534); s = socket.socket(socket.AF_UNIX);"
-            "s.connect(sys.argv[1]); s.settimeout(60); sys.exit(s.recv(1) != b'')"
-        )
-        command = [sys.executable, "-c", script, str(agent.home / "agent.sock")]
-        assert subprocess.run(command, timeout=DEADLINE_S).returncode == 0
-        assert "user 65534 may not be a session" in agent.log
 
 
 def test_a_process_that_dies_is_lost_and_one_that_reconnects_is_not(world: Fleet, agent: Agent) -> None:

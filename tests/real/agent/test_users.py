@@ -243,6 +243,19 @@ def test_a_pod_runs_under_its_own_user(agent: Agent) -> None:
     assert launcher.returncode == 0
 
 
+def test_an_agent_that_is_not_root_serves_nobody_else(agent: Agent) -> None:
+    hers = agent.fleet.agent("hers", "sources = []")
+    for path in (hers.home, *hers.home.rglob("*")):
+        os.chown(path, ALICE.uid, ALICE.gid)
+    hers.home.chmod(0o755)
+    hers.within = ALICE.prefix
+    path = hers.start().home / "agent.sock"
+    assert wait_for("it listens", path.stat).st_mode & 0o777 == 0o600
+    path.chmod(0o666)
+    assert "only an agent that runs as root" in status_of(hers, BOB).error
+    assert status_of(hers, ALICE).ok
+
+
 def test_a_home_that_a_user_cannot_enter_says_what_to_do(agent: Agent) -> None:
     home = ALICE.folder(agent.fleet.root / "of-alice")
     refused = BOB.run(sys.executable, "-m", "gridagent", "exec", "--home", home, "--", "true", cwd="/")
