@@ -76,7 +76,7 @@ def parse(content: str | bytes, where: str = "the share") -> str:
             "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8", "replace"
         )
     text = re.sub(r"#[^\r\n]*", "", unicodedata.normalize("NFKC", content))
-    words = re.findall(r"[^\W\d_]+", text.lower())
+    words = re.findall(r"[^\W0-9_]+", text.lower())
     unknown = next((at for at, word in enumerate(words, 1) if word not in WORD_INDEX_MAP), 0)
     if unknown:
         problem = f"word {unknown} is not in SLIP-39's list"

@@ -6,7 +6,7 @@ from gridagent.wire.message import Message
 class Inquiry(Message):
     """POST /v1/gone. The reply is a `Gone` for each that the node can confirm, and nothing for the others."""
 
-    sessions: list[str] = []
+    sessions: list[str]
     offers: list[str] = []  #: `Terms.offer` of released keys
 
 

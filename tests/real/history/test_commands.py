@@ -175,7 +175,7 @@ def test_an_older_duckdb_reads_every_view_of_an_export(tmp_path: Path) -> None:
     ours = {view: here.query(f"SELECT count(*) FROM {view}")[1][0][0] for view in VIEWS}
     assert rows == counted == ours
     empty = {view for view, count in ours.items() if not count}
-    assert empty == {"stands", "checkpoints", "progress", "spares", "incident_members"}, (
+    assert empty == {"stands", "checkpoints", "progress", "spares", "incident_members", "exposures"}, (
         "the story fills all others"
     )
 
