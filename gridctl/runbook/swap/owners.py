@@ -3,8 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from gridagent.wire import Blocker, Owner, plain
-from gridagent.wire.owner import uid_in
+from gridagent.wire import Blocker, Owner, plain, uid_in
 from gridctl.model.fleet import Rank, Spare
 
 
