@@ -2,6 +2,8 @@
 
 import typer
 
+from gridctl.cli.commands.finops_spares import spares
+
 app = typer.Typer(no_args_is_help=True)
 
 
@@ -12,3 +14,6 @@ def finops() -> None:
     An input comes from its flag, else from --prices, --scenario, finops.toml, the fleet's record or a prior.
     Write an uncertain one as LOW..HIGH or LOW..VALUE..HIGH.
     """
+
+
+app.command()(spares)
