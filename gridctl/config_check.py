@@ -36,12 +36,12 @@ def config_warnings(home: Home, racks: Mapping[str, str] | None = None) -> list[
 
 
 def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Problems:
-    """Check fleet.toml, policy.toml, notify.toml and tenants.toml, as far as they exist. Raises nothing.
+    """Check the home's TOML files, as far as they exist. Raises nothing.
 
     `racks` has the rack of each node that has answered; an agent.toml may set one that fleet.toml lacks.
     """
     found, fleet = Problems([], list(_misnamed(home))), None
-    for path in (home.fleet_file, home.policy_file, home.notify_file, home.tenants_file):
+    for path in (home.fleet_file, home.policy_file, home.notify_file, home.tenants_file, home.finops_file):
         try:
             if not path.exists():
                 continue
@@ -52,6 +52,11 @@ def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Probl
                 warnings += _attestation_warnings(home, policy)
             elif path == home.tenants_file:
                 warnings = check_tenants(home, fleet)[1]
+            elif path == home.finops_file:
+                from gridctl.finops.scenario_file import read_scenario
+
+                read_scenario(path)
+                warnings = []
             else:
                 warnings = _notify_warnings(home, fleet, racks or {})
             found.warnings.extend(warnings[:WARNINGS_MAX])
@@ -104,7 +109,9 @@ def _notify_warnings(home: Home, fleet: Fleet | None, reported: Mapping[str, str
 
 def _misnamed(home: Home) -> Iterator[str]:
     """Yield a warning for each file, such as policy.yaml, that seems to be meant as one that is missing."""
-    missing = {path.stem: path for path in (home.policy_file, home.notify_file, home.tenants_file)}
+    missing = {
+        path.stem: path for path in (home.policy_file, home.notify_file, home.tenants_file, home.finops_file)
+    }
     try:
         names = sorted(path.name for path in home.config.iterdir())
     except OSError:

@@ -10,12 +10,13 @@ import typer
 
 from gridctl.cli import pager
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, terminal_width
+from gridctl.cli.output import Column, Format, print_notice, terminal_width
 from gridctl.cli.page import Page, present, to_full_builtins
 from gridctl.cli.sections import render
 from gridctl.errors import UsageError
 from gridctl.finops.figure import Figure, flat_rows
 from gridctl.finops.inputs import Input
+from gridctl.finops.prices import read_prices
 from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario, parse
 from gridctl.finops.scenario_file import read_scenario
@@ -28,6 +29,18 @@ _SHARED = {
         Path | None,
         None,
         typer.Option("--scenario", metavar="FILE", help="Read inputs from a TOML file."),
+    ),
+    "prices": (
+        Path | None,
+        None,
+        typer.Option("--prices", metavar="FILE", help="Read prices from a CSV file."),
+    ),
+    "exchange_rate": (
+        float | None,
+        None,
+        typer.Option(
+            min=1e-6, max=1e6, metavar="USD", help="Convert the price file's currency at this rate."
+        ),
     ),
     "no_fleet": (bool, False, typer.Option("--no-fleet", help="Ignore the fleet's record and settings.")),
 }
@@ -76,13 +89,25 @@ def _flags(texts: Iterable[tuple[Input, str | None]]) -> Iterator[tuple[str, Fig
 
 
 def _load(
-    context: typer.Context, flags: dict[str, Figure], scenario_file: Path | None, no_fleet: bool
+    context: typer.Context,
+    flags: dict[str, Figure],
+    scenario_file: Path | None,
+    prices: Path | None,
+    exchange_rate: float | None,
+    no_fleet: bool,
 ) -> tuple[Scenario, Record]:
     from gridctl.control.hosted import finops
 
     filed = read_scenario(scenario_file) if scenario_file else {}
+    if prices:
+        listed = read_prices(prices, exchange_rate)
+        filed |= listed.figures
+        for warning in listed.warnings:
+            print_notice(f"warning: {warning}")
+    elif exchange_rate is not None:
+        raise UsageError("--exchange-rate converts a price file: give --prices too")
     record = Record() if no_fleet else finops.record(Console.of(context).home)
-    return Scenario(record.figures | filed | flags), record
+    return Scenario(record.figures).overridden(filed | flags), record
 
 
 def show(

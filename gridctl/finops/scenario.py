@@ -9,6 +9,7 @@ from gridagent.toml_file import did_you_mean
 from gridctl.errors import UsageError
 from gridctl.finops.figure import CONFIGURED, FRACTION, Figure
 from gridctl.finops.inputs import Input, catalogue
+from gridctl.finops.inputs.common import CHECKPOINT_TB, NODES, SPARES
 from gridctl.finops.numbers import currency, number
 from gridctl.history.report.document import Section, Table
 from gridctl.model.plans import format_amount
@@ -48,7 +49,12 @@ class Scenario(msgspec.Struct, frozen=True):
         return {one.name: found for one in inputs if (found := self.get(one))}
 
     def overridden(self, figures: Mapping[str, Figure]) -> "Scenario":
-        return Scenario({**self.figures, **figures})
+        """Return the scenario with these figures. Measured sizes do not carry over to another fleet's."""
+        kept, before, after = dict(self.figures), self.get(NODES), figures.get(NODES.name)
+        if before and after and before.value != after.value:
+            sizes = (SPARES.name, CHECKPOINT_TB.name)
+            kept = {name: one for name, one in kept.items() if name not in sizes or one.source == CONFIGURED}
+        return Scenario({**kept, **figures})
 
     def at(self, wanted: Input, value: float) -> "Scenario":
         """Return the scenario with one input fixed, for a sensitivity analysis."""

@@ -2,12 +2,15 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from gridctl import toml_file
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import Figure
-from gridctl.finops.scenario import named, parse
+from gridctl.finops.inputs import catalogue
+from gridctl.finops.scenario import Scenario, named, parse
 
 
 def read_scenario(path: Path) -> dict[str, Figure]:
@@ -26,6 +29,25 @@ def read_scenario(path: Path) -> dict[str, Figure]:
         except ValueError as error:
             raise ConfigError(f"{file.where(*keys)}: {keys[-1][:60]}: {error}") from None
     return figures
+
+
+def settings(path: Path) -> Iterator[tuple[str, float | list[float] | None, str]]:
+    """Yield each input's key, its value or prior, and where the file sets it. Raises `ConfigError`."""
+    scenario, file = Scenario(read_scenario(path)), toml_file.document(path)
+    origins = {named(keys[-1]).name: file.where(*keys) for keys, _ in _entries(file.table)}
+    for name, wanted in catalogue().items():
+        one = scenario.get(wanted)
+        value = None if one is None else one.value if one.low == one.high else [one.low, one.value, one.high]
+        yield name, value, origins.get(name, "")
+
+
+def schema() -> type[msgspec.Struct]:
+    """Return a struct that describes the file to an editor."""
+    fields: list[Any] = [
+        (name, Annotated[float | str | list[float] | None, msgspec.Meta(description=one.help)], None)
+        for name, one in catalogue().items()
+    ]
+    return msgspec.defstruct("Scenario", fields)
 
 
 def _entries(table: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 SYNCED_FILE = "synced.json"
 CONFLICT = ".conflict"
-_IN_CONFIG = ("fleet.toml", "policy.toml", "notify.toml", "tenants.toml")
+_IN_CONFIG = ("fleet.toml", "policy.toml", "notify.toml", "tenants.toml", "finops.toml")
 _IN_STATE = ("checkpoints.jsonl", "holder")
 _FOLDERS = ("trust", "trust/tokens", "trust/escrow", "questions")
 _OWN = ("trust/operator.", "trust/lock", "trust/join.url")

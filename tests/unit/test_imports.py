@@ -16,6 +16,7 @@ HEAVY = {
     "aiohttp",
     "keyring",
     "numpy",
+    "scipy",
     "pynvml",
     "amdsmi",
     "rich",

@@ -35,6 +35,7 @@ class File(StrEnum):
     notify = "notify"
     tenants = "tenants"
     ha = "ha"
+    finops = "finops"
 
 
 def _locate(context: typer.Context, given: str) -> tuple[Home, list[File]]:
@@ -58,7 +59,8 @@ def _locate(context: typer.Context, given: str) -> tuple[Home, list[File]]:
 def show(
     context: typer.Context,
     file: Annotated[
-        str, typer.Argument(help="Show only fleet, policy, notify, tenants or ha; or such a .toml file.")
+        str,
+        typer.Argument(help="Show only fleet, policy, notify, tenants, ha or finops; or such a .toml file."),
     ] = "",
     where: Annotated[str, where_option(SETTINGS)] = "",
     output: Output = Format.table,

@@ -15,12 +15,20 @@ from gridctl.config_check import config_problems
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.checks import Check
 from gridctl.errors import ConfigError, UsageError
+from gridctl.finops import scenario_file
 from gridctl.ha_settings import Settings, ha_folder, load_settings
 from gridctl.home import Home
 from gridctl.model.policy import Policy
 from gridctl.notify import config as notify
 
-KINDS = {"fleet": Fleet, "policy": Policy, "notify": notify.Config, "ha": Settings, "tenants": TenantsFile}
+KINDS = {
+    "fleet": Fleet,
+    "policy": Policy,
+    "notify": notify.Config,
+    "ha": Settings,
+    "tenants": TenantsFile,
+    "finops": scenario_file.schema(),
+}
 DEFAULT = "default"
 _SECRET_KEY = re.compile(r"(^|_)(secret|token|password|jwt|key)$")
 _URL = re.compile(r"\b((?:https?|smtps?)://)(?:\S*@)?([^\s/?#]*)(\S*)", re.IGNORECASE)
@@ -43,6 +51,11 @@ def settings(home: Home, name: str) -> list[Setting]:
     path = _path(home, name)
     if (loaded := _load(home, name)) is None:
         return []
+    if name == "finops":
+        return [
+            Setting(file=name, key=key, value=value, origin=origin or DEFAULT)
+            for key, value, origin in scenario_file.settings(path)
+        ]
     file = toml_file.document(path, None if path.exists() else "")
     found = []
     for keys, value in _leaves(loaded, ()):
@@ -86,6 +99,8 @@ def _load(home: Home, name: str) -> object:
     if name == "tenants":
         tenants = load_tenants(home)
         return TenantsFile(tenant=list(tenants.by_name.values())) if tenants else None
+    if name == "finops":
+        return scenario_file.read_scenario(home.finops_file) if home.finops_file.exists() else None
     if name == "notify":
         return notify.load(home.notify_file)
     return {"fleet": load_fleet, "policy": load_policy, "ha": load_settings}[name](home)
