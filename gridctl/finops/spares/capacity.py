@@ -4,12 +4,13 @@ A pool is a row of places, own nodes first. Place j (from 0) is needed while mor
 It is taken as often as it is given back, which is when one of j + 1 failed nodes is repaired.
 """
 
+import bisect
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from gridctl.assess.rates import HOURS_PER_YEAR
 from gridctl.finops.inputs import Input, common, spares
-from gridctl.finops.spares.down import Down, above
+from gridctl.finops.spares.down import Down, above, enough
 
 #: A larger pool is split between two kinds in this many steps, not node by node.
 _SPLITS_MAX = 128
@@ -69,6 +70,14 @@ class Costs:
         counts = {*range(1, size, 1 + size // _SPLITS_MAX), size - 1}
         mixes = (Mix(**{first: count, second: size - count}) for count in sorted(counts))
         return min(mixes, key=lambda mix: self.year(mix).total_usd)
+
+    def burst(self, confidence: float) -> Mix:
+        """Return the fewest own spares that meet the confidence with on-demand nodes behind them."""
+        size = enough(self.exceeded, 1 - (1 - confidence) / 10)
+        own = bisect.bisect_left(
+            range(size), confidence, key=lambda own: self.year(Mix(own, on_demand=size - own)).covered
+        )
+        return Mix(own, on_demand=size - own)
 
     def year(self, mix: Mix) -> Year:
         """Return the cost and the cover of a mix."""

@@ -18,6 +18,7 @@ from gridctl.finops.scenario import Scenario
 #: A shorter record has probably seen no burst and no long repair, and would promise too small a pool.
 DAYS_MIN = 60
 OUTAGES_MIN = 20
+IMPLIED = "fault rate x repair time"
 _BLOCKS = 6
 _T90 = 2.015  # Student's t for a 90 % interval with _BLOCKS - 1 degrees of freedom
 
@@ -93,4 +94,4 @@ def _implied(rate: Figure, repair: Figure) -> Figure:
     low = value / factor(rate.low, repair.low) if rate.low * repair.low else 0.0
     high = value * factor(rate.high, repair.high) if value else rate.high * repair.high
     value, low, high = (min(1.0, one / 24_000) for one in (value, low, high))
-    return derived(value, low, high, FRACTION, (rate, repair), "fault rate x repair time")
+    return derived(value, low, high, FRACTION, (rate, repair), IMPLIED)

@@ -10,14 +10,15 @@ import msgspec
 
 from gridctl.finops.figure import FRACTION, Figure, derived
 from gridctl.finops.inputs import Input, spares
-from gridctl.finops.inputs.common import NODES, SEED, SPARES
+from gridctl.finops.inputs.common import FAULT_RATE, NODES, SEED, SPARES
 from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spares.capacity import Costs, Mix, Year
 from gridctl.finops.spares.down import Down, enough
-from gridctl.finops.spares.fit import fitted
+from gridctl.finops.spares.fit import IMPLIED, fitted
 
 OWN, LEAST_COST, CURRENT, BINOMIAL, NONE = "own", "least cost", "current", "binomial", "none"
+BURST = "own + burst"
 _DRAWS_MIN, _DRAWS_MAX = 60, 400
 _NODE_DRAWS_MAX = 2_000_000
 _PAIRS = (("own", "reserved"), ("own", "on_demand"), ("own", "spot"), ("reserved", "on_demand"))
@@ -74,7 +75,8 @@ def compute(scenario: Scenario, record: Record, *, least_cost: bool = False) -> 
     def option(name: str, mix: Mix) -> Option:
         return _option(name, mix, [model.year(mix) for model in models], scenario)
 
-    kinds = [option(name, mix) for name, mix in _kinds(models[0], needed[0], nodes)]
+    kinds = [option(name, mix) for name, mix in _kinds(models[0], confidence, nodes)]
+    implied = scenario[spares.DOWN_FRACTION].basis == IMPLIED
     return Plan(
         spares=best[0] if least_cost else needed[0],
         objective="least_cost" if least_cost else "confidence",
@@ -86,7 +88,7 @@ def compute(scenario: Scenario, record: Record, *, least_cost: bool = False) -> 
         cheapest=min(kinds, key=lambda one: one.usd_per_year.value).name,
         sizes=[option(name, Mix(own=size)) for name, size in sizes.items()],
         kinds=kinds,
-        inputs=scenario.used(spares.INPUTS),
+        inputs=scenario.used(one for one in spares.INPUTS if implied or one is not FAULT_RATE),
     )
 
 
@@ -109,11 +111,14 @@ def _share(nodes: int, percent: int) -> int:
     return -(-nodes * percent // 100)
 
 
-def _kinds(costs: Costs, size: int, nodes: int) -> Iterator[tuple[str, Mix]]:
+def _kinds(costs: Costs, confidence: float, nodes: int) -> Iterator[tuple[str, Mix]]:
+    size = enough(costs.exceeded, confidence)
     for kind in Mix._fields if size else (OWN,):
         yield kind.replace("_", "-"), Mix(**{kind: size})
     for pair in _PAIRS if size > 1 else ():
         yield " + ".join(pair).replace("_", "-"), costs.best_split(size, *pair)
+    if (burst := costs.burst(confidence)).own < size:
+        yield BURST, burst
     if (own := _share(nodes, 6)) < size:
         yield "6 % + on-demand", Mix(own=own, on_demand=size - own)
 

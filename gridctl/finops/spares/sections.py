@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from gridagent.plural import plural
 from gridctl.finops.figure import FRACTION, PRIOR, Figure, amount, weakest
 from gridctl.finops.scenario import assumptions
-from gridctl.finops.spares.plan import BINOMIAL, CURRENT, LEAST_COST, NONE, OWN, Option, Plan
+from gridctl.finops.spares.plan import BINOMIAL, BURST, CURRENT, LEAST_COST, NONE, OWN, Option, Plan
 from gridctl.history.report.charts import Bar, Bars, Part, Stack
 from gridctl.history.report.document import Section, Table, Text
 
@@ -70,6 +70,8 @@ def _verdict(plan: Plan) -> str:
             (one for one in plan.kinds if one.meets_confidence), key=lambda one: one.usd_per_year.value
         )
         text += f" The cheapest that meets it is {safe.name} ({_nodes(safe)})."
+    if BURST in plan.options:
+        text += " A burst is on-demand nodes, beyond the pool's size too."
     return text + " Renting helps only if a rented node can join the job's fabric."
 
 
@@ -91,4 +93,4 @@ def _bars(options: Sequence[tuple[str, Option]], cheapest: str) -> Bars:
         Bar(name, usd.value, usd.low, usd.high, "cheapest" * (name == cheapest))
         for name, usd in costs.items()
     ]
-    return Bars(f"A year of spares and lost work ({weakest(costs.values())})", "USD", bars)
+    return Bars(f"A year of spares and lost work; source: {weakest(costs.values())}", "USD", bars)
