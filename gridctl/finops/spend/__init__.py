@@ -1,0 +1,1 @@
+"""What failures will cost: the forecast, and restart against hot-swap."""

@@ -1,0 +1,73 @@
+"""The mean cost of an hour in closed form, and the spares and checkpoint interval that make it least.
+
+Time is of two kinds: a spare is free, or none is and every fault is a restart. That ties the two choices
+together: more spares mean fewer restarts, which allow rarer checkpoints.
+"""
+
+from collections.abc import Sequence
+
+from gridctl.finops.inputs.common import NODES, SPARES
+from gridctl.finops.inputs.spares import CORRELATION
+from gridctl.finops.inputs.spend import CHECKPOINT_INTERVAL_S, SWAP_SUCCESS
+from gridctl.finops.spares.down import Down, above
+from gridctl.finops.spend.hourly import TINY, Hour, down_fraction, faults_per_h, hour, idled_nodes
+from gridctl.finops.spend.values import Values
+
+#: Pool sizes that one round of the search tries, at even steps and again at growing ones.
+_SIZES = 16
+
+
+class Expected:
+    """Prices plans for one value of each input."""
+
+    def __init__(self, values: Values) -> None:
+        import numpy as np
+
+        self._values = values
+        self._nodes = nodes = round(values[NODES])
+        mean, rho = float(down_fraction(values)), float(values[CORRELATION])
+        counts = np.arange(nodes + 2)
+        pmf = np.append(Down(mean, rho).pmf(nodes), 0.0)
+        level = mean + rho * (counts - nodes * mean) / (1 - rho + rho * nodes)  # its mean, given the count
+        faults = pmf * faults_per_h(values, level)
+        # By pool size: the share of the time, and the faults an hour that fall in it.
+        self._free = [np.append(0.0, one.cumsum()[:-1]) for one in (pmf, faults)]
+        self._short = [one + above(one) for one in (pmf, faults)]
+        missing = above(self._short[0])
+        all_idle = nodes / idled_nodes(values)  # with so many missing, all work has stopped
+        self._idle = (missing - np.interp(counts + all_idle, counts, missing)) / all_idle
+
+    def hour(self, plan: Values) -> Hour:
+        """Return the mean hour. `plan` may change any input but those of faults, repairs and sizes."""
+        import numpy as np
+
+        values = self._values | plan
+        size = np.minimum(values[SPARES], self._nodes + 1).astype(int)
+        free, free_faults, short, short_faults = (one[size] for one in (*self._free, *self._short))
+        faults = free_faults / (free + TINY)
+        good = hour(values, faults * values[SWAP_SUCCESS], faults * (1 - values[SWAP_SUCCESS]), 0.0)
+        bad = hour(
+            values, 0.0, short_faults / (short + TINY), np.clip(self._idle[size] / (short + TINY), 0, 1)
+        )
+        return Hour(
+            {item: free * usd + short * bad.usd[item] for item, usd in good.usd.items()},
+            free * good.lost_gpu_h + short * bad.lost_gpu_h,
+        )
+
+    def best(self, plan: Values, intervals_s: Sequence[float]) -> Values:
+        """Return the plan with the cheapest pair of a pool size and one of the intervals."""
+        import numpy as np
+
+        low, high, size = 0, self._nodes + 1, round(self._values[SPARES])
+        while True:
+            steps = np.append(np.linspace(0, high - low, _SIZES), np.geomspace(1, high - low, _SIZES))
+            sizes = np.unique(np.append(low + steps.round(), size)).astype(int)
+            usd = self.hour(
+                plan | {SPARES: sizes[:, None], CHECKPOINT_INTERVAL_S: np.array(intervals_s)}
+            ).total_usd
+            # Among plans that differ only by rounding, the one with the fewest spares.
+            row, column = divmod(int((usd <= usd.min() * (1 + 1e-12) + TINY).argmax()), len(intervals_s))
+            size = int(sizes[row])
+            if high - low < _SIZES:
+                return plan | {SPARES: size, CHECKPOINT_INTERVAL_S: intervals_s[column]}
+            low, high = sizes[max(row - 1, 0)], sizes[min(row + 1, len(sizes) - 1)]
