@@ -23,7 +23,8 @@ DAY_S = 86400
 
 
 def costs(**values):
-    return Costs({one: values[one.name] if one.name in values else one.default.value for one in COST_INPUTS})
+    scenario = Scenario.of(**values)
+    return Costs({one: scenario.value(one) for one in COST_INPUTS})
 
 
 def clustered(days, seed=0):
@@ -96,7 +97,7 @@ def test_spares_never_raise_the_wait_and_dearer_hours_never_shrink_the_pool():
     rng = random.Random(1)
     for _ in range(40):
         nodes = rng.randint(1, 50)
-        values = {"nodes": nodes, "down_fraction": rng.random() ** 3, "correlation": rng.random() ** 4}
+        values = {"nodes": nodes, "down_fraction": round(rng.uniform(0, 0.99) ** 3, 6), "correlation": round(rng.uniform(0, 0.99) ** 4, 6)}
         values["idled_nodes"] = rng.uniform(1, 60)
         model = costs(**values)
         for kind in Mix._fields:
