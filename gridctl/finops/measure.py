@@ -25,7 +25,8 @@ FROM node_spans GROUP BY node ORDER BY node"""
 _EVENTS = """
 SELECT node, t_unix_s, what, kind FROM (
     SELECT node, t_unix_s, fault AS seq, 'fault' AS what, kind FROM faults
-    UNION ALL SELECT node, t_unix_s, seq, 'healthy', '' FROM row_findings WHERE type = 'verdict' AND kind = 'healthy'
+    UNION ALL SELECT node, t_unix_s, seq, 'healthy', '' FROM row_findings
+        WHERE type = 'verdict' AND kind = 'healthy'
     UNION ALL SELECT node, t_unix_s, seq, what, '' FROM row_audit WHERE what IN ('cordon', 'uncordon')
     UNION ALL SELECT node, t_unix_s, seq, 'cordon', '' FROM row_runs WHERE state = 'done'
 ) WHERE node IN (SELECT node FROM faults) ORDER BY t_unix_s, seq"""

@@ -34,7 +34,7 @@ def decimal_mark(text: str) -> str:
 
 
 def number(text: str, mark: str = "") -> float:
-    """Read a number. `mark` is the decimal mark, which only matters for one like 1,234. Raises `ValueError`."""
+    """Read a number. `mark` is the decimal mark, needed only for one like 1,234. Raises `ValueError`."""
     plain = _plain(text)
     if not mark and _EITHER.fullmatch(plain):
         whole, decimal = re.sub("[.,]", "", plain), plain.replace(",", ".")

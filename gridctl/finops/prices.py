@@ -42,9 +42,12 @@ _CONVERSIONS = {
     "month": {"year": 1 / 12},
 }
 _UNIT_WORDS = set(
-    "gpu node instance h day month year tb gb gib tib kwh mwh k m cent cents thousand thousands millions 000 000s".split()
+    "gpu node instance h day month year tb gb gib tib kwh mwh"
+    " k m cent cents thousand thousands millions 000 000s".split()
 )
 _SCALED = re.compile(r"\bin (thousands|millions|cents)\b", re.IGNORECASE)
+#: A price whose comma has spilled into the next column.
+_SPLIT = re.compile(r"\D{0,4}\d{1,3},[\d.]+ ?\W?")
 _EXPECTED = "the columns item and price, and optionally low, high, unit and currency"
 
 
@@ -108,6 +111,10 @@ class _Reader:
         return row.cells[self.columns[role]] if role in self.columns else ""
 
     def figure(self, row: Row, wanted: Input) -> Figure:
+        at = self.columns["price"]
+        joined = self.sheet.delimiter.join(row.cells[at : at + 2])
+        if at + 1 not in self.columns.values() and _SPLIT.fullmatch(joined) and "," not in row.cells[at]:
+            raise ValueError(f"is {joined} one number? Quote it if so, or else write {row.cells[at]}.00")
         roles = ["price" if is_blank(self.cell(row, role)) else role for role in ("low", "price", "high")]
         values = [self._usd(row, role, wanted) for role in roles]
         if values != sorted(values):

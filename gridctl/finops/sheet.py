@@ -30,8 +30,10 @@ class Row(NamedTuple):
 class Sheet:
     """The headings and the rows below them."""
 
-    def __init__(self, path: Path, heads: list[str], rows: list[Row], titles: list[str]) -> None:
-        self.path, self.heads, self.rows, self.titles = path, heads, rows, titles
+    def __init__(self, path: Path, heads: list[str], delimiter: str) -> None:
+        self.path, self.heads, self.delimiter = path, heads, delimiter
+        self.rows: list[Row] = []
+        self.titles: list[str] = []  #: the rows above the header
 
     def where(self, row: Row) -> str:
         return f"{self.path}, line {row.line}"
@@ -59,7 +61,7 @@ def is_blank(cell: str) -> bool:
 
 
 def read_sheet(path: Path, is_header: Callable[[list[str]], bool], expected: str) -> Sheet:
-    """Read the table under the first row that `is_header`, which `expected` describes. Raises `ConfigError`."""
+    """Read the table under the row that `is_header`, as `expected` describes it. Raises `ConfigError`."""
     text = _text(path)
     headers = [
         (row, delimiter)
@@ -71,14 +73,14 @@ def read_sheet(path: Path, is_header: Callable[[list[str]], bool], expected: str
         raise ConfigError(f"{path}: found no header row; expected {expected}")
     # A title may pass for a header, but it has fewer cells.
     header, delimiter = max(headers, key=lambda one: (sum(map(bool, one[0].cells)), -one[0].line))
-    sheet = Sheet(path, header.cells, [], [])
+    sheet = Sheet(path, header.cells, delimiter)
     for row in _rows(path, text, delimiter):
         missing = len(header.cells) - len(row.cells)
         if row.line < header.line:
             sheet.titles.append(" ".join(row.cells))
         elif missing < 0:
             raise ConfigError(
-                f"{sheet.where(row)}: more cells than headings; put quotes around a value with {delimiter!r} in it"
+                f"{sheet.where(row)}: more cells than headings; quote a value that has {delimiter!r} in it"
             )
         elif row.cells != header.cells:
             sheet.rows.append(Row(row.line, row.cells + [""] * missing))
