@@ -41,7 +41,7 @@ def fit(record: Record) -> dict[str, Figure]:
     for outage in record.outages:
         start = max(outage.from_unix_s, since.get(outage.node, math.inf))
         end = min(math.inf if outage.until_unix_s is None else outage.until_unix_s, record.until_unix_s)
-        if start < end:
+        if start <= end:
             spans.append((start, end))
     watched_days = sum(max(0.0, record.until_unix_s - start) for start in since.values()) / 86400
     if len(spans) < OUTAGES_MIN or len(since) < 2 or watched_days < DAYS_MIN * len(since):

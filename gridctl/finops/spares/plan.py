@@ -12,6 +12,7 @@ from gridctl.finops.figure import FRACTION, Figure, derived
 from gridctl.finops.inputs import Input, spares
 from gridctl.finops.inputs.common import FAULT_RATE, NODES, SEED, SPARES
 from gridctl.finops.record import Record
+from gridctl.finops.sampling import at_score
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spares.capacity import Costs, Mix, Year
 from gridctl.finops.spares.down import Down, enough
@@ -94,15 +95,14 @@ def compute(scenario: Scenario, record: Record, *, least_cost: bool = False) -> 
 
 def _draws(scenario: Scenario) -> Iterator[dict[Input, float]]:
     """Yield the inputs' values, then draws from their ranges."""
-    count = min(_DRAWS_MAX, max(_DRAWS_MIN, _NODE_DRAWS_MAX // scenario.count(NODES)))
-    yield {one: scenario.value(one) for one in spares.COST_INPUTS}
     import numpy as np
+    from scipy.special import ndtri
 
+    count = min(_DRAWS_MAX, max(_DRAWS_MIN, _NODE_DRAWS_MAX // scenario.count(NODES)))
+    scores = ndtri((np.arange(count) + 0.5) / count)  # a Latin hypercube: few draws cover each range
     rng = np.random.default_rng(scenario.count(SEED))
-    columns = []
-    for one in spares.COST_INPUTS:
-        figure, levels = scenario[one], rng.permutation(np.linspace(0, 1, count))
-        columns.append(np.interp(levels, (0.05, 0.5, 0.95), (figure.low, figure.value, figure.high)))
+    columns = [at_score(one, scenario[one], rng.permutation(scores)) for one in spares.COST_INPUTS]
+    yield {one: scenario.value(one) for one in spares.COST_INPUTS}
     for row in zip(*columns, strict=True):
         yield dict(zip(spares.COST_INPUTS, map(float, row), strict=True))
 

@@ -2,19 +2,21 @@
 
 from collections.abc import Sequence
 
-from gridagent.plural import plural
-from gridctl.finops.figure import FRACTION, PRIOR, Figure, amount, weakest
-from gridctl.finops.scenario import assumptions
+from gridctl.finops.figure import FRACTION, MEASURED, PRIOR, Figure, amount, weakest
+from gridctl.finops.inputs.spares import CORRELATION
+from gridctl.finops.scenario import Scenario, assumptions
 from gridctl.finops.spares.plan import BINOMIAL, BURST, CURRENT, LEAST_COST, NONE, OWN, Option, Plan
 from gridctl.history.report.charts import Bar, Bars, Part, Stack
 from gridctl.history.report.document import Section, Table, Text
+
+_TESTED_NODES = 400
 
 
 def summary(plan: Plan) -> list[str]:
     """Return the two answers in plain sentences, the objective's first."""
     options = plan.options
     lines = [
-        f"For {plural(plan.nodes, 'node')}, a pool of {_count(plan.for_confidence)} replaces every failed"
+        f"For {_plural(plan.nodes, 'node')}, a pool of {_count(plan.for_confidence)} replaces every failed"
         f" node {amount(plan.confidence, FRACTION, 6)} of the time. With the work lost while it is empty,"
         f" it costs {options[OWN].usd_per_year} a year.",
         f"Of own pools, {_count(plan.for_least_cost)} would cost least: {options[LEAST_COST].usd_per_year}"
@@ -33,6 +35,14 @@ def sections(plan: Plan) -> list[Section]:
     ]
     if CURRENT in options:
         notes.append(f"The current pool is enough for {options[CURRENT].covered} of the time.")
+    measured, usual = plan.inputs[CORRELATION.name], Scenario()[CORRELATION]
+    if measured.source == MEASURED and measured.value < usual.value:
+        notes.append(
+            "Failures clustered less in this record than in the public trace. A calm record can promise"
+            f" too small a pool: compare with a correlation of {usual.text}."
+        )
+    if plan.nodes > _TESTED_NODES and measured.source == PRIOR:
+        notes.append(f"The correlation is that of {_TESTED_NODES} nodes; a larger fleet's may be lower.")
     if plan.for_least_cost.source == PRIOR:
         notes.append("These figures rest on priors: see the inputs, and set your own before you buy.")
     sizes = [(one.name, one) for one in plan.sizes] + [("confidence", options[OWN])]
@@ -58,7 +68,11 @@ def sections(plan: Plan) -> list[Section]:
 
 def _count(figure: Figure) -> str:
     interval = f" ({figure.low:,.0f} to {figure.high:,.0f})" if figure.low < figure.high else ""
-    return plural(round(figure.value), "spare") + interval
+    return _plural(figure.value, "spare") + interval
+
+
+def _plural(count: float, noun: str) -> str:
+    return f"{count:,.0f} {noun}{'s' * (count != 1)}"
 
 
 def _verdict(plan: Plan) -> str:

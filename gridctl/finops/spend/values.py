@@ -11,6 +11,8 @@ from gridctl.finops.inputs.common import FAULT_RATE, NODES, REPAIR_H, RESTART_H,
 from gridctl.finops.inputs.spares import CONFIDENCE, CORRELATION, DOWN_FRACTION, DOWN_INPUTS
 from gridctl.finops.inputs.spend import CHECKPOINT_INTERVAL_S, JOB_NODES, RELAUNCH_H
 from gridctl.finops.record import Record
+from gridctl.finops.sampling import END as END
+from gridctl.finops.sampling import at_score
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spares.down import Down
 from gridctl.finops.spares.fit import fitted
@@ -19,9 +21,6 @@ from gridctl.finops.spares.fit import fitted
 Numbers = Any
 Values = dict[Input, Numbers]
 Figures = Mapping[Input, Figure]
-
-#: The score of the ends of a 90 % range, in standard deviations.
-END = 1.6448536269514722
 
 
 def completed(scenario: Scenario, record: Record, inputs: Iterable[Input]) -> dict[Input, Figure]:
@@ -88,7 +87,7 @@ def at_scores(figures: Figures, scores: Values) -> Values:
         joint = sum(width * scores.get(one, 0.0) for one, width in widths.items())
         scores = scores | {DOWN_FRACTION: joint / math.hypot(*widths.values())}
     return {
-        one: _at(one, figure, scores[one]) if one in scores else figure.value
+        one: at_score(one, figure, scores[one]) if one in scores else figure.value
         for one, figure in figures.items()
     }
 
@@ -103,16 +102,3 @@ def drawn(figures: Figures, count: int) -> Values:
         for one in uncertain(figures)
     }
     return at_scores(figures, scores)
-
-
-def _at(one: Input, figure: Figure, score: Numbers) -> Numbers:
-    """Each side of the central value is half a lognormal, or half a normal if the range starts at 0."""
-    import numpy as np
-
-    end, far = np.where(score < 0, figure.low, figure.high), np.abs(score) / END
-    value = (
-        figure.value * (end / figure.value) ** far
-        if figure.low
-        else figure.value + (end - figure.value) * far
-    )
-    return np.clip(value, min(one.least, figure.low), max(one.highest, figure.high))

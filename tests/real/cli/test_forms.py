@@ -164,6 +164,7 @@ def test_every_command_prints_real_values_in_every_format(
             ("run list",),
             ("run show", run),
             ("run attach", run),
+            ("finops spares", "--nodes", "8"),
             ("risk",),
             ("risk", "n2"),
             ("freeze", "--dry-run"),

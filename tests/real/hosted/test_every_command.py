@@ -48,6 +48,7 @@ SAME = {
     "policy show 'xid 48'": 0,
     "diagnose kernel.log -o json": 0,
     "replay incident.jsonl.gz": 0,
+    "finops spares --nodes 8 -o json": 0,
     "risk --skill -o json": 0,
     "doctor": 0,
     "config show -o json": 0,

@@ -97,7 +97,11 @@ def test_spares_never_raise_the_wait_and_dearer_hours_never_shrink_the_pool():
     rng = random.Random(1)
     for _ in range(40):
         nodes = rng.randint(1, 50)
-        values = {"nodes": nodes, "down_fraction": round(rng.uniform(0, 0.99) ** 3, 6), "correlation": round(rng.uniform(0, 0.99) ** 4, 6)}
+        values = {
+            "nodes": nodes,
+            "down_fraction": round(rng.uniform(0, 0.99) ** 3, 6),
+            "correlation": round(rng.uniform(0, 0.99) ** 4, 6),
+        }
         values["idled_nodes"] = rng.uniform(1, 60)
         model = costs(**values)
         for kind in Mix._fields:
@@ -142,3 +146,11 @@ def test_sources():
     assert what_if[CORRELATION].source == "measured"
     plan = compute(Scenario.of(nodes=8, **{one.name: one.default.value for one in OWN_INPUTS[1:]}), record)
     assert [plan.options[name].usd_per_year.source for name in ("own", "spot")] == ["configured", "prior"]
+
+
+def test_a_calm_record_gets_a_warning():
+    bursts = clustered(100)
+    steady = [Outage(node=str(n), from_unix_s=n * DAY_S, until_unix_s=(n + 2) * DAY_S) for n in range(100)]
+    for record in (bursts, msgspec.structs.replace(bursts, outages=steady)):
+        shown = str(sections(compute(Scenario.of(nodes=8), record)))
+        assert ("calm record" in shown) == (record is not bursts)
