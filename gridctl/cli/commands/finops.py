@@ -3,6 +3,7 @@
 import typer
 
 from gridctl.cli.commands.finops_spares import spares
+from gridctl.cli.commands.finops_spend import forecast, restart
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -17,3 +18,5 @@ def finops() -> None:
 
 
 app.command()(spares)
+app.command()(forecast)
+app.command()(restart)
