@@ -72,8 +72,8 @@ def read_record(history: History, listed: Collection[str] = ()) -> Record:
     stalls_s = [stall_s for (stall_s,) in history.query(_STALLS)[1]]
     estimates = [
         *_sizes(record, spares_known=any(row[-1] is not None for row in seen)),
-        _fault_rate(faults, record.node_days + departed_s / 86400),
-        *_repair_time(record),
+        fault_rate(faults, record.node_days + departed_s / 86400),
+        *repair_time(record),
         *_mean(common.RECOVERY_S, stalls_s, len(stalls_s), f"{len(stalls_s):,} stalls that a swap ended"),
         *(
             _estimate(common.CHECKPOINT_TB, size / 1e12, "the largest job's newest checkpoint")
@@ -126,7 +126,8 @@ def _sizes(record: Record, *, spares_known: bool) -> Iterator[_Estimate]:
         yield _estimate(common.GPUS_PER_NODE, statistics.mode(gpus), "the most common node")
 
 
-def _fault_rate(faults: int, node_days: float) -> _Estimate:
+def fault_rate(faults: int, node_days: float) -> _Estimate:
+    """Return the measured rate, or the prior if the record shows too little."""
     basis, exposure = f"{plural(faults, 'fault')} in {amount(node_days, 'node-days')}", node_days / 1000
     if faults >= EVENTS_MIN and node_days >= NODE_DAYS_MIN:
         ends = [Gamma(shape=faults + more, rate=exposure).quantile(p) for more, p in ((0, 0.05), (1, 0.95))]
@@ -141,7 +142,7 @@ def _fault_rate(faults: int, node_days: float) -> _Estimate:
     return _estimate(common.FAULT_RATE, rate.mean, f"{prior.basis}, updated with {basis}", ends, PRIOR)
 
 
-def _repair_time(record: Record) -> Iterator[_Estimate]:
+def repair_time(record: Record) -> Iterator[_Estimate]:
     """Open outages add their time but no repair; leaving them out would drop the longest."""
     hours = [((one.until_unix_s or record.until_unix_s) - one.from_unix_s) / 3600 for one in record.outages]
     ended = sum(one.until_unix_s is not None for one in record.outages)

@@ -9,7 +9,7 @@ _OTHER_MONEY = re.compile(
     r"(?![A-Za-z])|(?:CA?|AU?|NZ|HK|S|R|MX|NT)\$)"
 )
 _SIGNS = {"€": "EUR", "EURO": "EUR", "EUROS": "EUR", "£": "GBP", "₹": "INR"}
-_EITHER = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
+_EITHER = re.compile(r"[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}")
 _CHARS_MAX = 100
 
 
@@ -51,7 +51,7 @@ def _plain(text: str) -> str:
 
 def _read(text: str, mark: str) -> float | None:
     group = rf"[{',' if mark == '.' else '.'}\s'’_]"
-    digits = rf"(?:[1-9]\d{{0,2}}(?:{group}\d{{3}})+|\d+)"
-    if not re.fullmatch(rf"[-+]?(?:{digits}(?:[{mark}]\d*)?|[{mark}]\d+)(?:[eE][-+]?\d+)?", text):
+    digits = rf"(?:[1-9][0-9]{{0,2}}(?:{group}[0-9]{{3}})+|[0-9]+)"
+    if not re.fullmatch(rf"[-+]?(?:{digits}(?:[{mark}][0-9]*)?|[{mark}][0-9]+)(?:[eE][-+]?[0-9]+)?", text):
         return None
     return float(re.sub(group, "", text).replace(mark, "."))

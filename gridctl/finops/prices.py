@@ -47,7 +47,7 @@ _UNIT_WORDS = set(
 )
 _SCALED = re.compile(r"\bin (thousands|millions|cents)\b", re.IGNORECASE)
 #: A price whose comma has spilled into the next column.
-_SPLIT = re.compile(r"\D{0,4}\d{1,3},[\d.]+ ?\W?")
+_SPLIT = re.compile(r"\D{0,4}[0-9]{1,3},[0-9.]+ ?\W?")
 _EXPECTED = "the columns item and price, and optionally low, high, unit and currency"
 
 
@@ -176,5 +176,5 @@ def _key(text: str) -> str:
 
 
 def _role(head: str) -> str:
-    words = {*_words(head), *(["price"] if currency(head) and not re.search(r"\d", head) else [])}
+    words = {*_words(head), *(["price"] if currency(head) and not re.search(r"[0-9]", head) else [])}
     return next((role for role, known in _HEADINGS.items() if words & known), "")
