@@ -497,7 +497,12 @@ class Sessions:
                 "loss": entry.loss,
                 "step_s": entry.step_s,
                 "grad_norm": entry.grad_norm,
+                "world_size": session.world_size,
             }
+            if entry.checkpoint_s:
+                values["checkpoint_s"] = entry.checkpoint_s
+            if entry.startup_s:
+                values["startup_s"] = entry.startup_s
             self._spool.append("progress", values, entry.t_unix_s)
 
     def _register_launch(self, session: Session) -> None:

@@ -719,6 +719,9 @@ FROM row_audit;
 --   step_s          step duration
 --   loss            value reported by the script
 --   grad_norm       value reported by the script
+--   world_size      number of ranks in the job
+--   checkpoint_s    how long the rank's process has waited for gridctl's checkpoints so far
+--   startup_s       for the first step after a launch: time since the process started
 
 -- Bounds of the 90 % confidence interval for the mean of a count n (Poisson; exact up to 30, then
 -- Wilson-Hilferty), and for a proportion k of n (Wilson; null if n is 0).

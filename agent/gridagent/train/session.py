@@ -52,6 +52,7 @@ from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.ddp import bind_bucket_views
+from gridagent.train.step.process_age import process_age_s
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
@@ -93,6 +94,7 @@ class Session:
         )
         self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
         self._warming_up = CONTEXT.spare is not None
+        self._starting_up = CONTEXT.spare is None
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.unverified: Callable[[], list[str]] = list  #: what a framework adapter cannot verify
@@ -320,10 +322,7 @@ class Session:
             loss = _number(loss)
             self.step_times_s.append(step_s)
             if self.runtime.is_owner:
-                self.runtime.link.step(
-                    self.runtime.epoch,
-                    wire.StepEntry(self.runtime.step - 1, time.time(), step_s, loss, _number(grad_norm)),
-                )
+                self.runtime.link.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
         self._protect(loss, step_s)
         if self._tracer is not None:
             self._tracer.step_ended(_number(loss))
@@ -337,6 +336,13 @@ class Session:
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
         self.attempts.between_steps()
+
+    def _entry(self, step_s: float, loss: float | None, grad_norm: float | None) -> wire.StepEntry:
+        startup_s = max(step_s, process_age_s()) if self._starting_up else None
+        self._starting_up = False
+        return wire.StepEntry(
+            self.runtime.step - 1, time.time(), step_s, loss, grad_norm, self.saver.total_stall_s, startup_s
+        )
 
     def _protect(self, loss: Any, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""

@@ -43,6 +43,8 @@ class StepEntry(msgspec.Struct, frozen=True, array_like=True):
     step_s: float  #: time since the previous step ended
     loss: float | None = None
     grad_norm: float | None = None
+    checkpoint_s: float | None = None  #: how long this process has waited for checkpoints so far
+    startup_s: float | None = None  #: for the first step after a launch: the age of the process
 
 
 class Progress(Message, tag="progress"):

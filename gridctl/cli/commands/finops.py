@@ -2,6 +2,7 @@
 
 import typer
 
+from gridctl.cli.commands.finops_goodput import goodput
 from gridctl.cli.commands.finops_spares import spares
 from gridctl.cli.commands.finops_spend import forecast, restart
 
@@ -17,6 +18,7 @@ def finops() -> None:
     """
 
 
+app.command()(goodput)
 app.command()(spares)
 app.command()(forecast)
 app.command()(restart)

@@ -39,6 +39,7 @@ CALLS = {
     "controllers.members": Terms(light=True),
     "evidence.archive": Terms(OPERATOR, SCAN_S, light=True),
     "finops.record": Terms(limited=True),
+    "goodput.ledger": Terms(deadline_s=SCAN_S, telemetry=True, limited=True),
     "journal.export": Terms(deadline_s=None, light=True),
     "journal.verify": Terms(deadline_s=SCAN_S),
     "notify.send_test": Terms(OPERATOR, SCAN_S, light=True, changes=True),

@@ -13,7 +13,7 @@ from gridctl.history.query.reader import History
 from gridctl.history.storage.archive import RECORDS, day_of, line_of
 from gridctl.history.storage.base import flush
 from gridctl.history.storage.compact import HistoryPaths, compact, open_writer
-from gridctl.history.storage.tables import PROGRESS, RECORD, SAMPLE, quoted, rows, views
+from gridctl.history.storage.tables import PROGRESS, RECORD, SAMPLE, quoted, rows, views, with_columns
 from gridctl.history.storage.telemetry import ORDERS
 from gridctl.model.policy import Retention
 
@@ -162,7 +162,8 @@ def _write_telemetry(place: HistoryPaths, source: Path) -> None:
             day = "floor(t_unix_s / 86400)::BIGINT"
             found = database.execute(f"SELECT DISTINCT {day}, {span} FROM export.{table} ORDER BY ALL")
             for number, span_s in found.fetchall():
-                select = f"SELECT {', '.join(columns)} FROM export.{table} WHERE {day} = {number}"
+                whole = with_columns(f"export.{table}", columns)
+                select = f"SELECT {', '.join(columns)} FROM {whole} WHERE {day} = {number}"
                 period = day_of(number * 86400.0)
                 new += archiver.write(table, period, f"{select} AND {span} = {span_s}", ORDERS[table], span_s)
         archiver.commit(new, [])

@@ -294,7 +294,8 @@ class History:
         return made
 
     def _archived_select(self, found: list[File]) -> str:
-        return f"FROM {parquet([self._store.url(file.path) for file in found])}" if found else ""
+        urls = [self._store.url(file.path) for file in found]
+        return f"FROM {parquet(urls, found[0].table)}" if found else ""
 
 
 def sandbox() -> "duckdb.DuckDBPyConnection":

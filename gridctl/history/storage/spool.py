@@ -170,7 +170,17 @@ def line_of(record: StreamRecord) -> Line | None:
         if values:
             return node, seq, t_unix_s, _encode(_Sample(seq, t_unix_s, node, v["device"], values))
     elif record.kind == "progress" and isinstance(v.get("job"), str) and isinstance(v.get("step"), int):
-        names = ("rank", "epoch", "step", "step_s", "loss", "grad_norm")
+        names = (
+            "rank",
+            "epoch",
+            "step",
+            "step_s",
+            "loss",
+            "grad_norm",
+            "world_size",
+            "checkpoint_s",
+            "startup_s",
+        )
         fields = {name: v[name] for name in names if type(v.get(name)) in _NUMBERS}
         head = {"seq": seq, "t_unix_s": t_unix_s, "node": node, "job": v["job"]}
         return node, seq, t_unix_s, _encode(head | fields)

@@ -47,6 +47,9 @@ PROGRESS = {
     "step_s": "DOUBLE",
     "loss": "DOUBLE",
     "grad_norm": "DOUBLE",
+    "world_size": "INTEGER",
+    "checkpoint_s": "DOUBLE",
+    "startup_s": "DOUBLE",
 }
 RISE = {
     "t_unix_s": "DOUBLE",
@@ -134,9 +137,20 @@ def quoted(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def parquet(urls: Sequence[str]) -> str:
-    """Return a relation with all rows of these files, which must have the same columns."""
-    return f"read_parquet([{', '.join(map(quoted, urls))}])"
+def parquet(urls: Sequence[str], table: str = "") -> str:
+    """Return a relation with all rows of these files, which must have the same columns.
+
+    Only those of the `table` progress may differ: older files lack its last columns.
+    """
+    files = f"[{', '.join(map(quoted, urls))}]"
+    if table == "progress":
+        return with_columns(f"read_parquet({files}, union_by_name = true)", PROGRESS)
+    return f"read_parquet({files})"
+
+
+def with_columns(relation: str, columns: dict[str, str]) -> str:
+    """Return the relation with nulls for the columns that it lacks."""
+    return f"(({empty(columns)}) UNION ALL BY NAME FROM {relation})"
 
 
 def empty(columns: dict[str, str], error: str = "") -> str:

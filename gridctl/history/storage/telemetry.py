@@ -1,7 +1,7 @@
 """Ingest the spool into Parquet, and downsample it as it ages: 1 s, then 1 min, then 1 h.
 
 Samples keep the mean, minimum, maximum, last value and count of each span. Progress keeps the last step of
-each span, and the steps on both sides of a handover as its evidence.
+each span, and the steps on both sides of a handover or a launch as evidence.
 A day is in one tier at a time, and moves to the next as a whole once all of it is old enough.
 """
 
@@ -103,7 +103,7 @@ class Telemetry:
             # Merge late data with what the day or month already has in that tier.
             there = self._archiver.catalog.files_for(table)
             old = [*files, *(f for f in there if (f.period, f.span_s) == (period, span_s))]
-            whole = parquet([self._store.url(file.path) for file in old])
+            whole = parquet([self._store.url(file.path) for file in old], table)
             select = _COARSER[table](whole, span_s)
             new = self._archiver.write(table, period, select, ORDERS[table], span_s)
             self._archiver.commit(new, old)
@@ -140,7 +140,7 @@ def _last(source: str, span_s: int) -> str:
     return (
         f"SELECT * FROM {source} QUALIFY row_number() OVER "
         f"(PARTITION BY node, job, rank, floor(t_unix_s / {span_s}) ORDER BY t_unix_s DESC, step DESC) = 1 "
-        f"OR min(epoch) OVER ({near}) <> max(epoch) OVER ({near})"
+        f"OR min(epoch) OVER ({near}) <> max(epoch) OVER ({near}) OR count(startup_s) OVER ({near}) > 0"
     )
 
 

@@ -69,7 +69,7 @@ def test_samples_are_seen_at_once_and_after_compaction(tmp_path: Path) -> None:
     assert before[0][1:] == (1, "n1", "gpu:0", "temp_c", 41.5, 41.0, 42.0, 42.0, 2)
     progress = ask(place, "FROM progress ORDER BY t_unix_s")
     assert [row[5] for row in progress] == [0, 1, 2, 3, 4]
-    assert progress[0][6:] == (0.5, None, None)
+    assert progress[0][6:9] == (0.5, None, None)
     assert compact(place, Retention()).samples == 41 + 5
     assert ask(place, question) == before
     assert ask(place, "FROM progress ORDER BY t_unix_s") == progress

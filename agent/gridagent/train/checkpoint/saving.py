@@ -54,6 +54,7 @@ class Saver:
         self._prepared = self._waited = False
         self._overlap = True
         self._stall_s = 0.0
+        self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
 
     def configure(self, args: dict[str, Any]) -> Any:
         """Handle the command `checkpoint`."""
@@ -71,6 +72,7 @@ class Saver:
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
+        began_s = time.perf_counter()
         try:
             if not self._prepared:
                 self._prepare()
@@ -78,13 +80,16 @@ class Saver:
                 self._take(self._shard(status.order, loss, step_s), number)
         except Exception as error:  # also from a registered object's own code
             self._missed(runtime.step, error)
+        self.total_stall_s += time.perf_counter() - began_s
 
     def wait_for_staging(self, *_: Any) -> None:
         """Wait until staging has finished, so that the optimizers' state may be written."""
         if not self._staged.is_set():
             began_s = time.perf_counter()
             self._staged.wait()
-            self._stall_s += time.perf_counter() - began_s
+            waited_s = time.perf_counter() - began_s
+            self._stall_s += waited_s
+            self.total_stall_s += waited_s
 
     def close(self) -> None:
         """Wait until the last checkpoint is on disk."""

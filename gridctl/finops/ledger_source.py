@@ -1,0 +1,101 @@
+"""Read the ledger of GPU-hours from the history."""
+
+from collections import defaultdict
+from itertools import groupby
+from operator import itemgetter
+
+from gridctl.finops.ledger import Event, Ledger, Placement, Step, account
+from gridctl.history import History
+from gridctl.history.storage.tables import quoted
+
+# Nothing is known about the time after the last record.
+_SPAN = """
+SELECT min(t_unix_s), max(t_unix_s) FROM (
+    SELECT t_unix_s FROM records UNION ALL SELECT max(t_unix_s) FROM samples UNION ALL
+    SELECT unnest([min(t_unix_s - coalesce(startup_s, step_s, 0)), max(t_unix_s)]) FROM progress)
+"""
+
+# Ranks move in step, so the one that reported most is the job's clock.
+_STEPS = """
+WITH clocks AS (
+    SELECT job, arg_max(rank, (reports, -rank)) AS rank, max(rank) + 1 AS ranks
+    FROM (SELECT job, rank, count(*) AS reports FROM progress WHERE {wanted} AND rank >= 0 GROUP BY ALL)
+    WHERE NOT rehearsed(job) GROUP BY job
+)
+SELECT DISTINCT job, t_unix_s, step, step_s, coalesce(nullif(world_size, 0), ranks), checkpoint_s, startup_s
+FROM progress JOIN clocks USING (job, rank)
+WHERE step_s >= 0 AND isfinite(step_s) AND step IS NOT NULL
+ORDER BY job, t_unix_s, step
+"""
+
+# A dead node's facts stay as they were, so a placement also ends with its job or its recovery.
+_PLACED = """
+WITH listed AS (
+    SELECT node, from_unix_s, coalesce(until_unix_s, 'inf') AS until_unix_s,
+           unnest(map_entries(TRY_CAST(jobs AS MAP(VARCHAR, BIGINT[]))), recursive := true)
+    FROM node_spans
+), ends AS (
+    SELECT job, TRY_CAST(data ->> '$.job_end.ended_unix_s' AS DOUBLE) AS t_unix_s
+    FROM events WHERE kind IN ('note', 'finding') AND contains(data::VARCHAR, '"job_end"')
+), placed AS (
+    SELECT key AS job, l.node, from_unix_s,
+           least(until_unix_s, e.t_unix_s, h.t_resume_unix_s) AS until_unix_s,
+           len(value) AS ranks
+    FROM listed l
+    ASOF LEFT JOIN ends e ON e.job = key AND from_unix_s < e.t_unix_s
+    ASOF LEFT JOIN (FROM handovers WHERE outcome = 'commit') h
+        ON h.job = key AND h.node = l.node AND from_unix_s < h.t_resume_unix_s
+    WHERE NOT rehearsed(key)
+)
+"""
+_PLACEMENTS = _PLACED + "SELECT job, from_unix_s, until_unix_s, ranks FROM placed WHERE {wanted}"
+_EVENTS = f"""{_PLACED}, found AS (
+    SELECT coalesce(p.job, f.job) AS job, f.kind, f.t_unix_s,
+           least(p.until_unix_s, i.closed_unix_s) AS until_unix_s
+    FROM row_findings f
+    LEFT JOIN incident_states i USING (incident)
+    LEFT JOIN placed p ON coalesce(f.job, '') IN ('', p.job) AND p.node = f.node
+                      AND f.t_unix_s BETWEEN p.from_unix_s AND p.until_unix_s
+    WHERE NOT f.suppressed AND f.kind IN ('straggler', 'job_died', 'rank_died', 'rank_silent', 'silent_hang')
+)
+SELECT job, CASE WHEN outcome <> 'commit' THEN 'aborted' WHEN standing THEN 'recovery' ELSE 'swap' END,
+       t_boundary_unix_s, t_resume_unix_s, boundary_step
+FROM handovers WHERE t_boundary_unix_s > 0 AND t_resume_unix_s >= t_boundary_unix_s
+UNION SELECT job, if(kind = 'job_died', 'death', 'stall'), t_unix_s, t_unix_s, NULL
+FROM found WHERE kind <> 'straggler'
+UNION SELECT job, kind, t_unix_s, coalesce(until_unix_s, 'inf'), NULL FROM found WHERE kind = 'straggler'
+UNION SELECT job, 'saved', t_unix_s, t_unix_s, step FROM checkpoints WHERE state = 'told'
+"""
+
+_SPARES = """
+SELECT sum(greatest(0, least(until_unix_s, {end!r}::DOUBLE) - greatest(from_unix_s, {begin!r}::DOUBLE))
+    * greatest(0, coalesce(nullif(gpus, 0), 1)
+        - coalesce(len(flatten(map_values(TRY_CAST(jobs AS MAP(VARCHAR, BIGINT[]))))), 0))) / 3600
+FROM node_spans WHERE spare
+"""
+
+
+def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: float) -> Ledger:
+    """Return the ledger of one job, or of all and the spares. Raises `HistoryError`."""
+    ((first_s, last_s),) = history.query(_SPAN)[1]
+    if first_s is None:
+        return Ledger(job=job)
+    period = begin, end = max(since_unix_s, first_s), min(until_unix_s, last_s)
+    wanted = f"job = {quoted(job)}" if job else "true"
+    events, placements = defaultdict(list), defaultdict(list)
+    for name, *fields in history.query(_EVENTS)[1]:
+        events[name].append(Event(*fields))
+    for name, *fields in history.query(_PLACEMENTS.format(wanted=wanted))[1]:
+        placements[name].append(Placement(*fields))
+    jobs = {name: account([], (), held, period) for name, held in placements.items()}
+    with history.streamed(_STEPS.format(wanted=wanted)) as (_, rows):
+        for name, own in groupby(rows, itemgetter(0)):
+            jobs[name] = account([Step(*row[1:]) for row in own], events[name], placements[name], period)
+    spare_gpu_h = 0.0 if job else history.query(_SPARES.format(begin=begin, end=end))[1][0][0]
+    return Ledger(
+        from_unix_s=begin,
+        until_unix_s=end,
+        job=job,
+        jobs={name: one for name, one in sorted(jobs.items()) if one.gpu_h},
+        spare_gpu_h=spare_gpu_h or 0.0,
+    )
