@@ -45,8 +45,8 @@ class HistoryView(View):
     HistoryView.zoomed .aside { display: none !important; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("right_parenthesis", "tab(1)", "Next part of the history", id="history.next"),
-        Binding("left_parenthesis", "tab(-1)", "Previous part of the history", id="history.before"),
+        Binding("right_parenthesis", "tab(1)", "Next tab", id="history.next"),
+        Binding("left_parenthesis", "tab(-1)", "Previous tab", id="history.before"),
         Binding("tab", "panel(1)", "Next panel or field", id="history.panel"),
         Binding("shift+tab", "panel(-1)", "Previous panel or field", id="history.panel_before"),
         Binding("f", "filters", "Edit the filters", id="history.filters"),
@@ -57,7 +57,8 @@ class HistoryView(View):
     ]
     options: ClassVar[Mapping[str, tuple[str, str]]] = {}  #: see `Filters`
     suffixes: ClassVar[tuple[str, ...]] = ()  #: of an export; the first is suggested
-    tab = ""  #: the one of `TABS` that it belongs to, if not its own
+    tabs: ClassVar[Mapping[str, str]] = TABS  #: the views beside it, with their labels
+    tab = ""  #: the one of `tabs` that it belongs to, if not its own
 
     def __init__(self, answer: Widget) -> None:
         super().__init__(id=self.name)
@@ -106,7 +107,7 @@ class HistoryView(View):
         )
         tabs = [
             (f" {text} ", "bold reverse $accent" if name == (self.tab or self.name) else "")
-            for name, text in TABS.items()
+            for name, text in self.tabs.items()
         ]
         yield Static(Content.assemble(" ", *tabs, (f"  {before} {after} switch", "$dim")), classes="tabs")
         yield from self.body()
@@ -204,8 +205,8 @@ class HistoryView(View):
         self.enter(stops[(stops.index(focused) + by) % len(stops) if focused in stops else 0])
 
     def action_tab(self, by: int) -> None:
-        """Open the next or previous of `TABS`."""
-        names = list(TABS)
+        """Open the next or previous of `tabs`."""
+        names = list(self.tabs)
         self.console.go(names[(names.index(self.tab or self.name) + by) % len(names)])
 
     def action_filters(self) -> None:
