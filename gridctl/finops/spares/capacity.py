@@ -102,7 +102,7 @@ class Costs:
             ready[places] = available * np.exp(-ends_per_h * values[spares.REHYDRATION_H])
             rent_usd += available * needed.sum() * self._gpu_h * usd_per_gpu_h
             starts_per_h += available * taken_per_h.sum()
-            preemptions_per_h += ready[places] @ needed * preempted_per_h
+            preemptions_per_h += float(ready[places] @ needed) * preempted_per_h
         # By the number of nodes down, from 1:
         share, missing, short = self._pmf[1:], (1 - ready).cumsum(), 1 - ready.cumprod()
         idle = (share * np.minimum(missing * self._idled, short * self._nodes)).sum()
