@@ -1,7 +1,7 @@
 """The mean cost of an hour in closed form, and the spares and checkpoint interval that make it least.
 
-Time is of two kinds: a spare is free, or none is and every fault is a restart. That ties the two choices
-together: more spares mean fewer restarts, which allow rarer checkpoints.
+A node works while a spare is free, works while none is and every fault is a restart, or waits.
+That ties the two choices together: more spares mean fewer restarts, which allow rarer checkpoints.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from gridctl.finops.inputs.spares import CORRELATION
 from gridctl.finops.inputs.spend import CHECKPOINT_INTERVAL_S, SWAP_SUCCESS
 from gridctl.finops.spares.down import Down, above
 from gridctl.finops.spend.hourly import TINY, Hour, down_fraction, faults_per_h, hour, idled_nodes
-from gridctl.finops.spend.values import Values
+from gridctl.finops.spend.values import Numbers, Values
 
 #: Pool sizes that one round of the search tries, at even steps and again at growing ones.
 _SIZES = 16
@@ -31,11 +31,15 @@ class Expected:
         level = mean + rho * (counts - nodes * mean) / (1 - rho + rho * nodes)  # its mean, given the count
         faults = pmf * faults_per_h(values, level)
         # By pool size: the share of the time, and the faults an hour that fall in it.
-        self._free = [np.append(0.0, one.cumsum()[:-1]) for one in (pmf, faults)]
-        self._short = [one + above(one) for one in (pmf, faults)]
-        missing = above(self._short[0])
+        self._free, self._short, self._idle = np.empty((3, 2, nodes + 2))
         all_idle = nodes / idled_nodes(values)  # with so many missing, all work has stopped
-        self._idle = (missing - np.interp(counts + all_idle, counts, missing)) / all_idle
+        for row, weights in enumerate((pmf, faults)):
+            no_spare = weights + above(weights)
+            missing = above(no_spare)
+            idle = (missing - np.interp(counts + all_idle, counts, missing)) / all_idle
+            self._free[row] = np.append(0.0, weights.cumsum()[:-1])
+            self._idle[row] = idle.clip(0, no_spare)
+            self._short[row] = no_spare - self._idle[row]
 
     def hour(self, plan: Values) -> Hour:
         """Return the mean hour. `plan` may change any input but those of faults, repairs and sizes."""
@@ -43,16 +47,19 @@ class Expected:
 
         values = self._values | plan
         size = np.minimum(values[SPARES], self._nodes + 1).astype(int)
-        free, free_faults, short, short_faults = (one[size] for one in (*self._free, *self._short))
-        faults = free_faults / (free + TINY)
-        good = hour(values, faults * values[SWAP_SUCCESS], faults * (1 - values[SWAP_SUCCESS]), 0.0)
-        bad = hour(
-            values, 0.0, short_faults / (short + TINY), np.clip(self._idle[size] / (short + TINY), 0, 1)
-        )
-        return Hour(
-            {item: free * usd + short * bad.usd[item] for item, usd in good.usd.items()},
-            free * good.lost_gpu_h + short * bad.lost_gpu_h,
-        )
+        usd: dict[str, Numbers] = {}
+        lost_gpu_h = 0.0
+        for kind, success, idle in (
+            (self._free, values[SWAP_SUCCESS], 0),
+            (self._short, 0, 0),
+            (self._idle, 0, 1),
+        ):
+            share, faults = kind[:, size]
+            per_h = faults / (share + TINY)
+            cost = hour(values, per_h * success, per_h * (1 - success), idle)
+            usd = {item: usd.get(item, 0.0) + share * more for item, more in cost.usd.items()}
+            lost_gpu_h = lost_gpu_h + share * cost.lost_gpu_h
+        return Hour(usd, lost_gpu_h)
 
     def best(self, plan: Values, intervals_s: Sequence[float]) -> Values:
         """Return the plan with the cheapest pair of a pool size and one of the intervals."""

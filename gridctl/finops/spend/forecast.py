@@ -19,6 +19,8 @@ _REPAIR_FACTORS = (0.25, 0.5, 2)
 _RESTS_ON: dict[str, tuple[Input, ...]] = {
     "spares": (common.SPARES, *spend.SPARE_PRICES),
     "storage": (common.NODES, spend.JOB_NODES, *spend.STORAGE_INPUTS),
+    "faults": (common.NODES, common.FAULT_RATE, spares.CORRELATION, spend.SPELL_DAYS),
+    "down_node_h": (*spares.DOWN_INPUTS, spend.SPELL_DAYS),
     "lost_gpu_h": (*spend.TIME_INPUTS, spend.SPELL_DAYS),
 }
 

@@ -1,9 +1,9 @@
 """Lay out the forecast."""
 
 from gridagent.plural import plural
-from gridctl.finops.figure import FRACTION, amount
+from gridctl.finops.figure import FRACTION, PRIOR, amount
 from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, SPARES
-from gridctl.finops.inputs.spend import REPAIR_WINDOW_DAYS
+from gridctl.finops.inputs.spend import JOB_NODES, REPAIR_WINDOW_DAYS
 from gridctl.finops.scenario import assumptions
 from gridctl.finops.spend.forecast import Forecast, Period, Spread
 from gridctl.finops.spend.hourly import LABELS
@@ -22,6 +22,8 @@ def summary(result: Forecast) -> list[str]:
         f" {plural(round(result.inputs[SPARES.name].value), 'spare')} will cost about {p50}:"
         f" {p10} to {p90} in eight cases of ten ({total.usd.source})."
     ]
+    if result.inputs[JOB_NODES.name].source == PRIOR:
+        found.append("This takes all nodes as one job; smaller jobs lose less to each fault.")
     if total.over_budget:
         found.append(
             f"A budget of {result.inputs[BUDGET_USD_PER_MONTH.name].text} is too small in"
@@ -64,9 +66,10 @@ def _repair(result: Forecast) -> Section:
     more_usd = deferred.value - immediate.value
     verdict = (
         f"Deferring repairs to a visit every {result.inputs[REPAIR_WINDOW_DAYS.name].text} costs"
-        f" {amount(round(abs(more_usd)), 'USD', 2)} {'more' if more_usd > 0 else 'less'} than immediate repair,"
-        f" at central inputs ({deferred.source}). Each row has its cheapest pool."
+        f" {amount(round(abs(more_usd)), 'USD', 2)} {'more' if more_usd > 0 else 'less'}"
+        f" than immediate repair, at central inputs ({deferred.source}). Each row has its cheapest pool."
         " What a shorter repair time saves is the most to pay a vendor for it."
+        " Expected costs leave out the doubt about the inputs, which the percentiles include."
     )
     rows = [
         [

@@ -102,7 +102,7 @@ def compute(
     import numpy as np
 
     figures = completed(_one_job(scenario), record, INPUTS)
-    rests_on = [one for name, one in figures.items() if name is not SEED]
+    rests_on = [one for name, one in figures.items() if name not in (SEED, JOB_NODES)]
     central, draws = at_scores(figures, {}), drawn(figures, _DRAWS)
     model, hours = Expected(central), central[JOB_DAYS] * 24
     cases: list[Values] = [

@@ -1,7 +1,7 @@
 """Lay out restart against hot-swap."""
 
 from gridagent.plural import plural
-from gridctl.finops.figure import amount
+from gridctl.finops.figure import Figure, amount
 from gridctl.finops.inputs.common import NODES
 from gridctl.finops.inputs.spend import JOB_DAYS
 from gridctl.finops.scenario import assumptions, figure_table
@@ -14,13 +14,15 @@ from gridctl.history.report.document import Section, Table, Text
 def summary(result: Comparison) -> list[str]:
     """Return the verdict in plain sentences."""
     net = result.net_saving_usd
-    job = f"a job of {plural(round(result.inputs[NODES.name].value), 'node')} and {result.inputs[JOB_DAYS.name].text}"
+    nodes = plural(round(result.inputs[NODES.name].value), "node")
+    job = f"a job of {nodes} and {result.inputs[JOB_DAYS.name].text}"
     usd = amount(abs(net.value), "USD")
     verdict = f"saves {usd} against" if net.value > 0 else f"does not pay: it costs {usd} more than"
     found = [f"For {job}, hot-swap {verdict} well-tuned restarts, adoption included ({net.source})."]
     if net.interval:
         found.append(
-            f"The saving may be {net.interval}; it is above zero in {amount(result.pays.value, result.pays.unit, 2)} of the simulated cases."
+            f"The saving may be {net.interval}; it is above zero in"
+            f" {amount(result.pays.value, result.pays.unit, 2)} of the simulated cases."
         )
     return found
 
@@ -72,20 +74,14 @@ def _plans(result: Comparison) -> Section:
     ]
     bars = [Bar(name, one.usd.value, one.usd.low, one.usd.high) for name, one in plans.items()]
     items = [
-        [
-            LABELS[item],
-            *(
-                f"{amount(round(one.value), 'USD')} ({amount(round(one.low))} to {amount(round(one.high))})"
-                for one in (usd, result.hot_swap.items[item])
-            ),
-        ]
+        [LABELS[item], _dollars(usd), _dollars(result.hot_swap.items[item])]
         for item, usd in result.restart.items.items()
     ]
     return Section(
         "Checkpoint interval and spares",
         [
             Table(["plan", "spares", "interval", "lost"], rows),
-            Bars(f"Cost without adoption ({result.restart.usd.source})", "USD", bars),
+            Bars(f"Cost without adoption, {result.restart.usd.source}", "USD", bars),
             Table(["item", "restart, best", "hot-swap, best"], items),
         ],
     )
@@ -114,3 +110,8 @@ def _every(seconds: float) -> str:
     if seconds < 120:
         return amount(seconds, "s")
     return amount(seconds / 60, "min") if seconds < 7200 else amount(seconds / 3600, "h")
+
+
+def _dollars(usd: Figure) -> str:
+    value, low, high = (amount(round(one), "USD") for one in (usd.value, usd.low, usd.high))
+    return value if low == high else f"{value} ({low} to {high})"

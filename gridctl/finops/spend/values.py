@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gridctl.errors import UsageError
-from gridctl.finops.figure import Figure, derived, exact, weakest
+from gridctl.finops.figure import PRIOR, Figure, derived, exact, weakest
 from gridctl.finops.inputs import Input
 from gridctl.finops.inputs.common import FAULT_RATE, NODES, REPAIR_H, RESTART_H, SEED, SPARES
 from gridctl.finops.inputs.spares import CONFIDENCE, CORRELATION, DOWN_FRACTION, DOWN_INPUTS
@@ -29,18 +29,19 @@ def completed(scenario: Scenario, record: Record, inputs: Iterable[Input]) -> di
     nodes = scenario.count(NODES)
     down = Down(scenario.value(DOWN_FRACTION), scenario.value(CORRELATION))
     implied = {
-        JOB_NODES.name: exact(nodes, "nodes", scenario[NODES].source, "assumed: one job on all nodes"),
+        JOB_NODES.name: exact(nodes, "nodes", PRIOR, "one job on all nodes"),
         SPARES.name: exact(
             down.quantile(nodes, scenario.value(CONFIDENCE)),
             "nodes",
             weakest(scenario.used(DOWN_INPUTS).values()),
-            f"assumed: enough {scenario[CONFIDENCE].text} of the time",
+            f"enough {scenario[CONFIDENCE].text} of the time",
         ),
     }
     scenario = Scenario(implied | _split_restart(scenario) | scenario.figures)
     if scenario.count(JOB_NODES) > nodes:
         raise UsageError(
-            f"a job of {scenario.count(JOB_NODES):,} nodes does not fit on {nodes:,}: lower --job-nodes or raise --nodes"
+            f"a job of {scenario.count(JOB_NODES):,} nodes does not fit on {nodes:,}:"
+            " lower --job-nodes or raise --nodes"
         )
     return {
         one: found for one in inputs if one not in (RESTART_H, CONFIDENCE) and (found := scenario.get(one))
