@@ -165,6 +165,8 @@ def test_every_command_prints_real_values_in_every_format(
             ("run show", run),
             ("run attach", run),
             ("finops spares", "--nodes", "8"),
+            ("finops forecast", "--nodes", "8", "--months", "1"),
+            ("finops restart", "--nodes", "8"),
             ("risk",),
             ("risk", "n2"),
             ("freeze", "--dry-run"),

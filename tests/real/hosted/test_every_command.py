@@ -49,6 +49,8 @@ SAME = {
     "diagnose kernel.log -o json": 0,
     "replay incident.jsonl.gz": 0,
     "finops spares --nodes 8 -o json": 0,
+    "finops forecast --nodes 8 -o json": 0,
+    "finops restart --nodes 8 -o json": 0,
     "risk --skill -o json": 0,
     "doctor": 0,
     "config show -o json": 0,
