@@ -119,7 +119,11 @@ def _recorded(scenario: Scenario, ledger: Ledger) -> tuple[Figure, dict[str, Fig
     count = exact(sum(job.swaps + job.recoveries for job in jobs), "", MEASURED)
     lost = measured(sum(job.handover_gpu_h for job in jobs), "swap_pauses", "stalled")
     spares = None if ledger.job else uses["idle_spares"]
-    return exact(total, GPU_H, MEASURED), uses, _restarts(scenario, count, lost, restart, spares)
+    return (
+        exact(total, GPU_H, MEASURED),
+        uses,
+        _restarts(scenario, count, (lost, restart, _less(restart, lost)), spares),
+    )
 
 
 def _expected(scenario: Scenario) -> tuple[Figure, dict[str, Figure], Restarts]:
@@ -132,11 +136,11 @@ def _expected(scenario: Scenario) -> tuple[Figure, dict[str, Figure], Restarts]:
     size = [nodes, per_node, exact(_MODEL_DAYS, "d", "configured")]
     faults_per_h = [end * nodes.value / 24_000 for end in _ends(rate)]
 
-    def lost(outage: Figure, unit_h: float) -> Figure:
+    def lost(outage: Figure, unit_h: float, rates: list[float] = faults_per_h) -> Figure:
         """A fault during an outage begins it again, so the job runs if none came within an outage's time."""
         value, low, high = (
             -math.expm1(-faults * length * unit_h) * job_gpu_h
-            for faults, length in zip(faults_per_h, _ends(outage), strict=True)
+            for faults, length in zip(rates, _ends(outage), strict=True)
         )
         return derived(value, low, high, GPU_H, [*size, rate, outage], "one job on all nodes")
 
@@ -146,14 +150,22 @@ def _expected(scenario: Scenario) -> tuple[Figure, dict[str, Figure], Restarts]:
     uses["productive"] = _less(exact(job_gpu_h, GPU_H, PRIOR), uses["stalled"])
     value, low, high = (faults * _MODEL_DAYS * 24 for faults in faults_per_h)
     count, total = derived(value, low, high, "", [*size, rate]), job_gpu_h + spare_gpu_h
-    restarts = _restarts(scenario, count, uses["stalled"], lost(scenario[RESTART_H], 1), uses["idle_spares"])
+    # Both sides suffer the same faults.
+    gains = [
+        _less(lost(scenario[RESTART_H], 1, [faults] * 3), lost(scenario[RECOVERY_S], 1 / 3600, [faults] * 3))
+        for faults in faults_per_h
+    ]
+    saved = derived(gains[0].value, min(g.low for g in gains), max(g.high for g in gains), GPU_H, gains)
+    restarts = _restarts(
+        scenario, count, (uses["stalled"], lost(scenario[RESTART_H], 1), saved), uses["idle_spares"]
+    )
     return derived(total, total, total, GPU_H, [*size, spares]), uses, restarts
 
 
 def _restarts(
-    scenario: Scenario, count: Figure, lost: Figure, restart: Figure, spares: Figure | None
+    scenario: Scenario, count: Figure, gpu_h: tuple[Figure, Figure, Figure], spares: Figure | None
 ) -> Restarts:
-    saved = _less(restart, lost)
+    lost, restart, saved = gpu_h
     return Restarts(
         interruptions=count,
         hot_swap_gpu_h=lost,

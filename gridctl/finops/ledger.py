@@ -92,6 +92,7 @@ class _Books:
         self._paces = functools.cache(self._pace_of)
         self._reached = -1  #: the highest step so far
         self._rolled_back = False  #: a recovery, not a restart, is the reason for repeating steps
+        self._repeats = "repeated_steps"  #: the use of steps up to `_reached`
         self._events: dict[int, list[Event]] = defaultdict(list)  #: by the row that follows them
         self._healthy_pace_s: dict[int, float] = {}  #: for rows with a straggler
         for event in sorted(events, key=lambda one: one.from_unix_s):
@@ -161,6 +162,8 @@ class _Books:
             self._without_steps(row, began_s, placements)
             if not step.step:  # a new job under an old name
                 self._reached = -1
+        # A script that loads its own checkpoint may count from 0 again, and repeat nothing.
+        self._repeats = "unknown" if not step.step and self._reached >= 0 else "repeated_steps"
         self._rolled_back = False
         pace_s, spread_s = self._pace(row)
         working_s = max(began_s, step.t_unix_s - min(pace_s, step.step_s))
@@ -181,7 +184,7 @@ class _Books:
         count, (pace_s, spread_s) = max(1, step.step - before.step), self._pace(row)
         kinds = {event.kind for event in events}
         if step.step <= before.step:
-            self._rolled_back = "recovery" in kinds
+            self._rolled_back, self._repeats = "recovery" in kinds, "repeated_steps"
             if not step.step and not kinds:  # a new job, of an agent that does not report start-ups
                 self._reached = -1
         at_s, doubt_s = before.t_unix_s, 0.0
@@ -203,10 +206,12 @@ class _Books:
         elif kinds:
             take("checkpoint_stalls", excess_s)
         healthy_s = self._healthy_pace_s.get(row, inf)
+        if healthy_s < inf:  # the median lags behind a straggler's first and last steps
+            pace_s = max(pace_s, median(near.step_s for near in self._steps[row - 1 : row + 2]))
         ordinary_s = max(LONG_STEP_S, pace_s * max(LONG_STEP_FACTOR - 1, count * (PACE_FACTOR - 1)))
         if (excess_s := step.t_unix_s - at_s - count * pace_s) > ordinary_s:
             take("unknown", excess_s)
-        if max(pace_s, min(before.step_s, step.step_s)) > PACE_FACTOR * healthy_s:
+        if pace_s > PACE_FACTOR * healthy_s:  # an incident may stay open after the job has sped up
             doubt_s = count * spread_s
             take("stragglers", step.t_unix_s - at_s - count * healthy_s)
         self._work(step, count, at_s, doubt_s)
@@ -230,7 +235,7 @@ class _Books:
         self._reached = max(self._reached, step.step)
         split_s = from_s + (step.t_unix_s - from_s) * (1 - new / count)
         if new < count:
-            repeated_gpu_h = self._book("repeated_steps", from_s, split_s, step.gpus, doubt_s)
+            repeated_gpu_h = self._book(self._repeats, from_s, split_s, step.gpus, doubt_s)
             self.account.handover_gpu_h += repeated_gpu_h * self._rolled_back
         self._book("productive", split_s, step.t_unix_s, step.gpus, doubt_s)
 

@@ -15,15 +15,22 @@ SELECT min(t_unix_s), max(t_unix_s) FROM (
     SELECT unnest([min(t_unix_s - coalesce(startup_s, step_s, 0)), max(t_unix_s)]) FROM progress)
 """
 
-# Ranks move in step, so the one that reported most is the job's clock.
+_GPUS_PER_RANK = """(
+SELECT job, arg_max(gpus / ranks, created_unix_s) AS per_rank FROM plans WHERE gpus > 0 GROUP BY job
+)"""
+
+# Ranks move in step, so the lowest with nearly all reports is the job's clock.
 _STEPS = """
 WITH clocks AS (
-    SELECT job, arg_max(rank, (reports, -rank)) AS rank, max(rank) + 1 AS ranks
-    FROM (SELECT job, rank, count(*) AS reports FROM progress WHERE {wanted} AND rank >= 0 GROUP BY ALL)
+    SELECT job, min(rank) FILTER (reports >= 0.98 * most) AS rank, max(rank) + 1 AS ranks
+    FROM (SELECT job, rank, count(*) AS reports, max(count(*)) OVER (PARTITION BY job) AS most
+          FROM progress WHERE {wanted} AND rank >= 0 GROUP BY job, rank)
     WHERE NOT rehearsed(job) GROUP BY job
 )
-SELECT DISTINCT job, t_unix_s, step, step_s, coalesce(nullif(world_size, 0), ranks), checkpoint_s, startup_s
-FROM progress JOIN clocks USING (job, rank)
+SELECT DISTINCT job, t_unix_s, step, step_s,
+       coalesce(nullif(world_size, 0), ranks) * coalesce(per_rank, 1),
+       checkpoint_s, startup_s
+FROM progress JOIN clocks USING (job, rank) LEFT JOIN {sizes} USING (job)
 WHERE step_s >= 0 AND isfinite(step_s) AND step IS NOT NULL
 ORDER BY job, t_unix_s, step
 """
@@ -48,7 +55,10 @@ WITH listed AS (
     WHERE NOT rehearsed(key)
 )
 """
-_PLACEMENTS = _PLACED + "SELECT job, from_unix_s, until_unix_s, ranks FROM placed WHERE {wanted}"
+_PLACEMENTS = f"""{_PLACED}
+SELECT job, from_unix_s, until_unix_s, ranks * coalesce(per_rank, 1)
+FROM placed LEFT JOIN {_GPUS_PER_RANK} USING (job) WHERE {{wanted}}
+"""
 _EVENTS = f"""{_PLACED}, found AS (
     SELECT coalesce(p.job, f.job) AS job, f.kind, f.t_unix_s,
            least(p.until_unix_s, i.closed_unix_s) AS until_unix_s
@@ -88,7 +98,7 @@ def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: f
     for name, *fields in history.query(_PLACEMENTS.format(wanted=wanted))[1]:
         placements[name].append(Placement(*fields))
     jobs = {name: account([], (), held, period) for name, held in placements.items()}
-    with history.streamed(_STEPS.format(wanted=wanted)) as (_, rows):
+    with history.streamed(_STEPS.format(wanted=wanted, sizes=_GPUS_PER_RANK)) as (_, rows):
         for name, own in groupby(rows, itemgetter(0)):
             jobs[name] = account([Step(*row[1:]) for row in own], events[name], placements[name], period)
     spare_gpu_h = 0.0 if job else history.query(_SPARES.format(begin=begin, end=end))[1][0][0]

@@ -24,7 +24,9 @@ def spool(home: Home, seq: int, steps: list[tuple[float, int, float]]) -> None:
     for at, (t_s, step, step_s) in enumerate(steps):
         v = {"job": "lm", "rank": 0, "epoch": 0, "step": step, "step_s": step_s, "world_size": 4}
         v["startup_s"] = None if at else 110.0
-        records.append(StreamRecord(seq=seq + at, boot="b", t_unix_s=T0 + t_s, node="n1", kind="progress", v=v))
+        records.append(
+            StreamRecord(seq=seq + at, boot="b", t_unix_s=T0 + t_s, node="n1", kind="progress", v=v)
+        )
     for part in (records[:-1], records[-1:]):  # the newest file is not compacted
         writer.write(part, T0)
         writer.close()

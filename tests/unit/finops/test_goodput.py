@@ -66,7 +66,9 @@ class Job:
             self.step("unknown", lost_s)
         else:
             self.events.append(Event(trouble, at_s, at_s + 1, self.next))
-            self.step({"swap": "swap_pauses", "recovery": "stalled", "saved": "checkpoint_stalls"}[trouble], lost_s)
+            self.step(
+                {"swap": "swap_pauses", "recovery": "stalled", "saved": "checkpoint_stalls"}[trouble], lost_s
+            )
         self.train(60)
 
 
@@ -87,7 +89,9 @@ def test_each_loss_is_booked_to_its_cause_and_periods_add_up(seed: int) -> None:
     result = compute(Scenario(), Ledger(jobs={"lm": account(some, job.events)}, spare_gpu_h=7))
     assert result.total.gpu_h.value == pytest.approx(job.now_s + 7)
     for unit in ("gpu_h", "usd", "kwh"):
-        assert sum(getattr(p, unit).value for p in result.parts) == pytest.approx(getattr(result.total, unit).value)
+        assert sum(getattr(p, unit).value for p in result.parts) == pytest.approx(
+            getattr(result.total, unit).value
+        )
 
 
 def test_time_without_steps_is_never_productive() -> None:
@@ -126,7 +130,9 @@ def test_the_expectation_agrees_with_a_simulation() -> None:
     result = compute(Scenario.of(nodes=4800, faults_per_1000_node_days=5, recovery_s=900), Ledger())
     rng = random.Random(1)
     gaps_h = [rng.expovariate(1) for _ in range(50_000)]
-    assert result.goodput.value == pytest.approx(sum(max(0, h - 0.25) for h in gaps_h) / sum(gaps_h), rel=0.01)
+    assert result.goodput.value == pytest.approx(
+        sum(max(0, h - 0.25) for h in gaps_h) / sum(gaps_h), rel=0.01
+    )
     assert "measured" not in {part.gpu_h.source for part in result.parts}
     assert compute(Scenario.of(nodes=128), Ledger()).restarts.saved_usd.low > 0
     with pytest.raises(UsageError, match="give --nodes"):
