@@ -164,6 +164,7 @@ def test_every_command_prints_real_values_in_every_format(
             ("run list",),
             ("run show", run),
             ("run attach", run),
+            ("finops goodput", "--nodes", "8"),
             ("finops spares", "--nodes", "8"),
             ("finops forecast", "--nodes", "8", "--months", "1"),
             ("finops restart", "--nodes", "8"),

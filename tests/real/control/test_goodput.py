@@ -1,7 +1,6 @@
 """Goodput of the demo's job through a swap, a kill and checkpoints, against the script's own log."""
 
 import os
-import signal
 import sys
 import time
 from datetime import UTC, datetime
@@ -24,7 +23,7 @@ from support.fleets.swap_fleet import JOB, SwapFleet, ended, parked, swap_fleet,
 RANKS = 2
 STEPS = 300  #: 2 % of the run is then several steps, however slow the machine is
 #: Its steps are short, so their scatter on a busy machine is small against the run.
-SCRIPT = Path(__file__).parents[2] / "support/jobs/small_demo.py"
+SCRIPT = Path(__file__).parents[2] / "support/jobs/mortal_demo.py"
 
 
 def start_demo_job(fleet: SwapFleet) -> None:
@@ -59,7 +58,7 @@ def test_goodput_agrees_with_the_scripts_clock() -> None:
 
         training(client)
         carry_out(Request(node="n2", to="n3"))
-        os.kill(read_log(fleet.out, 1)[-1][3], signal.SIGKILL)
+        (fleet.out / f"kill-{read_log(fleet.out, 1)[-1][3]}").touch()
         wait_for(
             "the job stalls",
             lambda: {r.state for r in client.view("jobs", Job)[0].ranks} == {"standing", "lost"},
@@ -83,7 +82,7 @@ def test_goodput_agrees_with_the_scripts_clock() -> None:
     took_s = {after: ended_unix_s[after] - ended_unix_s[before] for before, after in pairwise(ended_unix_s)}
     swapped, killed = (after[0] for before, after in pairwise(moved) if before[3] != after[3])
     whole_s, took_s[0] = log[-1][2] - launched_unix_s, log[0][2] - launched_unix_s
-    # The kill may fall between a step's line in the log and its end.
+    # The survivor may still be ending the step before.
     stalled = max((killed - 1, killed, killed + 1), key=took_s.__getitem__)
     expected = {
         use: max(0.0, took_s[at] - median(s for step, s in took_s.items() if abs(step - at) < 25))

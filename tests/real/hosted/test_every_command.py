@@ -48,6 +48,7 @@ SAME = {
     "policy show 'xid 48'": 0,
     "diagnose kernel.log -o json": 0,
     "replay incident.jsonl.gz": 0,
+    "finops goodput --nodes 8 -o json": 0,
     "finops spares --nodes 8 -o json": 0,
     "finops forecast --nodes 8 -o json": 0,
     "finops restart --nodes 8 -o json": 0,
