@@ -5,6 +5,7 @@ from typing import Any
 
 from gridagent.wire import Holdings
 from gridctl.assess.checkpoints import assemble
+from gridctl.assess.write_times import slowest_writers
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog, Checkpoint
@@ -52,7 +53,12 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
             and checkpoint.id not in fleet.state.marks.seen
         ):
             journal_checkpoint(
-                fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent
+                fleet,
+                checkpoint,
+                "written",
+                t_unix_s=checkpoint.t_unix_s,
+                parent=checkpoint.parent,
+                slowest=slowest_writers(checkpoint, fleet.nodes.values()),
             )
     return Catalog(checkpoints, [flaw for held in holdings for flaw in held.flaws], sorted(unread))
 

@@ -53,6 +53,7 @@ CALLS = {
     "reports.review": Terms(telemetry=True, limited=True),
     "reports.skills": Terms(deadline_s=SCAN_S),
     "reports.write_recording": Terms(deadline_s=SCAN_S, telemetry=True, limited=True),
+    "scorecard.classes": Terms(telemetry=True, limited=True),
     "settings.settings": Terms(light=True),
     "settings.validate": Terms(light=True),
     "signatures.public_key": Terms(light=True),

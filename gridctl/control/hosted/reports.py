@@ -3,6 +3,8 @@
 import time
 from pathlib import Path
 
+import msgspec
+
 from gridagent import journal
 from gridagent.wire import StreamRecord
 from gridctl.assess import brier_score
@@ -10,9 +12,10 @@ from gridctl.config import load_policy
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.control.hosted.queries import open_history
+from gridctl.errors import ConfigError, UsageError
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import Source, read
-from gridctl.history.review.facts import Review
+from gridctl.history.review.facts import Budget, Review
 from gridctl.home import Home
 from gridctl.ports import archive
 from gridctl.ports.recording.writer import Recorder
@@ -28,12 +31,19 @@ def incident_sources(home: Home, incidents: list[str]) -> list[Source]:
 @hosted
 def review(home: Home, week: str, from_unix_s: float, until_unix_s: float) -> Review:
     """Return a week's review."""
+    from gridctl.control.hosted import finops
+    from gridctl.finops.budget import outlook
     from gridctl.history.review import source
     from gridctl.history.review.levels import levels
 
     history, now_unix_s = open_history(home), time.time()
     targets = levels(history, load_policy(home), home.questions, from_unix_s, min(until_unix_s, now_unix_s))
-    return source.read(history, week, from_unix_s, until_unix_s, now_unix_s, targets)
+    made = source.read(history, week, from_unix_s, until_unix_s, now_unix_s, targets)
+    try:
+        budget = outlook(finops.record(home), made)
+    except (ConfigError, UsageError) as error:  # the rest of the review does not depend on it
+        budget = Budget(summary=f"no forecast: {error}")
+    return msgspec.structs.replace(made, budget=budget)
 
 
 @hosted

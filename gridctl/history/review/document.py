@@ -14,6 +14,7 @@ def document(review: Review, zone: datetime.tzinfo | None) -> Document:
     sections = [
         Section("Summary", [Items([(line, "") for line in _summary(review, clock)])]),
         Section("Service levels and error budget", _targets(review)),
+        Section("Budget and forecast", _budget(review)),
         Section("New incidents by kind", _kinds(review)),
         Section("Still open", _open(review, clock)),
         Section("Risk movers", _movers(review)),
@@ -52,6 +53,13 @@ def _table(heads: list[str], rows: list[list[str]], none: str) -> list[Block]:
 def _targets(review: Review) -> list[Block]:
     rows = [[target.name, target.target, target.was, target.budget_left] for target in review.targets]
     return _table(["objective", "target", "actual", "budget left"], rows, "no data for this week")
+
+
+def _budget(review: Review) -> list[Block]:
+    budget = review.budget
+    if budget.crossed:
+        return [Text(budget.summary), Items([(f"threshold crossed: {line}", "") for line in budget.crossed])]
+    return [Text(budget.summary + ("" if budget.crossed is None else " No threshold was crossed."))]
 
 
 def _kinds(review: Review) -> list[Block]:

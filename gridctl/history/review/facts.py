@@ -66,6 +66,20 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     target: str
     was: str
     budget_left: str
+    missed: bool = False
+
+
+class Budget(msgspec.Struct, frozen=True, kw_only=True):
+    """The coming month's forecast cost of failures beside its budget, as of the day of writing."""
+
+    summary: str
+    budget_usd_per_month: float | None = None
+    p10_usd: float | None = None
+    p50_usd: float | None = None
+    p90_usd: float | None = None
+    source: str = ""  #: measured, configured or prior
+    over_budget: float | None = None  #: the chance
+    crossed: list[str] | None = None  #: thresholds; None if they could not be checked
 
 
 class Review(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,3 +101,4 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
     repeats: list[Repeat]
     overrides: list[Override]
     left_open: list[Open]
+    budget: Budget = Budget(summary="no forecast")

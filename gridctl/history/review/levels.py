@@ -23,6 +23,7 @@ def levels(
             target=f"{row['target']:.1%}" + _within(row["objective"], row["limit"]),
             was=f"{row['good']} of {row['events']}" if row["events"] else "no events",
             budget_left=_budget(row["budget_left"]),
+            missed=round(row["budget_left"] or 0, 2) < 0,
         )
         for row in found
     ]

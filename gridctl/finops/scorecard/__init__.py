@@ -1,0 +1,1 @@
+"""Scorecards of the fleet, of its node classes and of nodes on offer."""
