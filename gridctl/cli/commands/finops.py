@@ -3,6 +3,7 @@
 import typer
 
 from gridctl.cli.commands.finops_goodput import goodput
+from gridctl.cli.commands.finops_report import report
 from gridctl.cli.commands.finops_spares import spares
 from gridctl.cli.commands.finops_spend import forecast, restart
 
@@ -22,3 +23,4 @@ app.command()(goodput)
 app.command()(spares)
 app.command()(forecast)
 app.command()(restart)
+app.command()(report)

@@ -9,7 +9,7 @@ from gridctl.history.report.escape import markup
 from gridctl.history.report.svg import BOTTOM, HEIGHT, RIGHT, TOP, WIDTH, round_values
 
 _COLOURS = 9  #: the classes c0, c1, ... of page.css
-_X_LABELS_MAX = 12
+_X_LABELS_MAX = 8
 _LEFT = 92  #: room for billions
 
 

@@ -44,6 +44,14 @@ _PLACES = (
     Place("report", "history.documents:ReportView", "a postmortem", "incident report", about=True),
     Place("review", "history.documents:ReviewView", "the weekly review", "review"),
     Place("audit", "history.audit:AuditView", "who did what, and the journal's integrity", "audit show"),
+    # Money
+    Place("finops", "finops.studies:FinopsView", "what failures cost: the report", "finops report -f md"),
+    Place("goodput", "finops.studies:GoodputView", "where the GPU-hours go", "finops goodput"),
+    Place("sizing", "finops.studies:SizingView", "how many spares to hold", "finops spares"),
+    Place("forecast", "finops.studies:ForecastView", "spend by month", "finops forecast"),
+    Place("payback", "finops.studies:PaybackView", "restart against hot-swap", "finops restart"),
+    Place("scorecard", "finops.studies:ScorecardView", "the fleet's resilience", "scorecard fleet"),
+    Place("classes", "finops.studies:ClassesView", "scores of node classes and offers", "scorecard nodes"),
     # Hardware
     Place("rack", "hardware.rack:RackView", "a rack's nodes", "topology --where rack={}", about=True),
     Place("node", "hardware.node:NodeView", "a node's GPUs, findings and risk", "node", about=True),
