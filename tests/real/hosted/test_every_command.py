@@ -66,6 +66,7 @@ SAME_TOO = {
     "sql 'FROM range(5)' --limit 2": 0,
     "sql \"FROM read_text('{root}/trust/operator.key')\"": 1,
     "review -f html": 0,
+    "finops report --runs 200": 0,
     "incident report {incident} -f html": 0,
     "incident compare {incident} {incident}": 0,
     "incident record {incident} --out incident.jsonl.gz": 2,
