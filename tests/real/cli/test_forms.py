@@ -168,6 +168,8 @@ def test_every_command_prints_real_values_in_every_format(
             ("finops spares", "--nodes", "8"),
             ("finops forecast", "--nodes", "8", "--months", "1"),
             ("finops restart", "--nodes", "8"),
+            ("scorecard fleet",),
+            ("scorecard nodes",),
             ("risk",),
             ("risk", "n2"),
             ("freeze", "--dry-run"),

@@ -91,6 +91,7 @@ SUCCEED = """
     maintain plan --nodes n2 --window now+4h > window; maintain list; maintain show {window}
     tenant list
     keys status
+    scorecard fleet; scorecard nodes
     quarantine list; notify status; notify silence node=n1 --for 1h ! > silence; notify unsilence {silence} !
     audit checkpoint; history compact; history retain; history export all.duckdb
     incident record {incident} --out incident.jsonl.gz

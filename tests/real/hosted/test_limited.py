@@ -183,6 +183,14 @@ def test_no_route_shows_another_tenants_job(site: Site) -> None:
             assert site.names["fault"] in repr(log)
 
 
+def test_the_node_scorecard_measures_only_the_tenants_swaps(site: Site) -> None:
+    (own,) = site.data(site.ann, "scorecard nodes")["cards"]
+    assert own["metrics"]["handoff_ms"]["figure"]["source"] == "measured"
+    assert own["metrics"]["encryption"]["verdict"] == "met"
+    assert [swap["job"] for swap in own["evidence"]["swaps"]] == [JOB]
+    assert JOB not in site.run(site.zoe, "scorecard nodes -o json")
+
+
 def test_nobody_acts_beyond_their_tenant(site: Site) -> None:
     for line in ("freeze {job} !", "swap plan n3 --job {job}", "checkpoint gc {job} !", "cordon n1 !"):
         assert "tenant zeta has no" in site.run(site.zoe, line, Exit.NOT_FOUND)
