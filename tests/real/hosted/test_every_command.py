@@ -66,7 +66,6 @@ SAME_TOO = {
     "sql 'FROM range(5)' --limit 2": 0,
     "sql \"FROM read_text('{root}/trust/operator.key')\"": 1,
     "review -f html": 0,
-    "finops report --runs 200": 0,
     "incident report {incident} -f html": 0,
     "incident compare {incident} {incident}": 0,
     "incident record {incident} --out incident.jsonl.gz": 2,
@@ -91,7 +90,7 @@ SUCCEED = """
     maintain plan --nodes n2 --window now+4h > window; maintain list; maintain show {window}
     tenant list
     keys status
-    scorecard fleet; scorecard nodes
+    scorecard fleet; scorecard nodes; finops report --runs 200 --out costs.html
     quarantine list; notify status; notify silence node=n1 --for 1h ! > silence; notify unsilence {silence} !
     audit checkpoint; history compact; history retain; history export all.duckdb
     incident record {incident} --out incident.jsonl.gz
