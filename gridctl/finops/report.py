@@ -13,6 +13,7 @@ from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure,
 from gridctl.finops.goodput import Goodput
 from gridctl.finops.goodput import summary as goodput_summary
 from gridctl.finops.inputs import catalogue
+from gridctl.finops.inputs.common import NODES
 from gridctl.finops.scenario import assumptions, figure_table
 from gridctl.finops.scorecard import fleet_sections, node_sections
 from gridctl.finops.scorecard.fleet import FleetScores
@@ -80,6 +81,7 @@ def compute(asked: Question) -> Report:
     def progress(share: float) -> None:
         asked.progress((len(results) + share) / len(_PARTS))
 
+    asked.scenario.count(NODES)  # refuse its absence here, not in the words of one study
     results: dict[str, Any] = {}
     for name, study in reversed(_PARTS.items()):  # a bad file is refused before the simulations
         progress(0.0)
@@ -123,8 +125,10 @@ def _key_figures(report: Report) -> Table:
     return figure_table(
         {
             f"cost in {plural(len(report.forecast.months), 'month')}": cost,
-            f"spares for {amount(pool.confidence, FRACTION, 6)} cover": pool.for_confidence,
-            "spares for least cost": pool.for_least_cost,
+            f"spares for {amount(pool.confidence, FRACTION, 6)} cover": msgspec.structs.replace(
+                pool.for_confidence, unit=""
+            ),
+            "spares for least cost": msgspec.structs.replace(pool.for_least_cost, unit=""),
             "hot-swap's saving per job": report.restart.net_saving_usd,
         },
         "at a glance",
