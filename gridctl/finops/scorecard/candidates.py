@@ -59,6 +59,8 @@ def read_candidates(path: Path) -> list[Candidate]:
     found: dict[str, Candidate] = {}
     for row in sheet.rows:
         name = " ".join(row.cells[columns["name"]].split())
+        if words(name) in ("total", "sum", "average") or name.startswith("```"):
+            continue
         if not name or name.casefold() in found:
             problem = f"{name[:60]!r} is listed twice" if name else "the name is missing"
             raise ConfigError(f"{sheet.where(row)}: {problem}; give each row its own name")

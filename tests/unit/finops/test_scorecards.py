@@ -116,7 +116,7 @@ def test_the_manuals_candidates_however_they_are_saved(tmp_path: Path) -> None:
     (saved,) = offers(
         tmp_path,
         "Offers\nModel;Firmware version;Firmware Save/Restore (s);Checkpoint;Power;Handoff;Encrypted\n"
-        "A;12;1,5;3 min/TB;0,7 kW;420ms;WAHR",
+        "A;12;1,5;3 min/TB;0,7 kW;420ms;WAHR\nTotal;;1,5",
     )
     assert (saved.figures, saved.ignored) == (plain[0].figures, ["Firmware version"])
 
