@@ -7,6 +7,7 @@ import pytest
 
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
+from gridctl.control.hosted.caller import Caller
 from gridctl.control.hosted.goodput import ledger
 from gridctl.errors import UsageError
 from gridctl.history.storage import tables
@@ -66,7 +67,7 @@ def test_the_ledger_survives_downsampling(home: Home) -> None:
     first_launch(home)
     second_launch(home)
     assert seconds(home) == pytest.approx(EXPECTED_S)
-    assert ledger(home).spare_gpu_h == pytest.approx(20)
+    assert Caller(home)("goodput.ledger").spare_gpu_h == pytest.approx(20)
     with pytest.raises(UsageError, match="no GPU-hours of job"):
         ledger(home, "it's {not} here")
     assert ledger(dataclasses.replace(home, tenant="blue")).jobs == {}
