@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.risk import OURS
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.errors import GridctlError, Refused
@@ -60,4 +61,7 @@ class NextSpare:
         if gate.who == POLICY and not by_standbys(plan):
             journal_rollout(fleet)
             why.append(fleet.state.rollout.why_plan_waits(fleet.policy, plan))
+            status = fleet.nodes[plan.node].status
+            if status and status.cordoned and status.cordon_owner != OURS:
+                why.append(f"{plan.node} is cordoned by {status.cordon_owner or 'somebody'}")
         return list(filter(None, why))
