@@ -3,7 +3,7 @@
 import contextlib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +33,7 @@ def rows(fleet: FleetState) -> list[TenantRow]:
     live = [job for job in jobs(nodes.values()) if any(r.state in ACTIVE_STATES for r in job.ranks)]
     parked = [spare for spare in spares(nodes.values()) if spare.state == "parked"]
     others = sorted({job.tenant for job in live} & {DEFAULT_TENANT, UNKNOWN} - defined.keys(), reverse=True)
+    shared = shared_users(fleet.tenancy.tenants, _users(nodes.values()))
 
     def row(name: str) -> TenantRow:
         tenant, own = defined.get(name), [job for job in live if job.tenant == name]
@@ -46,11 +47,29 @@ def rows(fleet: FleetState) -> list[TenantRow]:
             spares=0 if name == UNKNOWN else len(list(usable)),
             warnings=[
                 *warnings,
+                *(text for text, loser in shared.items() if loser == name),
                 *(text for job in own for text in _job_warnings(job, nodes, fleet.tenancy.tenants)),
             ],
         )
 
     return [row(name) for name in (*sorted(defined), *others)]
+
+
+def _users(nodes: Iterable[Node]) -> set[tuple[int, str]]:
+    """Return the uid and name of whoever has a rank or a spare."""
+    statuses = [node.status for node in nodes if node.status]
+    owners = [r.owner for s in statuses for r in s.ranks] + [p.owner for s in statuses for p in s.spares]
+    return {(owner.uid, owner.user) for owner in owners if owner}
+
+
+def shared_users(tenants: Tenants, users: Collection[tuple[int, str]]) -> dict[str, str]:
+    """Return a text for each user whom one tenant lists by uid and another by name, and the latter tenant."""
+    found = {}
+    for uid, name in sorted(users):
+        by_uid, by_name = tenants.owner("users", str(uid)), tenants.owner("users", name)
+        if by_uid and by_name and by_uid != by_name:
+            found[f"user {name} is uid {uid}, and cannot belong to both {by_name} and {by_uid}"] = by_name
+    return found
 
 
 def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iterator[str]:
@@ -79,7 +98,7 @@ def change(fleet: FleetState, verb: str, request: TenantRequest) -> list[TenantR
     """Add, change or remove a tenant, and return all. Raises `Refused` or `ConfigError`."""
     fleet.check_may_act()
     fleet.check_config_and_journal()
-    after = changed(fleet.tenancy.tenants, verb, request)
+    after = changed(fleet.tenancy.tenants, verb, request, _users(fleet.nodes.values()))
     if request.gate is None:
         return rows(fleet)
     gates.check_confirmed(request.name, request.gate)
@@ -98,7 +117,9 @@ def change(fleet: FleetState, verb: str, request: TenantRequest) -> list[TenantR
     return rows(fleet)
 
 
-def changed(tenants: Tenants, verb: str, request: TenantRequest) -> Tenants:
+def changed(
+    tenants: Tenants, verb: str, request: TenantRequest, users: Collection[tuple[int, str]] = ()
+) -> Tenants:
     """Return the tenants after a request. Raises `Refused`."""
     name, found = request.name, dict(tenants.by_name)
     if verb == "add" and name in found:
@@ -114,9 +135,11 @@ def changed(tenants: Tenants, verb: str, request: TenantRequest) -> Tenants:
         found[name] = _with_lists(found.get(name) or Tenant(name=name), request)
     except ValueError as error:
         raise Refused("bad-request", str(error)) from None
-    for _, _, text in conflicts(found.values()):
+    after = Tenants(found.values())
+    shared = shared_users(after, users).keys() - shared_users(tenants, users)
+    for text in (*(text for _, _, text in conflicts(found.values())), *sorted(shared)):
         raise Refused("bad-request", f"{text}: drop it first, with `gridctl tenant change TENANT --drop`")
-    return Tenants(found.values())
+    return after
 
 
 def _with_lists(tenant: Tenant, request: TenantRequest) -> Tenant:

@@ -13,7 +13,7 @@ from gridctl.assess.tenancy import Runner, by_account
 from gridctl.config import FleetNode, load_tenants
 from gridctl.control.fleet.poller import Poll
 from gridctl.control.fleet.tenancy import Tenancy
-from gridctl.control.fleet.tenant_admin import changed, edited
+from gridctl.control.fleet.tenant_admin import changed, edited, shared_users
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.tenants import TenantRecords
@@ -58,6 +58,17 @@ class Site:
 def test_the_user_counts_and_the_flag_only_without_tenants() -> None:
     assert list(map(Site().of_rank, (ALICE, BOB, EVE, None))) == ["acme", "zeta", "default", UNKNOWN]
     assert Site(Tenants()).of_rank(ALICE) == "claimed"
+
+
+def test_a_user_cannot_join_a_second_tenant_by_uid_or_by_name() -> None:
+    users = {(1, "alice"), (2, "bob")}
+    for word, loser in ("1", "acme"), ("bob", "new"):
+        request = TenantRequest(name="new", lists={"users": [word]})
+        with pytest.raises(Refused, match="cannot belong to both"):
+            changed(TENANTS, "add", request, users)
+        unnoticed = changed(TENANTS, "add", request)
+        assert list(shared_users(unnoticed, users).values()) == [loser]
+        assert "other" in changed(unnoticed, "add", TenantRequest(name="other"), users).by_name
 
 
 def test_a_node_goes_by_its_name_then_by_the_operators_rack_then_by_its_own() -> None:
