@@ -8,6 +8,7 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from urllib.parse import urlsplit
 
+from gridagent.wire import Owner
 from gridctl.errors import Refused, UsageError
 from gridctl.model.fleet import Node
 from gridctl.model.hostlist import compress
@@ -20,8 +21,9 @@ PORTS = "29400,29499-29500,32768-60999"
 def rules_for(job: str, nodes: Sequence[Node], ports: str, allow: Iterable[str]) -> str:
     """Return the input of `nft -f`. Raises `UsageError` or `Refused`."""
     ranges, networks = _port_ranges(ports), [_network(text) for text in allow]
-    uid = _user_of(job, nodes)
-    members = [node for node in nodes if _may_train(node, uid)]
+    user = _user_of(job, nodes)
+    uid = user.uid
+    members = [node for node in nodes if _may_train(node, user)]
     networks += [address for node in members for address in _addresses(node)]
     head = f"# Job {job!a} and all others of uid {uid}. Load with `nft -f` on: "
     agents = {urlsplit(node.url).port or 443 for node in members}
@@ -50,23 +52,24 @@ delete {table}
 """
 
 
-def _user_of(job: str, nodes: Sequence[Node]) -> int:
+def _user_of(job: str, nodes: Sequence[Node]) -> Owner:
     ranks = [rank for node in nodes if node.status for rank in node.status.ranks if rank.job == job]
     if not (live := [rank for rank in ranks if rank.connected]):
         raise Refused("unknown-job", f"no job {job!a} is running: see `gridctl jobs`")
     if len({rank.rank for rank in live}) < live[0].world_size - len(live[0].protection.absent):
         raise Refused("not-now", f"a rank of {job} is missing, and would be locked out: see `gridctl jobs`")
     uids = {rank.owner.uid if rank.owner else None for rank in live}
-    if len(uids) > 1 or (uid := uids.pop()) is None:
+    if len(uids) > 1 or (user := live[0].owner) is None:
         raise Refused("version-skew", f"the agents do not report one user for {job}: upgrade gridctl-agent")
-    return uid
+    return user
 
 
-def _may_train(node: Node, uid: int) -> bool:
-    """Return whether the node has a rank of the user, or a spare, which must be able to join."""
+def _may_train(node: Node, user: Owner) -> bool:
+    """Return whether the node has a rank of the user, or a spare that may have to join."""
     ranks = node.status.ranks if node.status else []
-    runs = any(rank.connected and rank.owner and rank.owner.uid == uid for rank in ranks)
-    return runs or bool(node.status and node.status.spares)
+    runs = any(rank.connected and rank.owner and rank.owner.uid == user.uid for rank in ranks)
+    spares = node.status.spares if node.status else []
+    return runs or any(not user.is_stranger_to(spare.owner) for spare in spares)
 
 
 def _addresses(node: Node) -> list[Network]:

@@ -3,19 +3,11 @@
 import os
 from pathlib import PurePath
 
-from gridagent.wire.owner import uid_in
+from gridagent.wire.owner import job_of, uid_in
 
 __all__ = ["USERS_FOLDER", "job_of", "own_uid", "session_of", "uid_in"]
 
 USERS_FOLDER = "users"
-_NAME_CHARS_MAX = 64
-
-
-def job_of(uid: int | None, job: str) -> str:
-    """Return the fleet's name for a user's job. One that gets too long loses its start."""
-    if uid is None or uid_in(job) == uid:
-        return job
-    return f"{job}.uid{uid}"[-_NAME_CHARS_MAX:].lstrip(".")
 
 
 def session_of(uid: int | None, session: str) -> str:

@@ -67,7 +67,7 @@ from gridagent.wire.node import (
     SpareStatus,
     StreamRecord,
 )
-from gridagent.wire.owner import Owner, uid_in
+from gridagent.wire.owner import Owner, job_of, uid_in
 from gridagent.wire.protection import (
     TIERS,
     Cadence,
@@ -208,6 +208,7 @@ __all__ = [
     "Transferred",
     "Vitals",
     "XidCount",
+    "job_of",
     "plain",
     "uid_in",
 ]

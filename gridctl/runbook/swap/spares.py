@@ -108,7 +108,9 @@ def _parked(
     objections = {spare.session: blockers_for(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
-        return Chosen([], [blocker for spare in parked for blocker in objections[spare.session]])
+        # If the user has parked spares, advice about those of others would mislead.
+        own = [s for s in parked if not (s.owner and s.owner.is_stranger_to(ranks[0].owner))]
+        return Chosen([], [blocker for spare in own or parked for blocker in objections[spare.session]])
     if ranks[0].seat.gpu:  # NCCL refuses two ranks on one GPU
         free = list({(spare.node, spare.seat.gpu and spare.seat.gpu.uuid): spare for spare in free}.values())
     if len(free) < len(ranks):

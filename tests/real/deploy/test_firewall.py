@@ -83,6 +83,15 @@ def test_only_the_jobs_nodes_and_spares_reach_its_ports() -> None:
         assert "timed out" in connect(4, 29500, 0.5)
 
 
+def test_another_users_spare_does_not_admit_its_node() -> None:
+    parked = [
+        node(at, spares=[SpareStatus("p", 1, True, "parked", owner=Owner(uid, uid, guest=True))])
+        for at, uid in ((7, UID), (9, UID + 1))
+    ]
+    rules = rules_for("llm", NODES + parked, PORTS, [])
+    assert ("192.0.2.7" in rules, "192.0.2.9" in rules) == (True, False)
+
+
 def test_bad_input_and_incomplete_jobs_get_no_rules() -> None:
     for ports in ("", "0", "9-1", "1-70000", "1-2-3", "²", "1 accept", "9" * 5000):
         with pytest.raises(UsageError, match="--ports"):

@@ -49,6 +49,13 @@ def test_the_same_user_is_taken_and_a_rollback_parks_as_them(
     assert park.args.get("owner") == (plain(ALICE) if ours == ALICE else None)
 
 
+def test_a_refusal_is_about_the_users_own_spare() -> None:
+    parked = [spare(owner=BOB, session="a"), spare(owner=ALICE, session="b")]
+    with pytest.raises(Refused, match="cordoned") as refused:
+        plan_for(world(ALICE, BOB) | {"n4": node(status("n4", spares=parked, cordoned=True))})
+    assert "another user" not in f"{refused.value} {vars(refused.value)}"
+
+
 def test_naming_another_users_slurm_job_does_not_make_it_ours() -> None:
     nodes = [node(status("n1", spares=[spare(owner=BOB, seat=Seat("41"))]))]
     assert (allocations_in(nodes, ALICE.uid), allocations_in(nodes, BOB.uid)) == (set(), {"41"})
