@@ -117,6 +117,8 @@ def ls(
     """
     found = Console.of(context).controller.checkpoint("ls", CheckpointRequest(name=job), Catalog)
     empty = "no checkpoints: `gridctl checkpoint start JOB` schedules them"
+    if job:
+        empty += f". Only the exact name {job!r} was looked up; `gridctl checkpoint ls` lists all"
     present(listing(found.checkpoints, CHECKPOINTS, empty, where), output)
     for text in (*found.flaws, *(f"the list may be incomplete: {why}" for why in found.blind)):
         print_notice(text)

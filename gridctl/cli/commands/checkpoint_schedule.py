@@ -5,6 +5,7 @@ from typing import Annotated, Any
 import typer
 
 from gridctl.actions import cadence
+from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Console, Reason, Yes, time_option
@@ -100,6 +101,7 @@ def advise(
     """
     if not job and (apply or mtti is None or stall is None):
         raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
+    job = job_names.resolve(Console.of(context), job, yes=yes)
     client = Console.of(context).controller if job else None
     conditions, found = cadence.ADVISE.call(client, job, None, mtti=mtti, stall=stall, restart=restart)
     basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"

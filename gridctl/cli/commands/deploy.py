@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from gridctl.cli import complete
+from gridctl.cli import complete, job_names
 from gridctl.cli.commands.trust import change_trust
 from gridctl.cli.context import Console, seconds
 from gridctl.cli.output import emit, print_notice
@@ -135,7 +135,11 @@ def firewall(
 
     They cover all listeners of the job's user on these ports. Nothing is applied.
     """
-    emit(rules_for(job, Console.of(context).controller.view("nodes", Node), ports, allow or ()))
+    console = Console.of(context)
+    job = job_names.resolve(console, job)
+    emit(rules_for(job, console.controller.view("nodes", Node), ports, allow or ()))
+    if ports == PORTS:
+        print_notice(f"a MASTER_PORT outside {PORTS} stays open: add it with --ports")
     print_notice("print and load them again before this user's ranks or spares start on another node")
 
 

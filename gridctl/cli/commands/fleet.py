@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from gridagent.plural import plural
-from gridctl.cli import complete
+from gridctl.cli import complete, job_names
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import (
@@ -291,7 +291,8 @@ def jobs(
         if not name:
             empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             return listing(found, JOBS, empty, where)
-        job = next((job for job in found if job.name == name), None)
+        by_name = {job.name: job for job in found}
+        job = by_name.get(job_names.full_name(name, by_name))
         if job is None:
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
         facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]

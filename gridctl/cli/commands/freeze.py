@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from gridctl.actions import safety
-from gridctl.cli import complete
+from gridctl.cli import complete, job_names
 from gridctl.cli.confirm import Consent, consent
 from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
@@ -13,7 +13,7 @@ from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present
 from gridctl.cli.second_person import with_approval
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.fleet import Job, Node, join_names
+from gridctl.model.fleet import Node, join_names
 
 FLEET = "fleet"
 
@@ -72,8 +72,9 @@ def _set_frozen(
     confirmation = consent(scope, yes=yes, reason=reason)
     retry_hint = "it is sent again when they respond"
     if frozen:
-        answers, retry_hint = _send_freeze(console, scope, confirmation, retry_hint)
+        answers, retry_hint, missed = _send_freeze(console, scope, confirmation, retry_hint)
     else:
+        missed = [] if scope == FLEET else job_names.started_as(scope, job_names.known_jobs(console))
         answers = with_approval(
             console,
             verb,
@@ -82,7 +83,13 @@ def _set_frozen(
             lambda: safety.THAW.call(console.controller, scope, to_gate(confirmation)),
         )
     present(listing(answers, REPLIES, "the fleet has no nodes"), form)
-    if code := _report_outcome(f"{scope}: {'frozen' if frozen else 'thawed'}", answers, retry_hint):
+    state = "frozen" if frozen else "thawed"
+    code = _report_outcome(f"{scope}: {state}", answers, retry_hint)
+    for job in sorted(missed):
+        print_notice(f"but the job {job} is NOT {state} by this: give its full name")
+    if missed and frozen:
+        code = code or Exit.NOT_FOUND
+    if code:
         raise typer.Exit(code)
 
 
@@ -105,11 +112,12 @@ def _report_outcome(done: str, answers: list[dict[str, str]], retry_hint: str) -
 
 def _send_freeze(
     console: Console, scope: str, confirmation: Consent, retry_hint: str
-) -> tuple[list[dict[str, str]], str]:
+) -> tuple[list[dict[str, str]], str, list[str]]:
     """Freeze through the controller, or directly if it is unavailable (e.g. its disk is full).
 
     Returns:
-        The agents' replies, and what happens to agents that missed it: `retry_hint` if there is a controller.
+        The agents' replies; what happens to agents that missed it (`retry_hint` if there is a controller);
+        and the guests' jobs that were probably meant.
     """
     try:
         answers = safety.FREEZE.call(console.controller, scope, to_gate(confirmation))
@@ -117,11 +125,12 @@ def _send_freeze(
             print_notice(
                 "cannot write the journal now; the controller will record the freeze as soon as it can"
             )
-        if scope != FLEET and scope not in {job.name for job in console.controller.view("jobs", Job)}:
+        known = {FLEET} if scope == FLEET else job_names.known_jobs(console)
+        if scope not in known:
             print_notice(
                 f"no job named {scope} is known; the freeze will apply to a job started under that name"
             )
-        return answers, retry_hint
+        return answers, retry_hint, job_names.started_as(scope, known)
     except (GridctlError, OSError) as error:
         if isinstance(error, Refused) and error.code not in ("no-database", "not-leader"):
             raise
@@ -138,4 +147,4 @@ def _send_freeze(
     from gridctl.control.fleet.freezes import freeze_directly
 
     request = FreezeRequest(scope=scope, frozen=True, who=confirmation.who, reason=confirmation.reason)
-    return freeze_directly(console.home, request), "freeze again when they respond"
+    return freeze_directly(console.home, request), "freeze again when they respond", []

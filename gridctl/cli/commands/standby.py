@@ -6,6 +6,7 @@ import typer
 
 from gridctl.actions import planning
 from gridctl.actions.verb import Verb
+from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.swap import To, TransportOption, plan_page, propose
 from gridctl.cli.confirm import check_can_confirm, who
@@ -145,6 +146,8 @@ def plan_and_apply(
     if not dry_run:
         console.require_writable("apply a plan")
         check_can_confirm(yes=yes, reason=reason)
+    if "job" in context.params:  # else the name is a node's
+        name = job_names.resolve(console, name, yes=yes and not dry_run)
     request = verb.call(console.controller, name, Gate(who=who()), **values)
     if dry_run:
         propose(context, request, form, dry_run=True)

@@ -10,7 +10,7 @@ from typer._click.shell_completion import CompletionItem
 from typer.core import TyperGroup
 
 from gridagent.plural import plural
-from gridctl.cli import complete
+from gridctl.cli import complete, job_names
 from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
@@ -170,6 +170,7 @@ def propose(
 ) -> None:
     """Request a plan from the controller and print it; only a preview in a dry run or read-only mode."""
     console, request = Console.of(context), replace(request, who=who())
+    request = replace(request, job=job_names.resolve(console, request.job))
     if why := "this was a dry run" if dry_run else console.read_only_reason():
         present(page(console.controller.preview(request)), form)
         print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")
@@ -243,7 +244,7 @@ def now(
         return
     console.require_writable("swap a node")
     check_can_confirm(yes=yes, reason=reason)
-    made = console.controller.plan(request)
+    made = console.controller.plan(replace(request, job=job_names.resolve(console, request.job, yes=yes)))
     if yes:
         print_preview(plan_page(made))
         if made.identity == "no":  # nobody has read this plan

@@ -15,6 +15,7 @@ from gridctl.model.plans import Request
 from gridctl.model.runs import Incident
 from gridctl.runbook.swap.owners import park_args
 from support.fleets.agents import free_port
+from support.fleets.command_line import gridctl
 from support.fleets.swap_fleet import PATIENCE_S, SCRIPT, SwapFleet, ended, gate, parked, wait_for
 from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 
@@ -86,6 +87,17 @@ def test_each_rank_moves_to_a_spare_of_its_own_user() -> None:
         with pytest.raises(Refused, match="run `gridagent park` as bob") as refused:
             client.plan(Request(node="n2", job=his.name, who="ann"))
         assert refused.value.code == "other-user"
+
+        both = f"{job_of(client, ALICE).name}, {his.name}"
+        for line in (
+            "jobs lm",
+            "swap plan n2 --job lm",
+            "checkpoint stop lm --dry-run",
+            "deploy firewall lm",
+        ):
+            assert f"full name ({both})" in gridctl(fleet.root, *line.split(), expect=4).stderr
+        frozen = gridctl(fleet.root, "freeze", "lm", "--yes", "--reason", "it looks wrong", expect=4)
+        assert f"{his.name} is NOT frozen" in frozen.stderr
 
         # What the agent knows of its users outlives it.
         fleet.agents["n2"].end(signal.SIGKILL)
