@@ -73,10 +73,19 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
         ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append)
         lease = SimpleNamespace(fence_on=lambda _: 1, holder="h")
         world: Any = SimpleNamespace(
-            state=ledger, lease=lease, steps=log, policy=Policy(), poll_now=poll_now, agents=None
+            state=ledger,
+            lease=lease,
+            steps=log,
+            policy=Policy(),
+            poll_now=poll_now,
+            agents=None,
+            nodes=fleet(),
         )
         task = asyncio.create_task(Driver(world, "r1", plan, "ann").drive(Started("ann")))
+        task.add_done_callback(lambda _: stopped.set())
         await stopped.wait()
+        if task.done():
+            task.result()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 

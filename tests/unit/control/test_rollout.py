@@ -200,16 +200,19 @@ def test_only_a_person_with_a_reason_rearms(tripped: Any) -> None:
     assert len(tripped.state.incidents.all()) == 1
 
 
-def test_no_checkpoint_is_restored_while_disarmed(tripped: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_checkpoint_is_restored_while_disarmed(
+    tmp_path: Path, tripped: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     restored = []
 
     async def restore(_: Any, request: Any) -> None:
         restored.append(request.name)
 
     monkeypatch.setattr(checkpoints.restore, "restore", restore)
-    monkeypatch.setattr(
-        checkpoints, "named", lambda *_: [SimpleNamespace(id="c", abandoned=False, tiers=[1])]
-    )
+    shards = [SimpleNamespace(order=SimpleNamespace(escrow=""))]
+    stored = SimpleNamespace(id="c", abandoned=False, tiers=[1], tenant="default", shards=shards)
+    tripped.home = SimpleNamespace(trust=tmp_path)
+    monkeypatch.setattr(checkpoints, "named", lambda *_: [stored])
     monkeypatch.setattr(checkpoints, "reason_unusable", lambda *_: "")
     tripped.nodes = fleet(
         **{f"n{n + 1}": {"ranks": [rank(n, protection=Protection(resuming=True))]} for n in range(3)}
