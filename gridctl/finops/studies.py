@@ -91,7 +91,7 @@ SPARES = Study(
     "finops spares",
     "How many spares to hold",
     spares.INPUTS,
-    lambda asked: plan.compute(asked.scenario, asked.record),
+    lambda asked: plan.compute(asked.scenario, asked.record, asked.progress),
     spares_sections.sections,
 )
 FORECAST = Study(

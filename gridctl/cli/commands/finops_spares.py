@@ -6,6 +6,7 @@ import typer
 
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output
+from gridctl.cli.progress import progress
 from gridctl.cli.scenario import show, with_scenario
 from gridctl.finops.inputs.spares import INPUTS
 from gridctl.finops.record import Record
@@ -25,5 +26,6 @@ def spares(
     output: Output = Format.table,
 ) -> None:
     """Size the spare pool, and compare own spares with rented capacity."""
-    plan = compute(scenario, record, least_cost=least_cost)
+    with progress("sizing") as report:
+        plan = compute(scenario, record, report, least_cost=least_cost)
     show(plan, sections(plan), output)

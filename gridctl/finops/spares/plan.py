@@ -4,7 +4,7 @@ A value is the closed form at the inputs' values. Its interval is the 5th to the
 draws from the inputs' ranges: what is unknown about the mean, not the luck of one year.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
@@ -58,25 +58,39 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return {option.name: option for option in (*self.sizes, *self.kinds)}
 
 
-def compute(scenario: Scenario, record: Record, *, least_cost: bool = False) -> Plan:
-    """Return the plan. `least_cost` only chooses which of its two pools is the answer."""
+def compute(
+    scenario: Scenario,
+    record: Record,
+    progress: Callable[[float], None] = lambda _: None,
+    *,
+    least_cost: bool = False,
+) -> Plan:
+    """Return the plan, and tell `progress` the share that is done.
+
+    `least_cost` only chooses which of its two pools is the answer.
+    """
     scenario = fitted(scenario, record)
     nodes, confidence = scenario.count(NODES), scenario.value(spares.CONFIDENCE)
     draws = list(_draws(scenario))
-    models = [Costs(values) for values in draws]
+    models, binomial = [], []
+    for values in draws:
+        models.append(Costs(values))
+        binomial.append(Down(values[spares.DOWN_FRACTION]).quantile(nodes, confidence))
+        progress(0.5 * len(models) / len(draws))
     needed = [enough(model.exceeded, confidence) for model in models]
     best = [model.least_cost() for model in models]
-    binomial = [Down(values[spares.DOWN_FRACTION]).quantile(nodes, confidence) for values in draws]
 
     sizes = {NONE: 0, LEAST_COST: best[0], BINOMIAL: binomial[0]}
     sizes |= {f"briefing {percent} %": _share(nodes, percent) for percent in (3, 5, 6, 8)}
     if scenario.get(SPARES):
         sizes[CURRENT] = scenario.count(SPARES)
 
-    def option(name: str, mix: Mix) -> Option:
-        return _option(name, mix, [model.year(mix) for model in models], scenario)
-
-    kinds = [option(name, mix) for name, mix in _kinds(models[0], confidence, nodes)]
+    mixes = [*((name, Mix(own=size)) for name, size in sizes.items()), *_kinds(models[0], confidence, nodes)]
+    options = []
+    for name, mix in mixes:
+        options.append(_option(name, mix, [model.year(mix) for model in models], scenario))
+        progress(0.5 + 0.5 * len(options) / len(mixes))
+    kinds = options[len(sizes) :]
     implied = scenario[spares.DOWN_FRACTION].basis == IMPLIED
     return Plan(
         spares=best[0] if least_cost else needed[0],
@@ -87,7 +101,7 @@ def compute(scenario: Scenario, record: Record, *, least_cost: bool = False) -> 
         for_least_cost=_figure(best, "nodes", scenario, spares.OWN_INPUTS),
         binomial=_figure(binomial, "nodes", scenario, (NODES, spares.DOWN_FRACTION)),
         cheapest=min(kinds, key=lambda one: one.usd_per_year.value).name,
-        sizes=[option(name, Mix(own=size)) for name, size in sizes.items()],
+        sizes=options[: len(sizes)],
         kinds=kinds,
         inputs=scenario.used(one for one in spares.INPUTS if implied or one is not FAULT_RATE),
     )

@@ -154,3 +154,10 @@ def test_a_calm_record_gets_a_warning():
     for record in (bursts, msgspec.structs.replace(bursts, outages=steady)):
         shown = str(sections(compute(Scenario.of(nodes=8), record)))
         assert ("calm record" in shown) == (record is not bursts)
+
+
+def test_progress_rises_in_small_steps_to_the_end():
+    shares = [0.0]
+    compute(Scenario.of(nodes=16), Record(), shares.append)
+    assert all(0 < step < 0.1 for step in np.diff(shares))
+    assert shares[-1] == 1
