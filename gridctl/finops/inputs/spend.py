@@ -22,7 +22,13 @@ CHECKPOINT_STALL_S = Input(
     most=86400,
 )
 CHECKPOINTS_KEPT = Input("checkpoints_kept", "", "Stored checkpoints of a job.", 5, most=100_000, whole=True)
-EGRESS_SHARE = Input("egress_share", FRACTION, "Share of checkpoint traffic that is billed.", 1)
+EGRESS_SHARE = Input(
+    "egress_share",
+    FRACTION,
+    "Share of checkpoint traffic that is billed: 0 on your own network, 1 if the store is in another cloud.",
+    (0.01, 0.04, 0.15),
+    "judgement: one checkpoint in 25 leaves the site",
+)
 RELAUNCH_H = Input(
     "relaunch_h",
     "h",

@@ -3,7 +3,7 @@
 from gridagent.plural import plural
 from gridctl.finops.figure import FRACTION, PRIOR, amount
 from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, SPARES
-from gridctl.finops.inputs.spend import JOB_NODES, REPAIR_WINDOW_DAYS
+from gridctl.finops.inputs.spend import EGRESS_SHARE, JOB_NODES, REPAIR_WINDOW_DAYS
 from gridctl.finops.scenario import assumptions
 from gridctl.finops.spend.forecast import Forecast, Period, Spread
 from gridctl.finops.spend.hourly import LABELS
@@ -24,6 +24,8 @@ def summary(result: Forecast) -> list[str]:
     ]
     if result.inputs[JOB_NODES.name].source == PRIOR:
         found.append("This takes all nodes as one job; smaller jobs lose less to each fault.")
+    if (billed := result.inputs[EGRESS_SHARE.name]).source == PRIOR:
+        found.append(f"It assumes that {billed.text} of checkpoint traffic is billed.")
     if total.over_budget:
         found.append(
             f"A budget of {result.inputs[BUDGET_USD_PER_MONTH.name].text} is too small in"

@@ -3,7 +3,7 @@
 from gridagent.plural import plural
 from gridctl.finops.figure import Figure, amount
 from gridctl.finops.inputs.common import NODES
-from gridctl.finops.inputs.spend import JOB_DAYS
+from gridctl.finops.inputs.spend import EGRESS_SHARE, JOB_DAYS
 from gridctl.finops.scenario import assumptions, figure_table
 from gridctl.finops.spend.hourly import LABELS
 from gridctl.finops.spend.restart import BreakEven, Comparison
@@ -100,7 +100,8 @@ def _scenarios(result: Comparison) -> Section:
     ]
     note = (
         "The hot-swap briefing puts a restart at 2 to 5 times its labour and compute, and checkpoint traffic"
-        " at $20 to $60 a TB. Spares and interval are the best with hot-swap."
+        f" at $20 to $60 a TB. Here {result.inputs[EGRESS_SHARE.name].text} of that traffic is billed"
+        f" ({EGRESS_SHARE.flag}). Spares and interval are the best with hot-swap."
     )
     heads = ["restart", "traffic", "spares", "interval", f"net saving ({result.net_saving_usd.source})"]
     return Section("Scenarios", [Text(note), Table(heads, rows)])

@@ -207,3 +207,10 @@ def test_progress_appears_after_two_seconds(capsys):
         for now_s[0], share in ((1.9, 0.1), (2.0, 0.4), (2.5, 0.5), (4.0, 0.9)):
             report(share)
     assert capsys.readouterr() == ("", "simulating: 40 %\nsimulating: 90 %\n")
+
+
+def test_egress_does_not_rule_a_small_fleet_unless_all_traffic_is_billed():
+    usual, remote = forecast_of(nodes=4), forecast_of(nodes=4, egress_share=1)
+    assert usual.total.items["egress"].p50 < 0.15 * usual.total.usd.p50
+    assert remote.total.items["egress"].p50 > 0.5 * remote.total.usd.p50
+    assert "4 % of checkpoint traffic" in " ".join(forecast_sections.summary(usual))
