@@ -47,7 +47,7 @@ _UNIT_WORDS = set(
 )
 _SCALED = re.compile(r"\bin (thousands|millions|cents)\b", re.IGNORECASE)
 #: A price whose comma has spilled into the next column.
-_SPLIT = re.compile(r"\D{0,4}[0-9]{1,3},[0-9.]+ ?\W?")
+_SPLIT = re.compile(r"[^0-9]{0,4}[0-9]{1,3},[0-9.]+ ?\W?")
 _EXPECTED = "the columns item and price, and optionally low, high, unit and currency"
 
 

@@ -105,7 +105,7 @@ def _value(sheet: Sheet, row: Row, column: int, metric: Metric, factor: float) -
             raise ConfigError(f"{where}: write yes or no, not {cell[:40]!r}")
         return _ANSWERS[cell.lower()]
     digits = cell
-    if split := re.fullmatch(r"(.*\d)(\D+)", cell):
+    if split := re.fullmatch(r"(.*[0-9])([^0-9]+)", cell):
         digits, factor = split[1], _UNITS[metric.unit].get(words(split[2]), 0)
     value = round((sheet.number(row, column, digits) or 0) * factor, 9)
     if not 0 < value <= _VALUE_MAX:  # a 0 for "not offered" would meet every upper limit

@@ -132,7 +132,7 @@ def _verdict(metric: Metric, figure: Figure | None, target: float) -> Verdict:
 
 def process_checkpointing(drivers: Sequence[str]) -> str:
     """Say whether these drivers offer it. Only NVIDIA's versions begin with three digits."""
-    versions = [re.fullmatch(r"(?i:nvidia )?[Rr]?(\d{3})([.,]\d+)*", driver) for driver in drivers]
+    versions = [re.fullmatch(r"(?i:nvidia )?[Rr]?([0-9]{3})([.,][0-9]+)*", driver) for driver in drivers]
     offers = {int(found[1]) >= _CHECKPOINTING_DRIVER if found else None for found in versions}
     if True in offers:
         return "offered" if len(offers) == 1 else "on some nodes"
