@@ -40,7 +40,8 @@ from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.peers import Meetings
-from gridagent.sessions import Session, Sessions
+from gridagent.session_state import Session
+from gridagent.sessions import Sessions
 from gridagent.signals.recent import RecentDevices
 from gridagent.telemetry import Source
 from gridagent.telemetry.coverage import Coverage

@@ -16,7 +16,8 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
 from gridagent.peers import NodeConnector
-from gridagent.sessions import Session, Sessions
+from gridagent.session_state import Session
+from gridagent.sessions import Sessions
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
 

@@ -1,0 +1,92 @@
+"""What the agent knows about one of its node's ranks or spares."""
+
+import asyncio
+import statistics
+from collections import deque
+
+from gridagent.users.rights import guest_uid
+from gridagent.wire import Hello, Owner, RankStatus, SpareStatus, StepEntry
+
+MEDIAN_STEPS = 50
+
+
+class Session:
+    """One training process or parked spare."""
+
+    def __init__(self, hello: Hello, pid: int, owner: Owner | None = None) -> None:
+        self.owner = owner
+        self.guest = guest_uid(owner)  #: its uid, unless that is root's or the agent's
+        self.id = hello.session
+        self.pid = pid
+        self.writer: asyncio.StreamWriter | None = None
+        self.lost_since_s = 0.0
+        self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
+        self.t_step_unix_s = 0.0
+        self.loss: float | None = None
+        self.gpus: list[int] = []
+        self.digests: dict[str, str] = {}
+        self.state = "parked"
+        self.apply_hello(hello)
+
+    def apply_hello(self, hello: Hello) -> None:
+        """Update the session from the process's latest `Hello`."""
+        self.role, self.job, self.rank = hello.role, hello.job, hello.rank
+        self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
+        self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
+        self.buddy_of, self.protection, self.following = hello.ward, hello.protection, hello.following
+        self.gpus = self.gpus or hello.gpus
+        if hello.role == "rank":
+            self.state = hello.state or "training"
+
+    @property
+    def connected(self) -> bool:
+        return self.writer is not None
+
+    @property
+    def ended(self) -> bool:
+        return self.state in ("finished", "lost")
+
+    def advance(self, entries: list[StepEntry]) -> None:
+        """Record finished steps."""
+        for entry in entries:
+            self.steps_s.append(entry.step_s)
+            self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
+            self.loss = entry.loss if entry.loss is not None else self.loss
+
+    def as_rank(self) -> RankStatus:
+        """Return the session as an entry of `NodeStatus.ranks`."""
+        return RankStatus(
+            job=self.job,
+            rank=self.rank,
+            world_size=self.world_size,
+            session=self.id,
+            pid=self.pid,
+            epoch=self.epoch,
+            step=self.step,
+            connected=self.connected,
+            state=self.state,
+            ward=self.buddy_of,
+            t_step_unix_s=self.t_step_unix_s,
+            step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
+            loss=self.loss,
+            gpus=self.gpus,
+            digests=self.digests,
+            protection=self.protection,
+            seat=self.seat,
+            owner=self.owner,
+        )
+
+    def as_spare(self) -> SpareStatus:
+        """Return the session as an entry of `NodeStatus.spares`."""
+        return SpareStatus(
+            session=self.id,
+            pid=self.pid,
+            connected=self.connected,
+            state=self.state,
+            facts=self.facts,
+            environment=self.environment,
+            following=self.following,
+            seat=self.seat,
+            gpus=self.gpus,
+            owner=self.owner,
+        )
