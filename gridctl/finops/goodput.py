@@ -7,7 +7,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.errors import UsageError
-from gridctl.finops.figure import FRACTION, MEASURED, PRIOR, Figure, amount, derived, exact
+from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure, amount, derived, exact
 from gridctl.finops.inputs.common import (
     FAULT_RATE,
     GPUS_PER_NODE,
@@ -145,21 +145,29 @@ def _expected(scenario: Scenario) -> tuple[Figure, dict[str, Figure], Restarts]:
         return derived(value, low, high, GPU_H, [*size, rate, outage], "one job on all nodes")
 
     uses = dict.fromkeys(USES, exact(0.0, GPU_H, PRIOR, "not modelled"))
-    uses["stalled"] = lost(scenario[RECOVERY_S], 1 / 3600)
+    outage = (scenario[RESTART_H], 1.0) if _no_spares(spares) else (scenario[RECOVERY_S], 1 / 3600)
+    uses["stalled"] = lost(*outage)
     uses["idle_spares"] = derived(spare_gpu_h, spare_gpu_h, spare_gpu_h, GPU_H, [*size, spares])
     uses["productive"] = _less(exact(job_gpu_h, GPU_H, PRIOR), uses["stalled"])
     value, low, high = (faults * _MODEL_DAYS * 24 for faults in faults_per_h)
     count, total = derived(value, low, high, "", [*size, rate]), job_gpu_h + spare_gpu_h
     # Both sides suffer the same faults.
     gains = [
-        _less(lost(scenario[RESTART_H], 1, [faults] * 3), lost(scenario[RECOVERY_S], 1 / 3600, [faults] * 3))
+        _less(lost(scenario[RESTART_H], 1, [faults] * 3), lost(*outage, [faults] * 3))
         for faults in faults_per_h
     ]
     saved = derived(gains[0].value, min(g.low for g in gains), max(g.high for g in gains), GPU_H, gains)
+    if _no_spares(spares):
+        saved = derived(0, 0, 0, GPU_H, [spares])
     restarts = _restarts(
         scenario, count, (uses["stalled"], lost(scenario[RESTART_H], 1), saved), uses["idle_spares"]
     )
     return derived(total, total, total, GPU_H, [*size, spares]), uses, restarts
+
+
+def _no_spares(spares: Figure | None) -> bool:
+    """Return whether a person asked about a fleet without spares, in which nothing can be swapped."""
+    return spares is not None and spares.source == CONFIGURED and not spares.value
 
 
 def _restarts(
@@ -213,13 +221,16 @@ def _usd(gpu_h: Figure, scenario: Scenario) -> Figure:
 
 def summary(result: Goodput) -> list[str]:
     """Return the result in plain sentences."""
-    whole, restarts = f"{result.total.gpu_h.text}, worth {result.total.usd}", result.restarts
+    total, restarts = result.total, result.restarts
+    whole = f"{_rounded(total.gpu_h, GPU_H)}, worth {_rounded(total.usd, 'USD')}"
     if result.recorded:
         whose = f"Job {result.job}" if result.job else "The fleet"
         lines = [f"{whose} used {whole}. Of that, {result.goodput} advanced training."]
     else:
         lines = [f"Of {whole} in {_MODEL_DAYS} days, expect at most {result.goodput} to advance training."]
-    if restarts.interruptions.value:
+    if _no_spares(result.inputs.get(SPARES.name)):
+        lines.append("Without spares, every fault costs a restart and hot-swap saves nothing.")
+    elif restarts.interruptions.value:
         count = (
             plural(round(restarts.interruptions.value), "interruption") if result.recorded else "the faults"
         )
@@ -227,6 +238,7 @@ def summary(result: Goodput) -> list[str]:
         after = f", or {net} after paying for idle spares" if net and net != restarts.saved_usd else ""
         lines.append(
             f"Against restarts for {count}, hot-swap saves an estimated {restarts.saved_usd}{after}."
+            " That is before its overhead and adoption: `gridctl finops restart` tells whether it pays."
         )
     return lines
 
@@ -237,10 +249,7 @@ def sections(result: Goodput) -> list[Section]:
     rows = [
         [
             _label(part.name),
-            *(
-                str(msgspec.structs.replace(one, unit=unit))
-                for one, unit in ((part.gpu_h, ""), (part.usd, "USD"), (part.kwh, ""))
-            ),
+            *(_rounded(one, unit) for one, unit in ((part.gpu_h, ""), (part.usd, "USD"), (part.kwh, ""))),
         ]
         for part in (*parts, result.total)
     ]
@@ -265,14 +274,22 @@ def sections(result: Goodput) -> list[Section]:
     ]
 
 
+def _rounded(figure: Figure, unit: str) -> str:
+    """Round an exact total like its parts, or one of them could look larger than it."""
+    interval = msgspec.structs.replace(figure, unit=unit).interval
+    return amount(figure.value, unit) + (f" ({interval})" if interval else "")
+
+
 def _label(use: str) -> str:
     return use.replace("_up", "-up").replace("_", " ")
 
 
 def _scope(result: Goodput) -> str:
     if not result.recorded:
+        alone = _no_spares(result.inputs.get(SPARES.name))
+        cover = "no wait for repairs" if alone else "a spare ready for every fault"
         return (
-            "Expected, not recorded: one job on all nodes, and a spare ready for every fault. Checkpoints,"
+            f"Expected, not recorded: one job on all nodes, and {cover}. Checkpoints,"
             " stragglers and start-up are not modelled."
         )
     begin, end = (
@@ -294,13 +311,14 @@ def _by_job(result: Goodput) -> list[Section]:
 
 
 def _against_restarts(restarts: Restarts) -> Section:
+    net = restarts.saved_after_spares_usd
     figures = {
         "interruptions": restarts.interruptions,
         "lost with hot-swap": restarts.hot_swap_gpu_h,
         "lost with restarts": restarts.restart_gpu_h,
         "cost of restarts": restarts.restart_usd,
         "saved": restarts.saved_usd,
-        "saved, less idle spares": restarts.saved_after_spares_usd,
+        "saved, less idle spares": None if net == restarts.saved_usd else net,
     }
     table = figure_table({name: one for name, one in figures.items() if one})
     none = Text("No swap or recovery took place.")

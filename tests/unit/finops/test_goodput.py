@@ -137,3 +137,18 @@ def test_the_expectation_agrees_with_a_simulation() -> None:
     assert compute(Scenario.of(nodes=128), Ledger()).restarts.saved_usd.low > 0
     with pytest.raises(UsageError, match="give --nodes"):
         compute(Scenario(), Ledger())
+
+
+def test_without_spares_every_fault_is_a_restart() -> None:
+    none, some = (compute(Scenario.of(nodes=128, spares=count), Ledger()) for count in (0, 4))
+    assert none.restarts.hot_swap_gpu_h == some.restarts.restart_gpu_h
+    assert none.restarts.saved_usd.high == 0
+    assert "saves nothing" in sections(none)[0].blocks[1].text
+    assert "before its overhead" in sections(some)[0].blocks[1].text
+
+
+def test_no_part_prints_larger_than_the_total() -> None:
+    shown = sections(compute(Scenario.of(nodes=8, usd_per_gpu_h=3.1), Ledger()))
+    productive, *_, total = shown[0].blocks[-1].rows
+    assert productive[1:3] == total[1:3] == ["46,100", "$143,000"]
+    assert "saved, less idle spares" not in [row[0] for row in shown[1].blocks[0].rows]
