@@ -42,7 +42,9 @@ def number(text: str, mark: str = "") -> float:
     for tried in (mark or ".", ",", "."):
         if (value := _read(plain, tried)) is not None and abs(value) < 1e300:
             return value
-    raise ValueError(f"{text[:40]!r} is not a finite number")
+    short = re.fullmatch(r"[0-9.,]+ ?(k|m|mn|million|bn)", plain, re.IGNORECASE)
+    advice = ": write all its digits, such as 50000" if short else ""
+    raise ValueError(f"{text[:40]!r} is not a finite number{advice}")
 
 
 def _plain(text: str) -> str:

@@ -161,7 +161,13 @@ def _trust(report: Report) -> Iterator[Block]:
     for swing in report.forecast.sensitivity[:_DOUBTS_MAX]:
         usd = amount(abs(swing.at_high_usd - swing.at_low_usd), "USD", 2)
         figure, meaning = inputs[swing.input], known[swing.input].help.partition(". ")[0].rstrip(".")
-        doubts.append((f"{meaning}: {figure}, {figure.source}. That range moves the cost by {usd}.", ""))
+        doubts.append(
+            (
+                f"{meaning}: {figure}, {figure.source}. That range moves the cost by {usd}."
+                f" Set it with {known[swing.input].flag}.",
+                "",
+            )
+        )
     yield Text(
         f"The forecast has {count.total()} inputs: {count[MEASURED]} measured, {count[CONFIGURED]} configured"
         f" and {count[PRIOR]} assumed." + " Settle these before you commit money:" * bool(doubts)

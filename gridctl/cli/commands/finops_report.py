@@ -50,6 +50,8 @@ def report(
 
     if out and out.is_dir():
         raise UsageError(f"--out {out} is a directory: name a file, such as report.html")
+    if out and not out.parent.is_dir():
+        raise UsageError(f"--out {out}: there is no directory {out.parent}; create it first")
     form = form or _form(out)
     typed = {name: str(value) for name, value in context.params.items() if value is not None}
     with progress("computing") as tell:

@@ -34,6 +34,7 @@ def test_a_report_without_a_fleet(tmp_path: Path) -> None:
     assert all(amount(usd, "USD") in summary for usd in (total.p10, total.p50, total.p90))
     assert "measured" not in summary
     assert ": 0 measured" in trust
+    assert f"--{report.forecast.sensitivity[0].input.replace('_', '-')}" in trust
     assert html.count("<h2>Inputs</h2>") == 2, "one list, and the candidate of that name"
     assert not re.search(r"<script|src=|href=|url\(|\de[+-]\d|\bnan\b", html)
 

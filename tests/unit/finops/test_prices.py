@@ -71,6 +71,7 @@ def test_euros_are_never_taken_for_dollars(tmp_path: Path, text: str) -> None:
         ("item;price\nspot;1,250", "line 2, column 'price': '1,250' can be read in two ways"),
         ("item,price\nspot,1,75", "line 2: more cells"),
         ("item,price,note\nspot,1,75,", "is 1,75 one number?"),
+        ("item,price\nnode,$265k", "write all its digits"),
         ("item,price\nspot,nan", "not a finite number"),
         ("item,price\nspot,-1", "from 0 to 10,000"),
         ("item,price\nspot,1\nSpot,2", "already has a price"),

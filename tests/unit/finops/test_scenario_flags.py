@@ -70,3 +70,9 @@ def test_a_narrow_table_keeps_its_numbers_whole_and_escapes_text() -> None:
     assert max(map(len, text.splitlines())) <= 26
     assert "$1,230,000,000" in text
     assert "\x1b" not in text
+
+
+def test_a_report_into_a_missing_directory_is_refused_first(tmp_path: Path) -> None:
+    console = Console(Home.at(tmp_path), read_only=False)
+    done = CliRunner().invoke(app, ["report", "--out", str(tmp_path / "no" / "r.html")], obj=console)
+    assert "there is no directory" in str(done.exception)
