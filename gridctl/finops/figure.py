@@ -90,7 +90,13 @@ def flat_rows(data: Any, path: str = "") -> Iterator[dict[str, Any]]:
     if isinstance(data, dict) and tuple(data) == Figure.__struct_fields__:
         yield {"figure": path, **data}
     elif isinstance(data, dict | list):
-        for key, item in data.items() if isinstance(data, dict) else enumerate(data):
+        for key, item in data.items() if isinstance(data, dict) else _by_name(data):
             yield from flat_rows(item, f"{path}.{key}".removeprefix("."))
     else:
         yield dict.fromkeys(Figure.__struct_fields__) | {"figure": path, "value": data}
+
+
+def _by_name(items: list[Any]) -> Iterable[tuple[object, Any]]:
+    """Key items by their names if those tell them apart, else by position."""
+    named = {item["name"]: item for item in items if isinstance(item, dict) and item.get("name")}
+    return named.items() if len(named) == len(items) else enumerate(items)

@@ -114,7 +114,8 @@ def _scope(report: Report) -> str:
         first, last = (when(t_unix_s)[0][:16] for t_unix_s in (report.from_unix_s, report.until_unix_s))
         basis = f"The fleet's record runs from {first} to {last} UTC"
     return (
-        f"For {plural(report.spares.nodes, 'node')}, in US dollars. {basis}. Ranges are in brackets;"
+        f"For {plural(report.spares.nodes, 'node')}, in US dollars. {basis}. Ranges are in brackets,"
+        " P10 to P90 for the forecast and otherwise 90 % unless noted;"
         ' "prior" marks a result that rests on an assumption. The answers overlap, so do not add them up.'
     )
 

@@ -76,3 +76,9 @@ def test_a_report_into_a_missing_directory_is_refused_first(tmp_path: Path) -> N
     console = Console(Home.at(tmp_path), read_only=False)
     done = CliRunner().invoke(app, ["report", "--out", str(tmp_path / "no" / "r.html")], obj=console)
     assert "there is no directory" in str(done.exception)
+
+
+@pytest.mark.parametrize(("names", "keys"), [("ab", "ab"), ("aa", "01")])
+def test_csv_rows_are_named_after_their_items(names, keys):
+    rows = flat_rows({"parts": [{"name": name} for name in names]})
+    assert [row["figure"] for row in rows] == [f"parts.{key}.name" for key in keys]
