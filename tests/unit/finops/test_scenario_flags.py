@@ -5,6 +5,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
 from gridagent.journal import Journal
@@ -13,6 +14,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.sections import render
 from gridctl.control.hosted import finops
 from gridctl.control.hosted.caller import Caller
+from gridctl.finops.figure import flat_rows
 from gridctl.history.report.document import Section, Table
 from gridctl.home import Home
 
