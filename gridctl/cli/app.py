@@ -26,6 +26,17 @@ _COMMANDS = {name: location for commands in TASKS.values() for name, (location, 
 _WITHOUT_WARNINGS = ("doctor", "config", "tui", "demo", "help", "version", "freeze")
 #: These must work when the current context is broken.
 _WITHOUT_CONTEXT = ("context", "demo", "help", "version")
+#: What users of systemctl, kubectl and Slurm type first.
+_SUGGESTIONS = {
+    "status": "fleet",
+    "top": "gpus",
+    "ps": "jobs",
+    "alerts": "incidents",
+    "events": "incidents",
+    "drain": "swap",
+    "evacuate": "swap",
+    "console": "tui",
+}
 
 
 class _Commands(Mapping[str, Any]):
@@ -62,6 +73,11 @@ class _Root(TyperGroup):
         context.meta["help"] = "--help" in args or "-h" in args
         context.meta["simulated"] = "--demo" in args
         return super().parse_args(context, args)
+
+    def resolve_command(self, context: Any, args: list[str]) -> Any:
+        if args[0] in _SUGGESTIONS and not context.resilient_parsing:
+            context.fail(f"No such command {args[0]!r}. Did you mean `gridctl {_SUGGESTIONS[args[0]]}`?")
+        return super().resolve_command(context, args)
 
     def format_commands(self, _context: Any, formatter: Any) -> None:
         width = max(map(len, _COMMANDS))

@@ -1,4 +1,4 @@
-"""The support bundle of `gridctl doctor --bundle`. It never reads keys, tokens or the journal."""
+"""The support bundle of `gridctl doctor --bundle`. It never reads keys, tokens, finops.toml or the journal."""
 
 import io
 import json
@@ -36,7 +36,7 @@ def write(home: Home, checks: list[Check], path: Path) -> None:
             "system": platform.platform(),
         },
         "doctor": lambda: _clean(msgspec.to_builtins(checks)),
-        **{f"config-{name}": partial(settings, home, name) for name in KINDS},
+        **{f"config-{name}": partial(settings, home, name) for name in KINDS if name != "finops"},
         "controller": partial(_ask, home, "health"),
         **{view: partial(_ask, home, f"view/{view}") for view in ("nodes", "jobs", "open-incidents")},
         "log": partial(_log, home),

@@ -20,6 +20,7 @@ from gridctl.model.fleet import Node, active_ranks, join_names, spares
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.live import Saved
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
+from gridctl.model.plans import format_amount
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
@@ -147,7 +148,8 @@ def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, Maintenan
         actions = {finding.get("action") for finding in incident.findings} - {"none", "observe", "", None}
         reboot_fixes = actions and actions <= {*GPU_RESET_ACTIONS, REBOOT} and "reboot" in node.status.resets
         work: Work = "reboot" if reboot_fixes else "evict"
-        why = f"deferred ({incident.title}): {cost_gpu_h:.2g} GPU-h to save {saved_gpu_h:.2g}"
+        trade = f"{format_amount(cost_gpu_h, 2)} GPU-h to save {format_amount(saved_gpu_h, 2)}"
+        why = f"deferred ({incident.title}): {trade}"
         visit = replace(_entry(node, work), incident=incident.id, why=why)
         found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)
     return found

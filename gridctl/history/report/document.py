@@ -11,6 +11,7 @@ from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Su
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
+from gridctl.model.plans import format_amount
 from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.
@@ -181,7 +182,7 @@ def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
     if cost is None:
         yield "GPU time lost", "unknown: no handover"
         return
-    yield "GPU time lost", f"{cost.gpu_h:.3g} GPU-h ({cost.how})"
+    yield "GPU time lost", f"{format_amount(cost.gpu_h)} GPU-h ({cost.how})"
     known = "price unknown" if cost.usd is None else f"{cost.usd:.3g} USD"
     at = "" if cost.usd_per_gpu_h is None else f", at {cost.usd_per_gpu_h:.2f} USD per GPU-hour"
     yield "cost in USD", known + at

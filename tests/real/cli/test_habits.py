@@ -67,10 +67,15 @@ def test_the_bundle_has_no_secret(home: Path, notify: str) -> None:
     gridctl(home, "doctor", "--bundle", str(file), expect=Exit.NOT_VERIFIED)
     with tarfile.open(file) as archive:
         text = b"".join(archive.extractfile(member).read() for member in archive).decode()
+        assert not any("finops" in name for name in archive.getnames())
     assert "started" in text
     assert "slo.pause_ms" in text
     assert "hush" not in text
     assert file.stat().st_mode & 0o077 == 0
+
+
+def test_another_tools_word_gets_ours(home: Path) -> None:
+    assert "`gridctl fleet`" in gridctl(home, "status", expect=Exit.USAGE).stderr
 
 
 @pytest.mark.skipif(not (shutil.which("man") and shutil.which("groff")), reason="needs man and groff")
