@@ -1,4 +1,4 @@
-"""The support bundle of `gridctl doctor --bundle`. It never reads keys, tokens, finops.toml or the journal."""
+"""The archive of `gridctl doctor --bundle`. It never reads keys, tokens, finops.toml or the journal."""
 
 import io
 import json
