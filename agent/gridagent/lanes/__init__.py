@@ -1,0 +1,1 @@
+"""Traffic classes, and how snapshots and checkpoints travel in them."""
