@@ -190,6 +190,7 @@ class Daemon:
             boot_id=self._boot,
             version=__version__,
             now_unix_s=time.time(),
+            addresses=config.all_addresses,
             rack=config.rack,
             nvlink_domain=config.nvlink_domain,
             cooling_zone=config.cooling_zone,

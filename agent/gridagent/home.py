@@ -11,6 +11,7 @@ import msgspec
 
 from gridagent import toml_file
 from gridagent.errors import ConfigError
+from gridagent.network.paths import why_unusable
 from gridagent.toml_hints import usable
 
 DEFAULT_HOME = "/var/lib/gridagent"
@@ -27,6 +28,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     listen: str  #: "host:port" of this node's own address; port 0 lets the kernel choose
+    addresses: list[str] = []  #: its IP addresses on further networks, in the same order on every node
     rack: str = ""
     nvlink_domain: str = ""
     cooling_zone: str = ""
@@ -55,6 +57,10 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def host(self) -> str:
         return self.listen.rpartition(":")[0].strip("[]")
+
+    @property
+    def all_addresses(self) -> list[str]:
+        return list(dict.fromkeys([self.host, *self.addresses]))
 
     @property
     def port(self) -> int:
@@ -115,6 +121,8 @@ class Home:
                 f"{self.config_file}: listen = {config.listen!r} is a wildcard; use the node's own address,"
                 " because peers and the job's sessions also use it"
             )
+        if why := why_unusable(config.all_addresses):
+            raise ConfigError(f"{self.config_file}: addresses: {why}")
         if not config.node:
             raise ConfigError(f"{self.config_file}: node is empty; set it to the node's name")
         if config.reset_gpu and not any(name in word for word in config.reset_gpu for name in GPU_NAMES):

@@ -45,6 +45,7 @@ def session_environment(home: Home, config: AgentConfig, job: str) -> dict[str, 
         "GRIDAGENT_SOCKET": str(home.socket.absolute()),
         "GRIDAGENT_JOB": job,
         "GRIDAGENT_ADDR": config.host,
+        "GRIDAGENT_ADDRESSES": ",".join(config.all_addresses[1:]),
         "GRIDAGENT_HANDOVERS": str(home.handovers.absolute()),
     }
 

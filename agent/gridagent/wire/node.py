@@ -132,6 +132,7 @@ class NodeStatus(Message):
     disk: DiskStatus | None = None
     config_warnings: list[str] = []  #: the first few about its agent.toml
     rehearsal: RehearsalStatus | None = None
+    addresses: list[str] = []  #: the one of `url` first; []: an older agent
 
 
 class LeaseRequest(Message):
