@@ -28,10 +28,10 @@ import signal
 import statistics
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import time
 from dataclasses import dataclass, field
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -220,8 +220,8 @@ def torchft_environment(folder: Path) -> Path:
         stdout=subprocess.PIPE,
         text=True,
     ).stdout.strip()
-    paths = {sysconfig.get_path("purelib"), str(Path(__file__).parents[1]), str(PEERS.parents[1] / "agent")}
-    (Path(site) / "shared.pth").write_text("\n".join(sorted(paths)) + "\n")
+    paths = [str(PEERS.parents[1]), str(PEERS.parents[1] / "agent"), *sys.path[1:]]
+    (Path(site) / "shared.pth").write_text("\n".join(paths) + "\n")
     words = [
         str(python),
         "-m",
@@ -230,6 +230,7 @@ def torchft_environment(folder: Path) -> Path:
         "-q",
         "--disable-pip-version-check",
         "torchft-nightly==2026.10.26",
+        f"torch=={version('torch')}",
     ]
     subprocess.run([*words, "opentelemetry-sdk<1.40"], check=True)  # the newest lacks what torchft imports
     subprocess.run([python, "-c", "import torchft"], check=True)
