@@ -13,6 +13,7 @@ from typing import Any
 from gridagent import wire
 from gridagent.environment import EXIT_REQUEUE, hold_s, release_exit_status
 from gridagent.exits import notes
+from gridagent.network.bundle import finish_sending
 from gridagent.redact import redacted_text
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
@@ -44,6 +45,7 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
         sys.stderr.flush()
         if status and CONTEXT.spare is not None:
             REPORTER.finish(status)
+    finish_sending()
     os._exit(status or release_exit_status())
 
 

@@ -47,7 +47,8 @@ def open_home(home: Home, config: AgentConfig) -> None:
     if os.geteuid() != 0:
         return
     users = home.socket.parent / USERS_FOLDER
-    settings = msgspec.json.encode({key: getattr(config, key) for key in ("node", "listen", "env_allow")})
+    published = ("node", "listen", "addresses", "env_allow")
+    settings = msgspec.json.encode({key: getattr(config, key) for key in published})
     with contextlib.suppress(OSError):  # a full disk must not stop the agent
         for folder in dict.fromkeys((home.socket.parent, home.root)):
             _open_passage(folder, keep=(home.pods, users))

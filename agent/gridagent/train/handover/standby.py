@@ -34,6 +34,7 @@ class Standbys:
         self.dropped_sessions: list[
             str
         ] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
+        self.lost_paths: list[str] = []  #: to the standby that this rank leads
         self.found = wire.Joined()  #: what a follower has compared with its rank as it began
         self._standby_session = ""
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
@@ -104,7 +105,7 @@ class Standbys:
         """Stop leading the standby, if there is one."""
         if self.leader is not None:
             self.leader.close()
-            self.leader = None
+            self.leader, self.lost_paths = None, []
 
     def _lead(self, transport: Transport, spare: str) -> Leader:
         if self.leader is not None:
