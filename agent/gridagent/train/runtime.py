@@ -46,6 +46,7 @@ class Runtime:
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.aborted = False  #: the training thread is blocked in an aborted step
         self.absent: list[int] = []  #: ranks that the job continues without
+        self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares
         self.boundary_s = time.perf_counter()  #: when the running step began
         self.stores: list[Any] = []  #: the live generation's store, and its server if we host it
         # The training thread's mailbox. `end_step` checks only `attention`.

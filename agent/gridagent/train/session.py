@@ -276,7 +276,7 @@ class Session:
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
         """Let a DDP job continue without a dead rank when no spare is left.
 
-        Yields `batch`. Once the job has shrunk, one rank first yields the dead rank's batch. Run forward
+        Yields `batch`. Once the job has shrunk, some ranks first yield dead ranks' batches. Run forward
         and backward for each.
 
         Args:
@@ -295,8 +295,8 @@ class Session:
 
     @property
     def ranks(self) -> list[int]:
-        """The ranks whose batches this process computes: its own, and a dead one once the job has shrunk."""
-        return [self.rank, *([adopted.rank] if (adopted := self.sharing.adopted) else [])]
+        """The ranks whose batches this process computes: its own, and dead ones once the job has shrunk."""
+        return [self.rank, *self.sharing.ranks]
 
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
         """Mark the boundary after an optimizer step. Call it on every rank.

@@ -92,6 +92,9 @@ class Protection(Message):
     encrypts: bool = False  #: it and its agent can encrypt snapshots
     short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
     tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word
+    adopted: list[int] = []  #: the absent ranks whose batches it computes
+    adopted_epoch: int = 0  #: the generation in which it got the last of them; earlier snapshots lack that
+    moves_shares: bool = False  #: it and its agent follow `Member.shares`
 
 
 class Following(Message):

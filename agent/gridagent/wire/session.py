@@ -239,7 +239,10 @@ class Member(Message):
     session: str  #: session id of the process
     mark: str = ""  #: of a dead rank that a donor replica represents: see `RankStatus.mark`
     state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
-    adopts: int = -1  #: of a survivor: the dead rank whose batches it adopts; that rank gets no process
+    adopts: int = -1  #: of a survivor: its dead peer, which gets no process
+    #: Of a survivor or a target: the absent ranks whose batches it computes in the next generation. If no
+    #: member has any, each computes those of the rank that it `adopts`, as older versions do.
+    shares: list[int] = []
 
 
 class Startup(Message):

@@ -83,6 +83,11 @@ def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
             part.set_epoch(epochs[path])
 
 
+def copy_epochs(source: Any, loader: Any) -> None:
+    """Call `set_epoch` on the parts of `loader` as it was last called on those of `source`."""
+    _set_epochs([unwrapped(loader)], _epochs([unwrapped(source)]))
+
+
 def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
     """Return the generators of these loaders and of their samplers, by path."""
     found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in _parts(roots)}

@@ -59,6 +59,7 @@ from gridagent.train.handover.recovery import align, dead_sources, publish_stand
 from gridagent.train.handover.rendezvous import Rendezvous
 from gridagent.train.handover.state_source import StateSource
 from gridagent.train.handover.timings import CutoverLog
+from gridagent.train.step.shrink import adopters_in
 from gridagent.train.transport.encrypted import ChannelError, PeerGoneError
 from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.pieces import TransferError
@@ -97,7 +98,7 @@ class Driver:
         self._events: queue.Queue[tuple[str, Any]] = queue.Queue()
         self._member: Member | None = None
         self._dead_sources: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
-        self._adopters = {member.adopts: member.rank for member in members if member.adopts >= 0}
+        self._adopters = adopters_in(members)
         self._state_source: StateSource | None = None
         self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
         self._coordinator: Coordinator | None = None
@@ -479,20 +480,20 @@ class Driver:
 
     def _gather(self, epoch: int) -> None:
         assert self._member is not None
-        why = self._next.gather(epoch, self._member.boundary, self._member.plan.resume_deadline_s)
-        why = why or self._parts.sharing.shrink(self._adopters, self._member.boundary)
+        when = epoch, self._member.boundary, self._member.plan.resume_deadline_s
+        why = self._next.gather(*when) or self._parts.sharing.prepare(self.members, *when)
         self.post("member", GatherFailed(why) if why else GatherDone())
 
     def _enter(self, epoch: int) -> None:
         assert self._state_source is not None
         self._runtime.stores = self._next.enter()
+        self._parts.sharing.enter(self.members)
         self._state_source.roll_back()
         self._runtime.enter_generation(epoch)
 
     def _return(self, epoch: int) -> None:
         """Continue with the old members and the old groups, as a new generation."""
         self._next.roll_back()
-        self._parts.sharing.shrink({}, -1)
         self._runtime.frozen = False
         self._runtime.enter_generation(epoch)
 

@@ -9,6 +9,7 @@ from torch import Tensor
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, attribute_entries, rng_entries_of
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.buddy import Boundary, Buddy, Packed, PeerState, packed
 from gridagent.train.step.undo import SavedObject, Window
@@ -32,7 +33,7 @@ def rebuild_peer_state(
         StateError: the state cannot be rebuilt, or `mark` is of this step and has another digest.
     """
     window, buddy = attempts.window, attempts.buddy_exchange.store
-    owner = (runtime.rank - attempts.buddy_exchange.shift) % runtime.world_size
+    owner = attempts.buddy_exchange.ring.peer
     peer = buddy.peer_states.get(step) if buddy is not None else None
     if buddy is None or peer is None:
         raise StateError(
@@ -120,6 +121,8 @@ def state_at_boundary(
         entries += window.ended_trees[name].entries(name)
     for name in state.loaders:
         entries += _unpacked(name, "other", ended.loaders[name])
+    if state.shares.ended:
+        entries.append(Entry(SHARES, "other", pack_shares(state.shares.ended)))
     rng = rng_entries_of(ended.rng)
     return [*entries, *rng], lambda: rng
 
@@ -157,8 +160,8 @@ def _peer_parts(
     entries += _attributes(window)
     for name in state.trees:
         entries += _tree(name, peer, window.ended_trees[name])
-    for name in state.loaders:
-        entries += _unpacked(name, "other", buddy_state.loaders[name])
+    for name, position in buddy_state.loaders.items():
+        entries += _unpacked(name, "other", position)
     return buffers, entries
 
 

@@ -36,6 +36,7 @@ from gridagent.train.state.optimizers import (
 )
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.state.rng import DEVICE_RNG, Rng, scramble
+from gridagent.train.state.shares import SHARES, HeldShares, pack_shares, unpack_shares
 from gridagent.wire import Hash
 
 CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
@@ -102,7 +103,7 @@ class RankState:
         self.logs: dict[str, Any] = {}
         #: Returns the module attributes that a registered object transfers, as "model/path.name".
         self.moved_otherwise: Callable[[], set[str]] = set
-        self.gradients = GradientWatch()
+        self.gradients, self.shares = GradientWatch(), HeldShares()
         given = {name: value for name, value in (objects or {}).items() if value is not None}
         #: ids of everything that is transferred in its own right, wherever else it is referenced
         self._known = {part_id for value in given.values() for part_id in _ids(value)}
@@ -177,6 +178,8 @@ class RankState:
             entries += _optimizer_entries(name, optimizer)
         for name, tree in {**self.trees, **self.logs}.items():
             entries += tree_entries(name, "other", tree if isinstance(tree, dict) else tree.state_dict())
+        if self.shares.ended:
+            entries.append(Entry(SHARES, "other", pack_shares(self.shares.ended)))
         if loaders:
             for name, loader in self.loaders.items():
                 entries += tree_entries(name, "other", loader.state_dict())
@@ -270,6 +273,7 @@ class RankState:
             for name, module in self.modules.items():
                 _apply_extra_state(name, unwrap(module), received)
             self.apply_optimizers(received)
+            self.shares.settle(unpack_shares(received[SHARES].data) if SHARES in received else {})
             for name, tree in {**self.trees, **self.logs, **self.loaders}.items():
                 if isinstance(tree, dict):
                     put_back(*_packed(name, received), tree, name, fill=True, landed=_landed(received))

@@ -97,7 +97,7 @@ class Attempts:
     @property
     def enabled(self) -> bool:
         """Whether this rank blocks and waits for recovery when a peer dies."""
-        return self._window is not None and not self._runtime.absent
+        return self._window is not None and not self._runtime.shrunk_for_good
 
     @property
     def broken(self) -> bool:
@@ -225,6 +225,7 @@ class Attempts:
                 self._window.ended()
             else:
                 self._window.ended(read.trees, read.attributes)
+            self._runtime.state.shares.settle(self._runtime.state.shares.now)
             self._ended, self._micros_before = True, self._micros
         if self._failures is not None:
             self._failures.armed = False
@@ -247,6 +248,7 @@ class Attempts:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
         self._abandoned = self._repeats = False
         self._micros = self._fed = 0
+        self._runtime.state.shares.advanced.clear()
         self._batches = StepBatches(self._runtime.state)
 
     def vote(self) -> None:
@@ -481,7 +483,7 @@ class Attempts:
         until_s = time.monotonic() + hold_s()
         why = failures.failure
         if not self.enabled:
-            requeue(runtime, f"a job that has shrunk cannot lose another rank ({why})")
+            requeue(runtime, f"a job that shrank under an older gridagent cannot lose another rank ({why})")
         if failures.buckets_got_placeholder:
             requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
         if trouble := self.repeat_blocker():

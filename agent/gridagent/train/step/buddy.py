@@ -1,6 +1,6 @@
 """Buddy state: the small per-rank state that no replica has, sent to another rank before each vote.
 
-Rank r sends its random states, buffers, loader position and plain values to its buddy, rank r + `shift`.
+Rank r sends its random states, buffers, loader position and plain values to its buddy (`ring.py`).
 The state sent in the vote of step T is the sender's state at the start of step T+1, provided that nothing
 changes it after the vote. `check_tail` verifies that. If it does not hold, and until it has held once, a
 final state follows at the end of the step. State rebuilt from a buddy state is compared with the mark that
@@ -21,7 +21,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gridagent.environment import ranks_per_node
 from gridagent.train import device
 from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.context import CONTEXT
@@ -31,7 +30,9 @@ from gridagent.train.state.fingerprint import BEGUN, MarkFile, fingerprint
 from gridagent.train.state.inventory import Entry, RankState, StateError, tree_entries
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.step.fsdp import replica_shift
+from gridagent.train.step.ring import Neighbours, neighbours, shift
 from gridagent.train.step.undo import (
     BufferCopy,
     Buffers,
@@ -292,7 +293,7 @@ class Buddy:
             return
         if self.buffers.names or any(kept.tensors for kept in (*own.extra, *own.trees.values())):
             device.synchronize_all()  # reading them would wait for the current stream only
-        at_end = read_loaders(self._state.loaders) if loaders else own.loaders
+        at_end = (read_loaders(self._state.loaders) if loaders else own.loaders) | self._shares()
         rng, copy = Rng.read(self._state.generators), self.buffers.copy()
         trees, attributes = save_trees(self._state), changed_attributes(self._state)
         now = Boundary(own.step + 1, rng, copy, self._read_extra(), trees, at_end, attributes)
@@ -323,7 +324,11 @@ class Buddy:
         if drawn:
             rng.put_back()
         extra, trees = self._read_extra(), save_trees(self._state)
-        return _Own(step, rng, self.buffers.copy(), extra, trees, loaders, drawn)
+        return _Own(step, rng, self.buffers.copy(), extra, trees, loaders | self._shares(), drawn)
+
+    def _shares(self) -> dict[str, Packed]:
+        """Return the adopted shares, which travel and are checked like one more loader's position."""
+        return {SHARES: Packed(pack_shares(shares))} if (shares := self._state.shares.now) else {}
 
     def _read_extra(self) -> list[SavedObject]:
         return [SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra]
@@ -383,16 +388,15 @@ class BuddyExchange:
         self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
 
     @property
-    def buddy(self) -> int:
-        """The rank that stores this rank's buddy state."""
-        return (self._runtime.rank + self.shift) % self._runtime.world_size
+    def ring(self) -> Neighbours:
+        """The rank that stores this rank's buddy state, and the one that sends us its own."""
+        runtime = self._runtime
+        return neighbours(runtime.rank, runtime.world_size, self.shift, tuple(runtime.absent))
 
     @property
     def peer_rank(self) -> int:
         """The peer whose buddy state this rank stores; -1 while it has none."""
-        if self.store is None or not self.store.peer_states:
-            return -1
-        return (self._runtime.rank - self.shift) % self._runtime.world_size
+        return self.ring.peer if self.store and self.store.peer_states else -1
 
     def exchange(self, step: int) -> None:
         """Send our buddy state and wait for the peer's. Raises `CollectiveError` if a peer is gone.
@@ -471,8 +475,8 @@ class BuddyExchange:
 
     def _swap_with_recording(self, payload: bytes) -> bytes:
         """Run `_swap`, then exchange the start-up recording if it has grown: a spare needs it."""
-        runtime, recording = self._runtime, CONTEXT.registry.recording
-        peer, size_bytes = (runtime.rank - self.shift) % runtime.world_size, recording.size_bytes
+        recording = CONTEXT.registry.recording
+        peer, size_bytes = self.ring.peer, recording.size_bytes
         ours = recording.dump() if size_bytes != self._recorded_bytes else b""
         self._recorded_bytes = size_bytes
         data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + payload, receive=True)
@@ -480,15 +484,14 @@ class BuddyExchange:
         if any(sizes):
             out, received = (_host_bytes(size) for size in sizes)
             memory_of(out)[:] = ours
-            self._send_and_receive(out, self.buddy, received, peer, _TAG + 2)
+            self._send_and_receive(out, received, _TAG + 2)
             if received.numel():
                 recording.peer = (peer, bytes(memory_of(received)))
         return data[_HEAD_BYTES:]
 
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
         """Send a payload to the buddy and return the peer's. Takes one message if it fits the capacity."""
-        runtime, payload = self._runtime, sent or b""
-        buddy, peer = self.buddy, (runtime.rank - self.shift) % runtime.world_size
+        payload = sent or b""
         out, received = (
             _host_bytes((_HEAD_BYTES + capacity) * wanted)
             for capacity, wanted in zip(self._capacity, (sent is not None, receive), strict=True)
@@ -496,7 +499,7 @@ class BuddyExchange:
         if sent is not None:
             first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._capacity[0]]
             memory_of(out)[: len(first)] = first
-        self._send_and_receive(out, buddy, received, peer, _TAG)
+        self._send_and_receive(out, received, _TAG)
         size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])
         more = [
@@ -506,7 +509,7 @@ class BuddyExchange:
         if any(more):
             out, received = (_host_bytes(count) for count in more)
             memory_of(out)[:] = payload[self._capacity[0] :]
-            self._send_and_receive(out, buddy, received, peer, _TAG + 1)
+            self._send_and_receive(out, received, _TAG + 1)
             data += bytes(memory_of(received))
         self._capacity = [
             max(capacity, 1 << (total - 1).bit_length())
@@ -514,11 +517,14 @@ class BuddyExchange:
         ]
         return data
 
-    def _send_and_receive(self, out: Tensor, buddy: int, received: Tensor, peer: int, tag: int) -> None:
+    def _send_and_receive(self, out: Tensor, received: Tensor, tag: int) -> None:
         """Start sending `out` and wait to receive `received`; an empty tensor is skipped."""
-        work = world_call("recv", [received], peer, tag) if received.numel() else None
+        if (ring := self.ring).buddy == self._runtime.rank:  # the job has shrunk to one process
+            received.copy_(out)
+            return
+        work = world_call("recv", [received], ring.peer_index, tag) if received.numel() else None
         if out.numel():
-            self._sending.append(world_call("send", [out], buddy, tag))
+            self._sending.append(world_call("send", [out], ring.buddy_index, tag))
         if work is not None:
             CONTEXT.registry.tolerate_failures().wait(work.wait)
 
@@ -533,9 +539,3 @@ def world_call(method: str, *args: Any) -> Any:
         return getattr(cast(Any, dist.group.WORLD).inner, method)(*args)
     except (RuntimeError, AttributeError) as error:  # AttributeError: another thread has dropped the group
         raise CollectiveError(str(error)) from None
-
-
-def shift(world_size: int) -> int:
-    """Return the offset from a rank to its buddy, which is on another node if nodes are filled in order."""
-    on_node = ranks_per_node(os.environ, world_size)
-    return on_node if 0 < on_node < world_size else 1

@@ -1,26 +1,34 @@
-"""Continue without a dead rank when no spare is left: the rank's buddy also computes its batches.
+"""Continue without dead ranks when no spare is left: other ranks adopt their shares of each step's batches.
 
 Ranks and world size are unchanged, so DDP divides by the same number, and the sum over fewer processes holds
 the gradients of all batches: the global batch and the schedule stay the same. The order of summation changes,
 so later losses differ in their last bits.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from dataclasses import dataclass, replace
-from typing import Any
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, cast
 
+import msgspec
+import torch
 import torch.distributed as dist
 
+from gridagent import wire
 from gridagent.train.collectives.group import COLLECTIVES, GroupError
 from gridagent.train.context import CONTEXT
-from gridagent.train.data.feeds import Feed
-from gridagent.train.data.loaders import adapt
+from gridagent.train.data.feeds import Feed, Feeds
+from gridagent.train.data.loaders import ReplayedLoader, copy_epochs
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import StateError
+from gridagent.train.state.inventory import Entry, RankState, StateError, rng_entries_of, tree_entries
+from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import BuddyExchange
+from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
+from gridagent.train.step.buddy import BuddyExchange, Packed, read_loaders
 
+_log = logging.getLogger("gridagent.train")
 #: Collectives that need no slot for every rank.
 _ALLOWED_COLLECTIVES = frozenset(("allreduce", "allreduce_coalesced", "barrier", "broadcast"))
 
@@ -43,27 +51,69 @@ class ShrunkGroup:
         return getattr(self.survivors_group, name)
 
 
-@dataclass
-class _Adopted:
-    rank: int
-    feed: Feed
-    rng: Rng
+def adopters_in(members: Sequence[wire.Member]) -> dict[int, int]:
+    """Map each rank that the next generation goes without to the rank that computes its share."""
+    stated = {rank: member.rank for member in members if member.role != "source" for rank in member.shares}
+    return stated or {member.adopts: member.rank for member in members if member.adopts >= 0}
 
-    def next(self) -> Any:
+
+def share_entries(state: RankState, rank: int) -> list[Entry]:
+    """Return an adopted rank's whole state at this boundary: ours, with its loader and random states."""
+    share, (name,) = state.shares.ended[rank], state.loaders
+    ours = [e for e in state.inventory(loaders=False) if e.category != "rng" and e.name != SHARES]
+    loader = tree_entries(name, "other", _position(share).value())
+    return [*ours, *loader, *rng_entries_of(Rng.unpack(share.rng))]
+
+
+def _position(share: Share) -> Packed:
+    return msgspec.msgpack.decode(share.position, type=Packed)
+
+
+class _Reader:
+    """An absent rank's loader. Every method changes the random states."""
+
+    def __init__(self, loader: Any) -> None:
+        feeds = Feeds(RankState({"loader": loader}))
+        self._feed: Feed = feeds.open(loader)
+        self._at = b""  #: its position, if known
+        if not isinstance(self._feed.loader, ReplayedLoader):
+            with suppress(StopIteration):
+                self._feed.next()
+            feeds.rehearse_now()  # finds out how to reopen it without a trace in the random states
+
+    def seek(self, share: Share) -> None:
+        if self._at != share.position:
+            self._at, loader = b"", self._feed.loader
+            loader.load_state_dict(_position(share).value())
+            self._feed.reopen()
+            self._at = share.position
+            if isinstance(loader, ReplayedLoader) and loader.differs:
+                _log.warning("the loader of an absent rank: %s", loader.differs)
+
+    def next(self, own_loader: Any) -> Any:
+        self._at, feed = b"", self._feed
         try:
-            return self.feed.next()
+            return feed.next()
         except StopIteration:
-            self.feed.reopen()
-            return self.feed.next()
+            copy_epochs(own_loader, feed.loader)  # the script calls set_epoch only on its own
+            feed.reopen()
+            return feed.next()
+
+    def tell(self) -> bytes:
+        self._at = msgspec.msgpack.encode(read_loaders({"loader": self._feed.loader})["loader"])
+        return self._at
 
 
 class Shares:
-    """The batches that this process computes: its own, and those of a dead rank that it adopted."""
+    """The batches that this process computes: its own, and those of the absent ranks that it adopted."""
 
     def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange) -> None:
         self.loader_of: Callable[[int], Any] | None = None
-        self.adopted: _Adopted | None = None
         self._runtime, self._buddy_exchange = runtime, buddy_exchange
+        self._held = runtime.state.shares
+        self._prepared: dict[int, Share] = {}
+        self._readers: dict[int, _Reader] = {}
+        self._adopters: dict[int, int] = {}
         self._reduced = False  #: the previous batch's gradients were all-reduced
 
     @property
@@ -74,54 +124,120 @@ class Shares:
             return False
         return len(state.loaders) == registry.created == 1 and registry.methods <= _ALLOWED_COLLECTIVES
 
-    def shrink(self, adopters: dict[int, int], boundary: int) -> str:
-        """Shrink from `boundary` on; `adopters` maps absent ranks to adopters. Return why not, or ""."""
-        self._runtime.absent, self.adopted = sorted(adopters), None
+    @property
+    def ranks(self) -> list[int]:
+        """The absent ranks whose batches this process computes."""
+        return sorted(self._held.ended)
+
+    @property
+    def since_epoch(self) -> int:
+        """The generation in which this rank last adopted one of them."""
+        return max((share.since_epoch for share in self._held.ended.values()), default=0)
+
+    def positions(self, rank: int) -> dict[str, Packed]:
+        """Return an adopted rank's loader position at the last boundary. Safe in any thread."""
+        return dict.fromkeys(self._runtime.state.loaders, _position(self._held.ended[rank]))
+
+    def state_of(self, rank: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+        """Return an adopted rank's state at this boundary, for `transfer.send_state`."""
+        entries = share_entries(self._runtime.state, rank)
+        return entries, lambda: [entry for entry in entries if entry.category == "rng"]
+
+    def prepare(self, members: Sequence[wire.Member], epoch: int, boundary: int, timeout_s: float) -> str:
+        """Get the shares of the next generation, whose groups are in place. Return why that failed, or "".
+
+        Nothing changes before `enter`, so a handover that rolls back has nothing to undo.
+        """
+        adopters, own_rank, found = adopters_in(members), self._runtime.rank, dict(self._held.ended)
         try:
-            for rank, adopter in adopters.items():
-                if adopter == self._runtime.rank:
-                    self.adopted = self._adopt(rank, boundary)
+            for buddy in (member for member in members if member.adopts >= 0):
+                left = self._left_by(buddy.adopts, epoch, boundary) if buddy.rank == own_rank else {}
+                if any(member.shares for member in members):
+                    left = unpack_shares(_broadcast(pack_shares(left), buddy.rank, timeout_s))
+                found |= left
+            wanted = {rank for rank, adopter in adopters.items() if adopter == own_rank}
+            if lacking := wanted - found.keys():
+                raise _unknown_position(min(lacking), boundary)
+            self._prepared = {rank: found[rank] for rank in wanted}
+            for rank in wanted - self._readers.keys():
+                with self._as_rank(rank, found[rank]):
+                    pass  # an error of the script's loader must show before the commit
         except Exception as error:  # including those of the script's own code
             return f"cannot take over another rank's batches: {error}"
         return ""
 
-    def _adopt(self, rank: int, boundary: int) -> _Adopted:
-        """Open the dead peer's loader at its position at `boundary`."""
-        state, buddy_exchange = self._runtime.state, self._buddy_exchange
-        peer = (
-            buddy_exchange.store.peer_states.get(boundary)
-            if buddy_exchange.store and buddy_exchange.peer_rank == rank
-            else None
-        )
-        if peer is None or peer.buddy_state.unusable or self.loader_of is None:
-            raise StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
-        own = Rng.read(state.generators)
+    def enter(self, members: Sequence[wire.Member]) -> None:
+        """Switch to the prepared shares, as the next generation starts."""
+        runtime, exchange, adopters = self._runtime, self._buddy_exchange, adopters_in(members)
+        peer = exchange.ring.peer
+        changed = {adopter for _, adopter in adopters.items() ^ self._adopters.items()}
+        runtime.absent, self._adopters = sorted(adopters), adopters
+        runtime.shrunk_for_good = bool(adopters) and not any(member.shares for member in members)
+        self._held.settle(self._prepared)
+        self._readers = {rank: reader for rank, reader in self._readers.items() if rank in self._prepared}
+        if exchange.store and (exchange.ring.peer != peer or peer in changed):
+            exchange.store.peer_states = {}
+
+    def _left_by(self, rank: int, epoch: int, boundary: int) -> dict[int, Share]:
+        """Return the dead peer's own share at `boundary`, and those that it had adopted."""
+        store = self._buddy_exchange.store
+        peer = store.peer_states.get(boundary) if store and self._buddy_exchange.peer_rank == rank else None
+        if peer is None or peer.buddy_state.unusable:
+            raise _unknown_position(rank, boundary)
+        positions = dict(peer.buddy_state.loaders)
+        shares = unpack_shares(positions.pop(SHARES).data) if SHARES in positions else {}
+        (position,) = positions.values()
+        shares[rank] = Share(msgspec.msgpack.encode(position), peer.buddy_state.rng)
+        return {absent: Share(share.position, share.rng, epoch) for absent, share in shares.items()}
+
+    @contextmanager
+    def _as_rank(self, rank: int, share: Share) -> Iterator[_Reader]:
+        """Temporarily take on an absent rank's random states, and yield its loader at its position."""
+        if self.loader_of is None:
+            raise StateError("the script has not called session.shares()")
+        own = Rng.read(self._runtime.state.generators)
         try:
-            (position,) = peer.buddy_state.loaders.values()
-            loader = adapt(self.loader_of(rank))
-            loader.load_state_dict(position.value())
-            return _Adopted(
-                rank, Feed(loader), replace(Rng.unpack(peer.buddy_state.rng), generators=own.generators)
-            )
-        finally:
+            reader = self._readers.get(rank) or _Reader(self.loader_of(rank))
+            reader.seek(share)
+            self._readers[rank] = reader
+            replace(Rng.unpack(share.rng), generators=own.generators).put_back()
+            yield reader
+        except Exception:  # not GeneratorExit: by then an aborted step may have been rewound
             own.put_back()
+            raise
+        own.put_back()
 
     def batches(self, batch: Any) -> Iterator[Any]:
         """See `Session.shares`."""
-        state, adopted = self._runtime.state, self.adopted
-        if adopted is not None:
-            if self._runtime.micro and self._reduced:
-                # Each rank adds the mean so far to the next sum, and this process counts as two ranks.
-                for parameter in (param for module in state.replicas for param in module.parameters()):
-                    if parameter.grad is not None:
-                        parameter.grad.mul_(2)
-            own = Rng.read(state.generators)
-            adopted.rng.put_back()
-            with ExitStack() as unreduced:
+        state, shares = self._runtime.state, self._held.now
+        if shares and self._runtime.micro and self._reduced:
+            # Each rank adds the mean so far to the next sum, and this process counts as several ranks.
+            for parameter in (param for module in state.replicas for param in module.parameters()):
+                if parameter.grad is not None:
+                    parameter.grad.mul_(1 + len(shares))
+        for rank, share in sorted(shares.items()):
+            with self._as_rank(rank, share) as reader, ExitStack() as unreduced:
                 for module in state.replicas:
                     unreduced.enter_context(module.no_sync())
-                yield adopted.next()
-            adopted.rng = Rng.read(state.generators)
-            own.put_back()
+                yield reader.next(*state.loaders.values())
+                rng = Rng.read(state.generators).pack()  # first: reading a position may draw
+                self._held.advanced[rank] = Share(reader.tell(), rng, share.since_epoch)
         yield batch
         self._reduced = all(module.require_forward_param_sync for module in state.replicas)
+
+
+def _unknown_position(rank: int, boundary: int) -> StateError:
+    return StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
+
+
+def _broadcast(data: bytes, root: int, timeout_s: float) -> bytes:
+    """Return the `data` of rank `root` on all ranks. Raises `RuntimeError`."""
+    world, options = cast(Any, dist.group.WORLD).inner, dist.BroadcastOptions()
+    options.rootRank = root
+    size = torch.tensor([len(data)], device="cpu")
+    world.broadcast([size], options).wait(timedelta(seconds=timeout_s))
+    content = torch.empty(int(size), dtype=torch.uint8, device="cpu")
+    if dist.get_rank() == root:
+        memory_of(content)[:] = data
+    world.broadcast([content], options).wait(timedelta(seconds=timeout_s))
+    return bytes(memory_of(content))
