@@ -114,6 +114,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     auto: bool = False  #: act without a person; off until a site arms it
     #: `auto` rolls back to a snapshot if that loses at most this many steps
     auto_steps_lost_max: Annotated[int, usable(0, 1_000_000)] = 0
+    #: a job shrinks only while no process computes the batches of more ranks than this, its own included
+    shares_per_rank_max: Annotated[int, usable(1, 16)] = 2
     #: a swap of a rank with more state than this uses a hot standby
     shadow_above_bytes: Annotated[int, usable(0, 10**15)] = 128_000_000
     #: state may travel through the job's own backend (NCCL), which does not encrypt

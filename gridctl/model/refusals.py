@@ -73,7 +73,7 @@ MEANINGS: dict[str, str] = {
     "job-lost": "a rank died: the others are blocked waiting for a new process, or the job is requeued",
     "job-stands": "a process of the job has died; only an action that replaces it is possible now",
     "state-lost": "a rank died and there is no copy of its own state: the job is requeued",
-    "shrunk": "the job continues without some ranks, and can no longer take part in a handover",
+    "shrunk": "the job continues without some ranks, or would fall below its floor",
     "outcome-unknown": "the outcome is not known yet",
     "out-of-band": "after the swap, a loss or gradient norm was outside the range of the preceding steps",
     "step-failed": "a step of the run failed",

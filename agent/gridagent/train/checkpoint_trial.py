@@ -1,6 +1,6 @@
 """Test a checkpoint in a scratch process. Takes SERVER OFFER TENANT; prints one line: `Vitals` or the error.
 
-It reads and hashes what every rank has stored. Then it runs the job's script as rank 0 against fake process
+It reads and hashes what every rank has stored. Then it runs the job's script as a rank against fake process
 groups, as a spare does, and resumes up to the probe. It has no agent, and exits when its stdin closes.
 """
 
@@ -64,7 +64,9 @@ def _read(connection: RpcConnection, offer: str, tenant: str) -> tuple[wire.Vita
         (rank, i) for rank, manifest in enumerate(reader.manifests) for i in manifest.items if i.at >= 0
     )
     found = vitals(entry_of(item, reader.tensor(rank, item)) for rank, item in stored)
-    launch = msgspec.json.decode(connection.call("launch", [offer, 0], bytes), type=wire.LaunchSpec | None)
+    # The node that saved an absent rank's shard may never have run that rank.
+    specs = (connection.call("launch", [offer, rank], bytes) for rank in range(len(reader.manifests)))
+    launch = next(filter(None, map(msgspec.json.Decoder(wire.LaunchSpec | None).decode, specs)), None)
     if launch is None:
         raise CheckpointError(
             "its data is intact, but its script is unknown: start the job with `gridagent exec`"

@@ -132,7 +132,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             replication=parts.snapshots.replication,
             trouble=parts.snapshots.last_error,
             given_up=parts.standbys.dropped_sessions,
-            saving=parts.saver.status,
+            saving=parts.saver.report,
             resuming=runtime.resuming,
             tenant=runtime.tenant,
             portion=portion,

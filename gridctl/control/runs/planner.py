@@ -219,6 +219,8 @@ async def _plan_job_command(
     elif request.runbook == "shares":
         request, job = resolve_request(request, nodes)
         refuse_if_fatal(list(preflight.job_blockers(job)))
+        if job.absent:
+            raise Refused("shrunk", f"{job.name} has shrunk: its micro-batches cannot be split unevenly")
         members = members_of(job, nodes)
         peer = max(
             job.ranks,
@@ -232,10 +234,10 @@ async def _plan_job_command(
     else:
         request, job = resolve_request(request, nodes)
         begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
-        if job.state != "training" or (job.absent and begins):
+        if job.state != "training" or (job.shrunk_for_good and begins):
             raise Refused(
                 "not-now",
-                f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must be training",
+                f"{job.name} is {'shrunk' if job.shrunk_for_good else job.state}: all its ranks must be training",
             )
         if begins or request.runbook == "checkpoint":
             refuse_if_fatal(list(tenant_domain.job_blockers(job)))

@@ -45,7 +45,7 @@ def member_lists(plan: Plan) -> dict[str, list[Any]]:
 
 def key_sessions(members: Iterable[Member], chair: Member | None) -> set[str]:
     """Return the sessions that do more than survive: coordinator, sources, donors, targets and adopters."""
-    found = {member.session for member in members if member.role != "survivor" or member.adopts >= 0}
+    found = {m.session for m in members if m.role != "survivor" or m.adopts >= 0 or m.shares}
     return found | ({chair.session} if chair else set())
 
 

@@ -235,10 +235,10 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
         for move in selection.moves
         if move.dead and not move.source.state_from
     ]
-    if back := selection.way.back:
+    if selection.way.back:
         more = "" if selection.standing else ", plus all steps until the cutover"
         notes.append(
-            f"all ranks roll back to step {back[0].snapshot.step} and repeat"
+            f"all ranks roll back to step {selection.way.snapshot.step} and repeat"
             f" {plural(selection.way.steps_lost, 'step')}{more}, including everything those steps write"
         )
     if selection.standing and selection.moves and not any(move.dead for move in selection.moves):

@@ -51,14 +51,17 @@ def node_blockers(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
 
 def job_blockers(job: Job) -> Iterator[Blocker]:
     """Yield what forbids a swap in a job. Every rank must be known and, unless the job stalls, training."""
-    if job.absent:
-        yield fatal("shrunk", f"{job.name} has shrunk: requeue from its next checkpoint to restore all ranks")
+    if job.shrunk_for_good:
+        yield fatal(
+            "shrunk",
+            f"{job.name} has shrunk under an older gridagent: requeue it to restore all ranks",
+        )
         return
     if job.state == "resuming":
         yield fatal("not-now", f"{job.name} is not training yet: run `gridctl checkpoint restore {job.name}`")
         return
     stalled = any(rank.state == "standing" for rank in job.ranks)
-    present = {rank.rank for rank in job.ranks}
+    present = {*job.absent, *(rank.rank for rank in job.ranks)}
     for missing in sorted(set(range(job.world_size)) - present):
         yield fatal(
             "node-unreachable",

@@ -15,7 +15,7 @@ from gridctl.model.runbooks import ROLLBACK
 from gridctl.model.topology import Ranked
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
-from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap import preflight, shrinking
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
 from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.sources import (
@@ -110,6 +110,8 @@ def resolve_request(request: Request, nodes: Mapping[str, Node]) -> tuple[Reques
         raise Refused("unknown-job", f"no live job {request.job}; live jobs: {join_names(live) or 'none'}")
     job = live[request.job]
     ranks = [rank for rank in job.ranks if request.rank in (-1, rank.rank)]
+    if request.rank in job.absent:
+        raise Refused("nothing-to-move", f"{job.name} has shrunk, and runs without rank {request.rank}")
     if not ranks:
         raise Refused(
             "nothing-to-move", f"{job.name} has no rank {request.rank}: its world size is {job.world_size}"
@@ -151,17 +153,15 @@ def select(
     moves = [_move(rank, job, spare_by_rank[rank.rank], way, nodes) for rank in leaving if spare_by_rank]
     survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
     if request.shrink:
-        survivors = [
-            replace(m, adopts=r.ward if r.ward in way.live else -1)
-            for m, r in zip(survivors, staying, strict=True)
-        ]
-        blockers.append(_shrink_blocker(job, dead))
+        survivors = shrinking.with_shares(job, survivors, staying)
+        blockers.append(shrinking.consequences(job, survivors, policy))
     elif not way.back:
         blockers += [
             _unproven(rank, job)
             for rank in dead
             if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
         ]
+    refuse_if_fatal(list(shrinking.lost_shares(job, [*survivors, *(move.target for move in moves)])))
     involved = {member.node for move in moves for member in (move.source, move.target)}
     # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
     idle = {move.source.session for move in moves if move.source.state_from}
@@ -210,7 +210,7 @@ def _choose_spares(
         tenant=job.tenant,
     )
     if chosen.blockers:
-        return Chosen([], [*chosen.blockers, *_shrink_hint(job)])
+        return Chosen([], [*chosen.blockers, *shrinking.hint(job, policy)])
     split = {(name, gpu) for name, candidate in known.items() for gpu in candidate.place.mig_gpus}
     differ: list[Blocker] = []
     for rank, spare in zip(leaving, chosen.spares, strict=True):
@@ -245,12 +245,8 @@ def _job_blockers(
     yield from launcher_blockers(request, job, status_of(nodes[request.node]))
     if request.shrink and not any(rank.state == "lost" for rank in job.ranks):
         yield fatal("not-now", f"no rank of {job.name} has died: omit --shrink")
-    if request.shrink and not all(rank.protection.shrinks for rank in staying):
-        yield fatal(
-            "not-possible",
-            f"{job.name} cannot shrink: that requires DDP, one loader, one process group, no collectives but"
-            " all_reduce, broadcast and barrier, and a script that calls session.shares()",
-        )
+    if request.shrink:
+        yield from shrinking.blockers(job, staying, policy)
     if request.runbook == "standby-add":
         if job.state != "training" or not job.attempts:
             yield fatal(
@@ -259,22 +255,6 @@ def _job_blockers(
             )
         if has := standbys_of(job.ranks, nodes).get(request.rank):
             yield fatal("not-now", f"rank {request.rank} of {job.name} has a standby on {has.node}")
-
-
-def _shrink_hint(job: Job) -> Iterator[Blocker]:
-    if job.state == "standing" and all(r.protection.shrinks for r in job.ranks if r.state == "standing"):
-        yield fatal("job-stands", f"to continue without a spare: `gridctl recover rank {job.name} --shrink`")
-
-
-def _shrink_blocker(job: Job, dead: list[Rank]) -> Blocker:
-    return Blocker(
-        code="shrunk",
-        text=f"{job.name} continues without rank {', '.join(str(rank.rank) for rank in dead)}: same global"
-        " batch and schedule, summed in a different order. Steps take up to twice as long; work that only"
-        " that rank did (logs, checkpoints) continues only if the script checks session.ranks; and until it"
-        " is requeued, the job can neither be handed over nor survive the loss of another rank",
-        fatal=False,
-    )
 
 
 def _assume_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str, Node]:
@@ -405,7 +385,7 @@ def _move(rank: Rank, job: Job, spare: Spare, way: StateSources, nodes: Mapping[
     return Move(
         rank=rank.rank,
         source=replace(member_of("source", rank.rank, reporter, nodes), mark=mark, state_from=state_from),
-        target=member_of("target", rank.rank, spare, nodes),
+        target=replace(member_of("target", rank.rank, spare, nodes), shares=rank.protection.adopted),
         origin=rank.node,
         origin_url=nodes[rank.node].url,
         holder="" if rank.state == "lost" else rank.session,
@@ -417,7 +397,9 @@ def _move(rank: Rank, job: Job, spare: Spare, way: StateSources, nodes: Mapping[
 
 def member_of(role: str, rank: int, holder: Rank | Spare, nodes: Mapping[str, Node]) -> Member:
     """Return a rank's or spare's process as a plan member."""
-    return Member(role=role, rank=rank, node=holder.node, url=nodes[holder.node].url, session=holder.session)
+    shares = holder.protection.adopted if role == "survivor" and isinstance(holder, Rank) else []
+    url = nodes[holder.node].url
+    return Member(role=role, rank=rank, node=holder.node, url=url, session=holder.session, shares=shares)
 
 
 def members_of(job: Job, nodes: Mapping[str, Node]) -> list[Member]:

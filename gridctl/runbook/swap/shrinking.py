@@ -57,6 +57,16 @@ def with_shares(job: Job, survivors: Sequence[Member], staying: Sequence[Rank]) 
     return [replace(m, adopts=wards[m.rank], shares=sorted(held[m.rank])) for m in survivors]
 
 
+def lost_shares(job: Job, members: Sequence[Member]) -> Iterator[Blocker]:
+    """Yield a blocker unless one of the next generation's `members` computes each absent rank's batches."""
+    if lost := set(job.absent).difference(*(member.shares for member in members)):
+        yield fatal(
+            "shrunk",
+            f"no agent reports which rank of {job.name} computes the batches of rank {min(lost)}: try again,"
+            f" or if that rank has died, run `gridctl recover rank {job.name} --shrink`",
+        )
+
+
 def consequences(job: Job, survivors: Sequence[Member], policy: Policy) -> Blocker:
     """Return what the operator accepts by shrinking the job to these members."""
     absent = sorted(set(range(job.world_size)) - {member.rank for member in survivors})

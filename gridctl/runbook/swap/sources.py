@@ -41,6 +41,11 @@ class StateSources(msgspec.Struct, frozen=True, kw_only=True):
     steps_lost: int = 0
     sources: list[Source] = []
 
+    @property
+    def snapshot(self) -> Snapshot:
+        """One of the snapshots of `back`, which have the same series and step."""
+        return self.back[min(self.back)].snapshot
+
 
 def live_buddy(rank: Rank, job: Job) -> Rank | None:
     """Return the rank's live buddy, which holds its small state: random states, buffers, loader."""
@@ -157,11 +162,15 @@ def _complete_sets(copies: Sequence[Copy], job: Job) -> list[dict[int, Copy]]:
     sets: dict[tuple[int, int], dict[int, Copy]] = {}
     for copy in copies:
         sets.setdefault((copy.snapshot.epoch, copy.snapshot.step), {}).setdefault(copy.snapshot.rank, copy)
-    return [sets[key] for key in sorted(sets, reverse=True) if sets[key].keys() == set(range(job.world_size))]
+    # An absent rank's share is in its adopter's snapshots, but not in those from before it was adopted.
+    first_epoch = max(rank.protection.adopted_epoch for rank in job.ranks)
+    present = set(range(job.world_size)).difference(job.absent)
+    newest_first = (sets[key] for key in sorted(sets, reverse=True) if key[0] >= first_epoch)
+    return [copy_set for copy_set in newest_first if copy_set.keys() == present]
 
 
 def _step(back: Mapping[int, Copy]) -> int:
-    return back[0].snapshot.step
+    return back[min(back)].snapshot.step
 
 
 def _lost(job: Job, back: Mapping[int, Copy]) -> int:
@@ -179,4 +188,5 @@ def _no_snapshot_text(request: Request, job: Job, offered: Sequence[Mapping[int,
     if request.source:
         return f"no state is available from {request.source}: omit --from"
     what = "no step has a snapshot of every rank" if job.replication else "`gridctl replicate` was not set up"
+    what += " since the job shrank" if job.absent and job.replication else ""
     return f"{what}: requeue the job to restart it from its checkpoint"

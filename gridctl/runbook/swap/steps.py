@@ -277,7 +277,7 @@ class Steps:
             args = {"snapshot": plain(copy.snapshot), "node": member.node, "url": member.url}
             fetch.append(to_node(self.nodes[copy.node], "snapshot.fetch", job, args, deadline_s))
             senders.setdefault(member.node, set()).add(copy.node)
-        series, step = back[0].snapshot.series, back[0].snapshot.step
+        series, step = self.selection.way.snapshot.series, self.selection.way.snapshot.step
         expect = [
             to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(names)})
             for name, names in sorted(senders.items())
@@ -310,10 +310,10 @@ class Steps:
     def _replicate(self) -> list[Step]:
         """Reconfigure replication: buddies change with the nodes, and a new process knows of none."""
         job, back = self.selection.job, self.selection.way.back
-        if not (settings := job.replication) or not (self.selection.moves or back):
+        if not (settings := job.replication) or not (self._changes_nodes() or back):
             return []
         if back:
-            settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, back[0].snapshot.step]])
+            settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, self.selection.way.snapshot.step]])
         members = self._new_members()
         unattested = {m.node for m in members if attestation.is_barred(self.nodes[m.node], self.policy)}
         return replication.steps(job.name, members, self.nodes, settings, job.tenant, unattested)
@@ -321,13 +321,16 @@ class Steps:
     def _checkpoint(self) -> list[Step]:
         """Reconfigure checkpointing, for the same reason as `_replicate`."""
         job, back = self.selection.job, self.selection.way.back
-        if not (settings := job.checkpointing) or not (self.selection.moves or back):
+        if not (settings := job.checkpointing) or not (self._changes_nodes() or back):
             return []
         if back:
-            settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, back[0].snapshot.step)])
+            settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, self.selection.way.snapshot.step)])
         return checkpointing.steps(
             job.name, self._new_members(), self.nodes, settings, strict=False, tenant=job.tenant
         )
+
+    def _changes_nodes(self) -> bool:
+        return bool(self.selection.moves) or self.selection.request.shrink
 
     def _new_members(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]
@@ -417,7 +420,7 @@ class Steps:
     def _cutover(self) -> Step:
         how = "move the state" if self.selection.standing else "stop at one boundary, move the state"
         if self.selection.way.back:
-            how = f"stop, roll all ranks back to step {self.selection.way.back[0].snapshot.step}"
+            how = f"stop, roll all ranks back to step {self.selection.way.snapshot.step}"
         return Step(
             name="cut",
             text=f"arm, {how}, verify, commit: generation {self.epoch + 1}",

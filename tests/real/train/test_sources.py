@@ -174,7 +174,7 @@ def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
         assert any("--shrink" in blocker.text for blocker in refused.value.blockers)
         assert not it.do(runbook="recover-rank", shrink=True).bit_identical
         with pytest.raises(Refused, match="has shrunk"):
-            it.plan(node="n3")
+            it.plan(runbook="standby-add", rank=rank)
         assert (told := it.job_view())
         assert (told.state, told.absent) == ("training", [rank])
         trace, control = it.traces()

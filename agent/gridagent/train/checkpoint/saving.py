@@ -20,6 +20,8 @@ from gridagent.train.checkpoint.schedule import CheckpointTimer
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
+from gridagent.train.state.shares import SHARES
+from gridagent.train.step.shrink import share_entries
 from gridagent.train.transport import partial
 
 if TYPE_CHECKING:
@@ -31,6 +33,7 @@ _log = logging.getLogger("gridagent.train")
 WAIT_TIMEOUT_S = 20.0
 _LAST_CHECKPOINT_TIMEOUT_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
+_SHRUNK = "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
 
 
 def provenance() -> dict[str, str]:
@@ -40,9 +43,14 @@ def provenance() -> dict[str, str]:
 
 
 class Saver:
-    """Takes the checkpoints of one rank. `status` is None until checkpointing is requested."""
+    """Takes the checkpoints of one rank. `status` is None until checkpointing is requested.
 
-    def __init__(self, runtime: Runtime) -> None:
+    An adopter also saves a shard for each `absent` rank, so the checkpoint restores the job at full size.
+    """
+
+    def __init__(self, runtime: Runtime, absent: int | None = None) -> None:
+        self._rank = runtime.rank if absent is None else absent
+        self._adopted: dict[int, Saver] = {}  #: replaced as a whole, since other threads read it
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
         self._runtime, self._clock, self._lock = runtime, CheckpointTimer(runtime.rank), threading.Lock()
@@ -55,6 +63,15 @@ class Saver:
         self._overlap = True
         self._stall_s = 0.0
         self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
+
+    @property
+    def report(self) -> wire.Saving | None:
+        """`status`, with the trouble of the adopted ranks' shards."""
+        if (own := self.status) is None:
+            return None
+        every = [own, *filter(None, (saver.status for saver in self._adopted.values()))]
+        trouble = next(filter(None, (status.trouble for status in every)), "")
+        return replace(own, missed=max(status.missed for status in every), trouble=trouble)
 
     def configure(self, args: dict[str, Any]) -> Any:
         """Handle the command `checkpoint`."""
@@ -77,16 +94,19 @@ class Saver:
             if not self._prepared:
                 self._prepare()
             if (number := self._clock.due(status.order.schedule, runtime.step)) is not None:
-                self._take(self._shard(status.order, loss, step_s), number)
+                self._take(shard := self._shard(status.order, loss, step_s), number)
+                self._take_adopted(shard, number)
         except Exception as error:  # also from a registered object's own code
             self._missed(runtime.step, error)
         self.total_stall_s += time.perf_counter() - began_s
 
     def wait_for_staging(self, *_: Any) -> None:
         """Wait until staging has finished, so that the optimizers' state may be written."""
-        if not self._staged.is_set():
+        for saver in (self, *self._adopted.values()):
+            if saver._staged.is_set():
+                continue
             began_s = time.perf_counter()
-            self._staged.wait()
+            saver._staged.wait()
             waited_s = time.perf_counter() - began_s
             self._stall_s += waited_s
             self.total_stall_s += waited_s
@@ -99,6 +119,8 @@ class Saver:
         self._release()
 
     def _release(self) -> None:
+        for saver in self._adopted.values():
+            saver.close()
         self._buffer = None
         if self._connection:
             self._connection.close()
@@ -123,9 +145,10 @@ class Saver:
         from gridagent.train.checkpoint.shards import Placement
         from gridagent.train.checkpoint.staging import Stager
 
-        runtime = self._runtime
-        placement = Placement(runtime.state, runtime.rank, runtime.world_size)
-        return Stager(partial.live_inventory(runtime.state), placement, overlap=self._overlap)
+        runtime, state, rank = self._runtime, self._runtime.state, self._rank
+        entries = partial.live_inventory(state) if rank == runtime.rank else share_entries(state, rank)
+        placement = Placement(state, rank, runtime.world_size)
+        return Stager([entry for entry in entries if entry.name != SHARES], placement, overlap=self._overlap)
 
     def _buffer_for(self, size_bytes: int) -> "StagingBuffer":
         from gridagent.train.checkpoint.staging import StagingBuffer
@@ -138,15 +161,16 @@ class Saver:
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
         runtime = self._runtime
-        if runtime.absent:
-            raise CheckpointError("a job that has shrunk cannot take checkpoints")
+        if runtime.shrunk_for_good:
+            raise CheckpointError("a job that shrank under an older gridagent cannot take checkpoints")
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
+        caveats = [text for _, text, _ in runtime.state.caveats()[:_CAVEATS_MAX]]
         return wire.Shard(
             *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",
             facts=provenance(),
-            caveats=[text for _, text, _ in runtime.state.caveats()[:_CAVEATS_MAX]],
+            caveats=[_SHRUNK, *caveats] if runtime.absent else caveats,
             loss="" if loss is None else repr(loss),
             step_s=step_s,
         )
@@ -174,6 +198,19 @@ class Saver:
         self._staged, self._stall_s = stager.done, time.perf_counter() - began_s
         self._free.clear()
         written.add_done_callback(lambda done: self._written(done, shard, writer, began_s))
+
+    def _take_adopted(self, own: wire.Shard, number: int) -> None:
+        runtime, before = self._runtime, self._adopted
+        self._adopted = {rank: before.get(rank) or Saver(runtime, rank) for rank in runtime.state.shares.ended}
+        for rank in before.keys() - self._adopted.keys():
+            threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing
+        for rank, saver in self._adopted.items():
+            saver.status, saver.taken = saver.status or wire.Saving(own.order), []
+            try:
+                saver._wait()
+                saver._take(replace(own, rank=rank, loss=""), number)
+            except Exception as error:  # also from a registered object's own code
+                saver._missed(own.step, error)
 
     def _written(
         self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float
@@ -217,5 +254,5 @@ class Saver:
                 old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **changes
             )
         if bool(new.trouble) != bool(old.trouble):
-            _log.warning("checkpoints of rank %d: %s", self._runtime.rank, new.trouble or "working again")
+            _log.warning("checkpoints of rank %d: %s", self._rank, new.trouble or "working again")
         self._runtime.send_hello()

@@ -206,6 +206,7 @@ class Driver:
                 "member", Refuse("process groups were created or destroyed after the handover was prepared")
             )
         is_source = self._member is not None and self._member.me.role == "source"
+        is_source |= bool(self._dead_sources) and self._boundary < 0  # it gives a share back
         if is_source and not self._parts.attempts.is_aborted and (why := self._parts.script.objection(step)):
             self.post("member", Refuse(why))
         for name in ("member", *self._dead_sources):
@@ -316,7 +317,8 @@ class Driver:
                     Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic()
                 )
                 for effect in effects:
-                    if isinstance(effect, StopAt):
+                    # Only the member's own machine ever lifts a stop.
+                    if isinstance(effect, StopAt) and (name == "member" or self._boundary >= 0):
                         self._runtime.stop_at = effect.boundary
             if self._boundary >= 0 and self._runtime.blocked and self._runtime.step == self._runtime.stop_at:
                 self.post(name, ReachedBoundary(self._runtime.step))  # it was blocked there already

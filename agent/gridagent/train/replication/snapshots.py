@@ -21,6 +21,7 @@ from gridagent.train.agent_link import LinkError
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
@@ -100,7 +101,12 @@ class Snapshots:
             path = _folder(wanted.series) / f"{wanted.rank}.wanted"
             with path.open("rb") as file:
                 path.unlink()
-                return read(self._decrypting(file), wanted)
+                head, entries = read(self._decrypting(file), wanted)
+            stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
+            # A new process checks its shares once it has installed them.
+            if self._runtime.is_owner and stored.keys() != self._runtime.state.shares.ended.keys():
+                raise StateError("the job has shrunk or grown since: choose a later step")
+            return head, entries
         except (OSError, StateError, CheckpointError, LinkError) as error:
             raise StateError(
                 f"rank {wanted.rank}'s snapshot of step {wanted.step} is unusable: {error}"

@@ -18,7 +18,8 @@ from gridagent.train.errors import SessionError
 from gridagent.train.replication.reconstruct import assemble, state_at_boundary, unpack_rng_entries
 from gridagent.train.state.inventory import Entry, RankState, StateError, digests
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import Buddy, shift
+from gridagent.train.step.buddy import Buddy
+from gridagent.train.step.ring import shift
 from gridagent.train.step.undo import Window
 
 
