@@ -313,7 +313,9 @@ class Steps:
         if not (settings := job.replication) or not (self._changes_nodes() or back):
             return []
         if back:
-            settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, self.selection.way.snapshot.step]])
+            settings = replace(
+                settings, rewinds=[*settings.rewinds, [job.epoch, self.selection.way.snapshot.step]]
+            )
         members = self._new_members()
         unattested = {m.node for m in members if attestation.is_barred(self.nodes[m.node], self.policy)}
         return replication.steps(job.name, members, self.nodes, settings, job.tenant, unattested)
@@ -324,7 +326,9 @@ class Steps:
         if not (settings := job.checkpointing) or not (self._changes_nodes() or back):
             return []
         if back:
-            settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, self.selection.way.snapshot.step)])
+            settings = replace(
+                settings, rewinds=[*settings.rewinds, (0, job.epoch, self.selection.way.snapshot.step)]
+            )
         return checkpointing.steps(
             job.name, self._new_members(), self.nodes, settings, strict=False, tenant=job.tenant
         )

@@ -33,7 +33,9 @@ _log = logging.getLogger("gridagent.train")
 WAIT_TIMEOUT_S = 20.0
 _LAST_CHECKPOINT_TIMEOUT_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
-_SHRUNK = "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
+_SHRUNK = (
+    "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
+)
 
 
 def provenance() -> dict[str, str]:
@@ -201,7 +203,9 @@ class Saver:
 
     def _take_adopted(self, own: wire.Shard, number: int) -> None:
         runtime, before = self._runtime, self._adopted
-        self._adopted = {rank: before.get(rank) or Saver(runtime, rank) for rank in runtime.state.shares.ended}
+        self._adopted = {
+            rank: before.get(rank) or Saver(runtime, rank) for rank in runtime.state.shares.ended
+        }
         for rank in before.keys() - self._adopted.keys():
             threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing
         for rank, saver in self._adopted.items():

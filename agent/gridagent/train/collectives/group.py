@@ -417,7 +417,8 @@ class GroupRegistry:
     def _peers(self) -> sockets.Sockets:
         """Return the peers' sockets; empty if one might be the script's own, whose end would stop the job."""
         for world in self.groups()[:1]:
-            if len(found := sockets.for_groups([world.inner])) == world.size() - 1:
+            size = getattr(inner := world.inner, "survivors_group", world).size()
+            if len(found := sockets.for_groups([inner])) == size - 1:
                 return found
         return {}
 
@@ -437,7 +438,7 @@ class GroupRegistry:
             if self.failures and device.current() and (inner := world.inner) and not self._left:
                 self._left = True
                 device.synchronize()
-                leave_together(getattr(inner, "survivors_group", inner))
+                leave_together(sockets.real_group(inner))
 
     def create(self, options: Any, request: BackendRequest | None = None) -> ForwardingGroup:
         """Make one group: torch's factory call (extended API). backend.py supplies `request`."""

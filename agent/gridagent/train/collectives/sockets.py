@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 #: Inode -> descriptor.
 Sockets = dict[int, int]
@@ -33,11 +34,16 @@ def tracking(group: object) -> Iterator[None]:
             os.set_inheritable(descriptor, False)
 
 
+def real_group(inner: Any) -> Any:
+    """Return the group that has the connections. In a job that has shrunk, it counts only the survivors."""
+    return getattr(inner, "survivors_group", inner)
+
+
 def for_groups(groups: Iterable[object]) -> Sockets:
     """Return the groups' sockets. Anything not registered through `tracking` has none."""
     return {
         inode: descriptor
-        for group in groups
+        for group in map(real_group, groups)
         if group in _sockets_by_group
         for inode, descriptor in _sockets_by_group[group].items()
     }

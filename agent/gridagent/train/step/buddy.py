@@ -23,6 +23,7 @@ from torch import Tensor
 
 from gridagent.train import device
 from gridagent.train.collectives.failures import CollectiveError
+from gridagent.train.collectives.sockets import real_group
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
@@ -536,6 +537,6 @@ def _host_bytes(count: int) -> Tensor:
 def world_call(method: str, *args: Any) -> Any:
     """Start an operation on the world's inner group and return its work. Raises `CollectiveError`."""
     try:
-        return getattr(cast(Any, dist.group.WORLD).inner, method)(*args)
+        return getattr(real_group(cast(Any, dist.group.WORLD).inner), method)(*args)
     except (RuntimeError, AttributeError) as error:  # AttributeError: another thread has dropped the group
         raise CollectiveError(str(error)) from None

@@ -1,0 +1,167 @@
+"""A job that has shrunk keeps every way of recovery, and computes each rank's batches exactly once."""
+
+import random
+import signal
+
+import pytest
+
+from gridagent.wire import Cadence
+from gridctl.cli.exits import Exit
+from gridctl.errors import Refused
+from gridctl.model.plans import Plan
+from gridctl.model.runbooks import ROLLBACK
+from support.fleets.agents import DEADLINE_S
+from support.fleets.checkpoint_commands import do, requeue, taken, wait_resumed
+from support.fleets.command_line import gridctl
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import Drill, drill, fence_plan
+from support.fleets.fleet import Job
+from support.fleets.standbys import EVERY, MOMENTS, YES, chosen
+from support.fleets.swap_fleet import wait_for
+
+MICROS = 2
+POLICY = "watch_steps = 2\n"
+
+
+def job_of(world: int, *args: str) -> Job:
+    return Job("-", args, world=world, script="shrunken.py")
+
+
+def lose(it: Drill, *ranks: int, more: int = 3) -> None:
+    it.hold(more)
+    it.kill(*ranks)
+    it.release()
+    it.wait_stalled()
+
+
+def shrink(it: Drill) -> dict[int, list[int]]:
+    plan = it.do(runbook="recover-rank", shrink=True)
+    return {member.rank: member.shares for member in plan.members}
+
+
+def ends_exactly(it: Drill, first: int = 0, unwritten: int = -1) -> None:
+    """End the job and check every share. `unwritten`: a step after whose vote a process died."""
+    last = it.hold(4) + 1
+    it.run.write("stop", str(last))
+    it.run.let_run()
+    assert {holder.process.wait(DEADLINE_S) for holder in it.run.ranks.values()} == {0}
+    # A step that a rollback repeats must give the same line, to the last bit of its loss.
+    rows = [line.split() for line in set((it.run.folder / "shares.txt").read_text().splitlines())]
+    assert max(float(row[-1]) for row in rows) < 1e-13
+    for rank in range(it.job.world):
+        draw = random.Random(rank).random
+        wanted = [(step, micro, draw()) for step in range(last) for micro in range(MICROS)][first * MICROS :]
+        found = sorted((int(row[0]), int(row[1]), float(row[3])) for row in rows if int(row[2]) == rank)
+        assert found in (wanted, [share for share in wanted if share[0] != unwritten])
+
+
+def test_adopters_die_down_to_the_floor(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(4), "late:1", spares=0, policy=POLICY) as it:
+        lose(it, 0)
+        assert shrink(it) == {1: [0], 2: [], 3: []}
+        it.strike(1)
+        it.wait_stalled()
+        assert shrink(it) == {2: [0], 3: [1]}
+        lose(it, 3)
+        refusal = gridctl(it.home.state, "recover", "rank", it.run.name, "--shrink", expect=Exit.REFUSED)
+        assert "shares_per_rank_max" in refusal.stdout + refusal.stderr
+        it.home.policy_file.write_text(f"{POLICY}shares_per_rank_max = 4\n")
+        it.job_view()  # a view makes the controller read its files
+        assert shrink(it) == {2: [0, 1, 3]}
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_a_spare_replaces_an_adopter_that_dies_at_any_moment(crashing: CrashFleet, moment: str) -> None:
+    with drill(crashing, job_of(4), f"{moment}:1", policy=POLICY) as it:
+        lose(it, 0, 2)
+        assert shrink(it) == {1: [0], 3: [2]}
+        step = it.strike(1)
+        it.wait_stalled()
+        assert chosen(it.do(runbook="recover-rank")) == ["replica"]
+        ends_exactly(it, unwritten=step)
+
+
+@pytest.mark.matrix
+def test_a_standby_from_before_the_shrink_takes_over_with_the_share(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(3), "late:1", policy=POLICY) as it:
+        it.do(runbook="standby-add", rank=1)
+        lose(it, 0)
+        assert shrink(it) == {1: [0], 2: []}
+        it.strike(1)
+        assert chosen(it.wait_recovered(epoch=2)) == ["standby"]
+        it.park()
+        it.do(runbook="standby-add", rank=2)
+        it.hold()
+        it.kill(2)
+        it.release()
+        assert chosen(it.wait_recovered(epoch=3)) == ["standby"]
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+def test_an_adopter_and_its_buddy_come_back_from_snapshots(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(4), spares=2, policy=POLICY) as it:
+        it.do(runbook="replicate", cadence=Cadence(EVERY))
+        lose(it, 0, more=EVERY + 2)
+        shrink(it)
+        lose(it, 1, 2, more=EVERY + 2)
+        assert "n1" not in {rank.protection.replication.buddy for rank in it.job_view().ranks}
+        assert chosen(it.do(runbook="recover-rank")) == ["memory"]
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("args", [(), ("torchdata",)], ids=["stock", "torchdata"])
+def test_a_swapped_adopter_repeats_its_predecessors_steps_bit_for_bit(
+    crashing: CrashFleet, args: tuple[str, ...]
+) -> None:
+    def rollback() -> Plan | None:
+        try:
+            return it.plan(runbook=ROLLBACK, step=step)
+        except Refused:
+            return None
+
+    with drill(crashing, job_of(3, *args), policy=POLICY) as it:
+        lose(it, 0)
+        shrink(it)
+        it.do(runbook="replicate", cadence=Cadence(EVERY, EVERY, keep=1000))
+        step = it.hold(EVERY + 2) // EVERY * EVERY
+        it.release()
+        it.do(node="n2")
+        assert it.apply(wait_for("the snapshots are on disk", rollback)).state == "done"
+        reached = max(int(line.split()[0]) for line in it.run.trace().losses[1])
+        it.hold(reached - step)
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+def test_a_frozen_adopter_is_fenced(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(4), spares=0, policy=POLICY) as it:
+        lose(it, 0)
+        shrink(it)
+        it.hold()
+        it.run.ranks[1].process.send_signal(signal.SIGSTOP)
+        it.release()
+        assert it.apply(fence_plan(it, "n2")).state == "done"
+        it.bury(1)
+        it.wait_stalled()
+        shrink(it)
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+def test_its_checkpoint_restores_the_job_at_full_size(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(3), spares=0, policy=POLICY) as it:
+        do(it, "start", "--every", "10", *YES)
+        lose(it, 0)
+        shrink(it)
+        checkpoint = taken(it, "memory")
+        assert [shard.node for shard in checkpoint.shards] == ["n2", "n2", "n3"]
+        assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
+        requeue(it)
+        (trial,) = do(it, "restore", *YES)
+        assert "NOT bit-identical: the job had shrunk" in " ".join(trial["notes"])
+        wait_resumed(it, checkpoint.step)
+        ends_exactly(it, first=checkpoint.step)
