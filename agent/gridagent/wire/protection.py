@@ -6,6 +6,7 @@ import msgspec
 
 from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
 from gridagent.wire.message import Count, Message, Series
+from gridagent.wire.quorum import QuorumStatus
 
 #: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
@@ -92,6 +93,7 @@ class Protection(Message):
     encrypts: bool = False  #: it and its agent can encrypt snapshots
     short_join: bool = False  #: it and its agent take a short `HandoverJoin.members`, or coordinate with them
     tenant_by: str = ""  #: what the controller has told `tenant` from; "": it is the process's own word
+    quorum: QuorumStatus | None = None  #: None: its steps are synchronous
     adopted: list[int] = []  #: the absent ranks whose batches it computes
     adopted_epoch: int = 0  #: the generation in which it got the last of them; earlier snapshots lack that
     moves_shares: bool = False  #: it and its agent follow `Member.shares`

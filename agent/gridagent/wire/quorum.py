@@ -95,7 +95,6 @@ class Peer(Message):
     incarnation: int = 0  #: rises whenever its replica is replaced
     host: str = ""
     port: int = 0  #: 0: admitted, but it has not called yet
-    store_port: int = 0  #: where the new ranks of a sharded replica meet
 
 
 class Admit(Message):
