@@ -15,6 +15,8 @@ from gridagent import identity
 from gridagent.checkpoint.stores import FILE_BYTES_MAX
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
+from gridagent.lanes.marks import LANE_HEADER, end_on_silence, mark
+from gridagent.lanes.uploads import Part
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_name_error
 from gridagent.nesting import shallow
@@ -54,6 +56,8 @@ T = TypeVar("T")
 
 BODY_BYTES_MAX = 1 << 20
 WAIT_S_MAX = 600.0
+#: A request with state whose path is lost holds its memory for this long.
+_ABANDONED_S = 120
 
 ANY = ("node", "operator", "viewer")
 READERS = ("operator", "viewer")
@@ -158,6 +162,8 @@ class Service:
                     "forbidden",
                     f"{request.method} {request.path} requires role {' or '.join(roles)}; denied for {peer}",
                 )
+            if peer.role == "node":
+                _follow_lane(request)
             return await endpoint(request, peer)
 
         return handle
@@ -249,10 +255,18 @@ class Service:
     async def _snapshot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         try:
             snapshot = msgspec.convert(dict(request.query), Snapshot, strict=False)
+            part = (
+                msgspec.convert(dict(request.query), Part, strict=False)
+                if "upload" in request.query
+                else None
+            )
         except msgspec.ValidationError as error:
             raise Refused("bad-request", f"{request.path}: {error}") from None
         wanted = request.match_info["as"] == "wanted"
-        await self._node.snapshots.receive(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
+        snapshots, pieces = self._node.snapshots, request.content.iter_any()
+        if part:
+            return _json(await snapshots.receive_part(peer.name, snapshot, part, pieces, wanted=wanted))
+        await snapshots.receive(peer.name, snapshot, pieces, wanted=wanted)
         return _json({})
 
     async def _holdings(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
@@ -351,6 +365,14 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
     except Exception as error:
         print(f"gridagent: {request.method} {request.path!r} failed: {error!r}", file=sys.stderr, flush=True)
         return _refusal("internal", f"the agent failed: {error!r}; please report it", 500)
+
+
+def _follow_lane(request: web.Request) -> None:
+    """Respond in the request's lane. Not in the background: the sender could not promote the response."""
+    lane = request.headers.get(LANE_HEADER)
+    if lane and (sock := request.get_extra_info("socket")):
+        mark(sock, "urgent" if lane == "urgent" else "replication")
+        end_on_silence(sock, _ABANDONED_S)
 
 
 def _refusal(code: str, text: str, status: int) -> web.Response:

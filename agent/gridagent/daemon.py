@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import signal
+import socket
 import ssl
 import sys
 import time
@@ -22,6 +23,7 @@ from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.http_log import server_log
 from gridagent.journal import JournalError
 from gridagent.launcher.spec import Launches
+from gridagent.network.paths import new_socket
 from gridagent.open_files import BACKLOG, make_room
 from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
@@ -39,6 +41,7 @@ from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
+from gridagent.ops.traffic import TrafficWatch
 from gridagent.peers import Meetings
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
@@ -60,6 +63,7 @@ RENEWAL_S = 900.0
 #: How long shutdown waits for running operations.
 SHUTDOWN_WAIT_S = 10.0
 PATH_CHARS_MAX = 4096
+_IP_FREEBIND = 15
 
 
 class Daemon:
@@ -124,8 +128,13 @@ class Daemon:
         self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
         self._orders, store = Orders(home), SnapshotStore(home, config)
         self.snapshot_keys = snapshot_keys.SnapshotKeys(store, config.node)
-        self.snapshots = Snapshots(store, self._orders, config.node, self.spool, self._client_tls, home.trust)
+        self.snapshots = Snapshots(
+            store, self._orders, config.node, self.spool, config.all_addresses, home.trust
+        )
         self.checkpoints = checkpoints.Checkpoints(home, config, self.sessions)
+        self._traffic = TrafficWatch(
+            self.checkpoints, self.snapshots.routes, self.sessions, self.samples, self._cordons, self.spool
+        )
         self._rehearsal = rehearsal.NodeRehearsal(
             home, config, self.sessions, self._cordons, self.checkpoints, self._coverage
         )
@@ -223,6 +232,7 @@ class Daemon:
             power_caps=list(self._caps.caps.values()),
             series=sorted(self.snapshots.snapshot_store.series),
             object_store=config.checkpoint_object,
+            pacing=self._traffic.pacing,
             stream_seq=self.spool.seq,
             supervisors=self.sessions.accounts.supervisors(),
             rehearsal=self._rehearsal.status(),
@@ -260,6 +270,7 @@ class Daemon:
             self._housekeeping(),
             self._rehearsal.sweep(),
             self._disk.run(),
+            self._traffic.run(),
             self._read_source("beat", Heartbeat(self._boot)),
         ]
         parts += [self._read_source(text, source) for text, source in self.sources.items()]
@@ -311,6 +322,10 @@ class Daemon:
                 if choice == choices[-1]:
                     raise ConfigError(f"cannot listen on {self._config.listen}: {error.strerror}") from None
         port = runner.addresses[0][1]
+        for address in self._config.all_addresses[1:]:
+            await web.SockSite(
+                runner, _bound(address, port), ssl_context=self._server_tls, backlog=BACKLOG
+            ).start()
         self._url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
         if not _file_equals(self.home.url_file, self._url):  # a full disk must not prevent a restart
             identity.write_file(self.home.url_file, self._url.encode(), 0o600)
@@ -383,6 +398,20 @@ class Daemon:
             case "damage":
                 raise OpFailed("this node's agent was not started with --allow-damage")
         raise OpFailed(f"unknown agent request {ask.kind!a}")
+
+
+def _bound(address: str, port: int) -> socket.socket:
+    """Bind a further address, even one whose link comes up only later. Raises `ConfigError`."""
+    try:
+        sock = new_socket(address)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        sock.bind((address, port))
+    except OSError as error:
+        raise ConfigError(
+            f"cannot listen on {address}, port {port}: {error.strerror}; check addresses in agent.toml"
+        ) from None
+    return sock
 
 
 def _file_equals(path: Path, text: str) -> bool:

@@ -19,13 +19,14 @@ from gridagent.checkpoint.gc import Inventory
 from gridagent.checkpoint.orders import Orders
 from gridagent.checkpoint.reader import Reader
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.tiers import TierStores, coder
+from gridagent.checkpoint.tiers import StoresInLane, TierStores, coder
 from gridagent.checkpoint.writer import GuestMemory, Writer
 from gridagent.home import Home
 from gridagent.launcher.spec import Launches
 from gridagent.users.claims import flaw_in
 from gridagent.users.rights import is_guest, peer_of
 from gridagent.wire import Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
+from gridagent.wire.lanes import Lane, Pacing, PathChange
 
 _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
 _GUEST_VERBS = frozenset({"begin", "put", "commit", "manifests", "chunk", "launch"})
@@ -91,6 +92,7 @@ class _ClientConnection:
         self._memory: memoryview | GuestMemory = memoryview(b"")
         self._schedule = Schedule()
         self._launch, self._redeemed = b"", ""
+        self._lane: Lane = "urgent"  #: of what it redeems
 
     def serve(self) -> None:
         bytes_max = GUEST_MESSAGE_BYTES_MAX if self._guest else 1 << 32
@@ -181,11 +183,20 @@ class _ClientConnection:
         return self._server.offers.make()
 
     @_verb
+    def pace(self, sign: str, cordoned: bool) -> tuple[Pacing, list[PathChange]]:
+        self._places.pacer.tell(sign, cordoned=cordoned)
+        return self._places.pacer.status(), self._places.routes.take_changes()
+
+    @_verb
+    def lane(self, lane: Lane) -> None:
+        self._lane = lane
+
+    @_verb
     def redeem(self, release: Release) -> None:
         offer, admitted = release.terms.offer, self._server.admitted
         if offer in self._server.offers:  # so that `holds` is true while the manifests are read
             admitted[offer], self._redeemed = [], offer
-        reader = Reader(self._places, release, self._server.offers.redeem(release))
+        reader = Reader(StoresInLane(self._places, self._lane), release, self._server.offers.redeem(release))
         self._server.readers[offer] = reader
 
     @_verb

@@ -7,7 +7,6 @@ been put in the same folder.
 import contextlib
 import errno
 import fcntl
-import http.client
 import mmap
 import os
 import re
@@ -20,21 +19,19 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from gridagent import identity
 from gridagent.checkpoint.keys import Bytes
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.fsync import sync_folder
-from gridagent.wire import Holder, Refusal
+from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
 
 _NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"
 FOLDER = re.compile(rf"(?P<series>{_NAME}/[0-9a-f]{{8,32}})/(?P<node>{_NAME})/[0-9a-f]{{8,32}}")
 FILE = re.compile(
     rf"{FOLDER.pattern}/(?P<number>[0-9]{{1,18}})(\.manifest|-[0-9a-f]{{64}}(\.[0-9]{{1,3}})?)(?P<draft>\.\w+\.part)?"
 )
-FILE_BYTES_MAX = 256 << 20
+FILE_BYTES_MAX = RESPONSE_BYTES_MAX
 #: Space to leave free: the agent's journal may be on the same disk, and no rank can move without it.
 _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.05, 1 << 30
-_CONNECT_S = 3.0
 
 
 class FileInfo(NamedTuple):
@@ -178,12 +175,11 @@ def _write(path: Path, content: memoryview) -> None:
 class PeerStore:
     """A tier of another node, accessed through its agent."""
 
-    def __init__(self, holder: Holder, tier: str, trust: Path, timeout_s: float) -> None:
-        self._holder, self._tier, self._trust, self._timeout_s = holder, tier, trust, timeout_s
-        self._tls = identity.client_context(trust)
+    def __init__(self, node: str, tier: str, client: PeerClient) -> None:
+        self._node, self._tier, self._client = node, tier, client
 
     def __str__(self) -> str:
-        return f"{self._tier} of {self._holder.node}"
+        return f"{self._tier} of {self._node}"
 
     def put(self, path: str, content: Bytes) -> None:
         self._request("PUT", path, content)
@@ -194,24 +190,9 @@ class PeerStore:
     def listed(self, folder: str) -> dict[str, FileInfo]:
         return msgspec.json.decode(self._request("GET", folder), type=dict[str, FileInfo])
 
-    def _request(self, method: str, path: str, body: Bytes | None = None) -> bytes:
-        address = self._holder.url.removeprefix("https://").rstrip("/")
-        connection = http.client.HTTPSConnection(address, context=self._tls, timeout=_CONNECT_S)
-        try:
-            connection.connect()
-            identity.peer_of(connection.sock, self._trust, node=self._holder.node)
-            connection.sock.settimeout(self._timeout_s)
-            connection.request(method, f"/v1/checkpoint/{self._tier}/{path}", body)
-            response = connection.getresponse()
-            content = response.read(FILE_BYTES_MAX)
-            if response.status == 200:
-                return content
-            text = msgspec.json.decode(content, type=Refusal).text
-        except (OSError, http.client.HTTPException, identity.IdentityError, msgspec.MsgspecError) as error:
-            raise ConnectionError(f"no response: {error}") from None
-        finally:
-            connection.close()
-        raise (FileNotFoundError if response.status == 404 else OSError)(text)
+    def _request(self, method: str, path: str, body: Bytes = b"") -> bytes:
+        target = f"/v1/checkpoint/{self._tier}/{path}"
+        return self._client.send(Request(method, target, len(body), lambda: [memoryview(body)]))
 
 
 class Bucket:

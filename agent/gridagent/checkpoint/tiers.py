@@ -11,7 +11,11 @@ from typing import Any
 from gridagent.checkpoint.keys import OVERHEAD_BYTES, Bytes
 from gridagent.checkpoint.stores import Bucket, FileInfo, Folder, OwnFolder, PeerStore, Store
 from gridagent.home import AgentConfig, Home
+from gridagent.lanes.client import PeerClient
+from gridagent.lanes.pacing import Flow, Pacer
+from gridagent.lanes.routes import Routes
 from gridagent.wire import Chunk, Holder, Schedule, Shard
+from gridagent.wire.lanes import Lane
 
 _coder_lock = threading.Lock()
 
@@ -21,6 +25,8 @@ class TierStores:
 
     def __init__(self, home: Home, config: AgentConfig) -> None:
         self.node, self.trust, self._config = config.node, home.trust, config
+        self.routes = Routes("checkpoints", config.all_addresses)
+        self.pacer = Pacer(enabled=config.checkpoint_pacing)
         home_id = hashlib.sha256(os.fsencode(home.root.absolute())).hexdigest()[:12]
         disk = Path(config.snapshot_disk or home.root)
         self.own = {
@@ -37,11 +43,22 @@ class TierStores:
             return Bucket(self._config.checkpoint_object, self._config.checkpoint_timeout_s)
         return self.own[tier]
 
-    def holder_store(self, tier: str, holder: Holder) -> Store:
+    def holder_store(self, tier: str, holder: Holder, flow: Flow) -> Store:
         """Return a holder's store for a tier. Raises `OSError`."""
         if tier == "object" or holder.node == self.node:
             return self.direct_store(tier)
-        return PeerStore(holder, tier, self.trust, self._config.checkpoint_timeout_s)
+        client = PeerClient(self.routes, holder, self.trust, self._config.checkpoint_timeout_s, flow)
+        return PeerStore(holder.node, tier, client)
+
+
+class StoresInLane:
+    """The `Places` of a reader, all reached in one lane."""
+
+    def __init__(self, stores: TierStores, lane: Lane) -> None:
+        self.trust, self._stores, self._flow = stores.trust, stores, Flow(lane)
+
+    def holder_store(self, tier: str, holder: Holder) -> Store:
+        return self._stores.holder_store(tier, holder, self._flow)
 
 
 def chunk_path(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:

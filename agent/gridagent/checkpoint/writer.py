@@ -1,6 +1,7 @@
 """Write one rank's checkpoints from its shared memory to disk, then copy them to the other tiers."""
 
 import contextlib
+import math
 import mmap
 import os
 import secrets
@@ -17,6 +18,8 @@ from gridagent.checkpoint import keys, manifest
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path, split_for_tier
+from gridagent.lanes.pacing import BackgroundFlow
+from gridagent.lanes.rate import budget_s
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
 #: Chunks in memory at a time, per tier. More would be encrypted in a burst that slows a short step.
@@ -61,12 +64,18 @@ class Writer:
         self._chunks: list[Chunk] = []
         self._puts: dict[str, tuple[Chunk, Future[bool]]] = {}
         self._copies: dict[str, threading.Thread] = {}
+        self._flows: dict[str, BackgroundFlow] = {}  #: of the copies
+        self._began_s, self._gap_s = -math.inf, math.inf
         self._copy_errors: dict[str, str] = {}  #: by tier
         self._scratch = threading.local()
 
     def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
         """Start a checkpoint. `memory` must not change until `commit` has returned."""
         self.abandon()
+        self._gap_s, self._began_s = time.monotonic() - self._began_s, time.monotonic()
+        for tier, flow in self._flows.items():
+            if getattr(shard.order.schedule, f"{tier}_each", 1) <= 1:
+                flow.promote("overdue")
         shard, last = replace(shard, node=self._places.node), self._shard
         if last and last.order == shard.order and time.monotonic() < self._key_until_s:
             shard = replace(shard, key_id=last.key_id, number=last.number + 1)
@@ -126,6 +135,8 @@ class Writer:
 
     def close(self) -> None:
         """Abandon any open checkpoint and wait for the copies to other tiers."""
+        for flow in self._flows.values():
+            flow.promote("last checkpoint")
         self.abandon()
         self._pool.shutdown()
         self._memory = memoryview(b"")
@@ -150,10 +161,15 @@ class Writer:
 
     def _start_copy(self, tier: str, shard_manifest: Manifest, signed: bytes) -> bool:
         if before := self._copies.get(tier):
+            self._flows[tier].promote("overdue")
             before.join(COPY_WAIT_S)
             if before.is_alive():
                 return False
-        COPYING.append(shard_manifest.shard.path)
+        shard = shard_manifest.shard
+        self._flows[tier] = BackgroundFlow(
+            self._places.pacer, budget_s(shard.order.schedule, tier, shard.step_s, self._gap_s)
+        )
+        COPYING.append(shard.path)
         self._copies[tier] = threading.Thread(
             target=self._copy, args=(tier, shard_manifest, signed, self._key)
         )
@@ -162,12 +178,13 @@ class Writer:
 
     def _copy(self, tier: str, shard_manifest: Manifest, signed: bytes, key: bytes) -> None:
         try:
-            reason = _TierCopy(self._places, tier, shard_manifest, key).run(signed)
+            reason = _TierCopy(self._places, tier, shard_manifest, key, self._flows[tier]).run(signed)
         except CheckpointError as error:
             reason, self._key_until_s = f"a chunk on this node's disk is damaged: {error}", 0.0
         except Exception as error:  # a library's too: nothing else would report it
             reason = str(error)
         finally:
+            self._flows[tier].close()
             COPYING.remove(shard_manifest.shard.path)
         self._copy_errors[tier] = (
             reason and f"step {shard_manifest.shard.step} is incomplete in {tier}: {reason}"
@@ -177,12 +194,15 @@ class Writer:
 class _TierCopy:
     """Copies one shard to the holders of one tier. A holder that fails is skipped; the others go on."""
 
-    def __init__(self, places: TierStores, tier: str, shard_manifest: Manifest, key: bytes) -> None:
+    def __init__(
+        self, places: TierStores, tier: str, shard_manifest: Manifest, key: bytes, flow: BackgroundFlow
+    ) -> None:
+        self._flow = flow
         self._disk, self._tier, self._manifest, self._key = places.own["disk"], tier, shard_manifest, key
         order = shard_manifest.shard.order
         holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
         self._stores: dict[str, Store] = {
-            holder.node: places.holder_store(tier, holder) for holder in holders
+            holder.node: places.holder_store(tier, holder, flow) for holder in holders
         }
         self._missing: dict[str, set[str]] = {}
         self._failed: dict[str, str] = {}
@@ -197,6 +217,12 @@ class _TierCopy:
                 }
             except OSError as error:
                 self._failed[node] = f"{store}: {error}"
+        self._flow.total_bytes = sum(
+            chunks[name].bytes
+            for node, names in self._missing.items()
+            if node != shard.node or self._tier == "object"
+            for name in names
+        ) // (shard.order.schedule.data if self._tier == "erasure" else 1)
         with ThreadPoolExecutor(THREADS) as pool:
             list(pool.map(self._chunk, chunks.values()))
         for node in self._stores.keys() - self._failed.keys():
@@ -218,6 +244,8 @@ class _TierCopy:
                 self._put(node, path, keys.encrypt(self._key, piece, path))
 
     def _put(self, node: str, path: str, content: keys.Bytes) -> None:
+        if self._tier == "object":  # its library keeps the sockets to itself
+            self._flow.wait(len(content))
         try:
             self._stores[node].put(path, content)
         except OSError as error:

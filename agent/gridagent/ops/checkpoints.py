@@ -40,6 +40,7 @@ from gridagent.wire import (
     Vitals,
     plain,
 )
+from gridagent.wire.lanes import Pacing, PathChange
 
 T = TypeVar("T")
 
@@ -130,6 +131,13 @@ class Checkpoints:
             return False
         async with self._connect() as connection:
             return await self._call(connection, "holds", (offer,), bool, _LIST_S)
+
+    async def pace(self, sign: str, cordoned: bool) -> tuple[Pacing, list[PathChange]]:
+        """Pass the node's state to the server's pacer, and return the server's news. Raises `OpFailed`."""
+        async with self._connect() as connection:
+            return await self._call(
+                connection, "pace", (sign, cordoned), tuple[Pacing, list[PathChange]], _LIST_S
+            )
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args."""
@@ -223,6 +231,8 @@ class Checkpoints:
 
     async def _read(self, connection: RpcConnection, wanted: _Verify, deadline_s: float) -> list[Vitals]:
         terms = wanted.release.terms
+        if not isinstance(wanted, _Load):  # no job waits for a verification
+            await self._call(connection, "lane", ("replication",), type(None), deadline_s)
         await self._call(connection, "redeem", (wanted.release,), type(None), deadline_s)
         if isinstance(wanted, _Load):
             uids = [owner.uid for name in wanted.sessions if (owner := self._sessions.get(name).owner)]

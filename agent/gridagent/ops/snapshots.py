@@ -2,28 +2,34 @@
 
 import asyncio
 import contextlib
-import ssl
-from collections.abc import AsyncIterable, AsyncIterator
+import os
+import threading
+from collections.abc import AsyncIterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import aiohttp
 import msgspec
 
 from gridagent import identity
 from gridagent.checkpoint.orders import Orders
 from gridagent.errors import OpFailed, Refused
+from gridagent.lanes.client import PeerClient
+from gridagent.lanes.pacing import Flow
+from gridagent.lanes.routes import Routes
+from gridagent.lanes.uploads import Assembly, Part, Receipt, upload
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
-from gridagent.peers import NodeConnector
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.telemetry.spool import Spool
-from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
+from gridagent.wire import Ask, Holder, OpRequest, Series, Snapshot, plain
 
 _PIECE_BYTES = 1 << 20
 #: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.
-_SEND_TIMEOUT_S, _SEND_BYTES_PER_S, _CONNECT_S = 8.0, 50e6, 3.0
+_SEND_TIMEOUT_S, _SEND_BYTES_PER_S = 8.0, 50e6
+#: A receiver that takes no data for this long has failed.
+_STALL_S = 30.0
 #: A remote store that takes longer to list is skipped.
 _LIST_S = 5.0
 
@@ -61,11 +67,13 @@ class Snapshots:
         orders: Orders,
         node: str,
         spool: Spool,
-        tls: ssl.SSLContext,
+        addresses: list[str],
         trust: Path,
     ) -> None:
         self.snapshot_store, self._orders = snapshot_store, orders
-        self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
+        self._node, self._spool, self._trust = node, spool, trust
+        self.routes = Routes("snapshots", addresses)
+        self._assemblies: dict[tuple[str, str, int, bool], Assembly] = {}  #: by sender, series, rank, wanted
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
         self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
 
@@ -86,9 +94,7 @@ class Snapshots:
                         wanted = self.snapshot_store.path(snapshot, wanted=True)
                         await asyncio.to_thread(_copy, file, snapshot.bytes, wanted)
                     else:
-                        await self._send(
-                            file, snapshot, node, f"{url}/v1/snapshot/wanted", request.deadline_s
-                        )
+                        await self._send(file, snapshot, Holder(node, url), request.deadline_s, wanted=True)
             case _SeriesArgs(series) if request.kind == "snapshot.free":
                 self.snapshot_store.free(series)
             case _SeriesArgs(series):
@@ -114,11 +120,7 @@ class Snapshots:
         self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
     ) -> None:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
-        if sender not in self.snapshot_store.senders(snapshot.series):
-            raise Refused(
-                "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
-            )
-        snapshot = msgspec.structs.replace(snapshot, tier="memory")
+        snapshot = self._admit(sender, snapshot)
         with atomic_write(self.snapshot_store.path(snapshot, wanted=wanted)) as file:
             async for piece in pieces:
                 file.write(piece)
@@ -128,8 +130,39 @@ class Snapshots:
                 raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
         self.snapshot_store.prune(snapshot, MEMORY_KEPT)
 
+    async def receive_part(
+        self, sender: str, snapshot: Snapshot, part: Part, pieces: AsyncIterable[bytes], *, wanted: bool
+    ) -> Receipt:
+        """Like `receive`, for one part."""
+        snapshot, key = self._admit(sender, snapshot), (sender, snapshot.series, snapshot.rank, wanted)
+        assembly = self._assemblies.get(key)
+        if assembly is None or assembly.number < part.upload:
+            if assembly:
+                assembly.discard()
+            path = self.snapshot_store.path(snapshot, wanted=wanted)
+            assembly = self._assemblies[key] = Assembly(part.upload, snapshot, path)
+        if (assembly.number, assembly.snapshot) != (part.upload, snapshot):
+            raise Refused("bad-request", "this part is not of the rank's latest upload")
+        at = part.offset
+        async for piece in pieces:
+            assembly.write(at, piece)
+            at += len(piece)
+        assembly.part_ended(part.offset, at)
+        if assembly.stored:
+            self.snapshot_store.prune(snapshot, MEMORY_KEPT)
+        return Receipt(assembly.stored)
+
+    def _admit(self, sender: str, snapshot: Snapshot) -> Snapshot:
+        if sender not in self.snapshot_store.senders(snapshot.series):
+            raise Refused(
+                "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
+            )
+        return msgspec.structs.replace(snapshot, tier="memory")
+
     def sweep(self, sessions: Sessions) -> None:
         """Delete what ended jobs have left."""
+        for key in [key for key, assembly in self._assemblies.items() if assembly.expired]:
+            self._assemblies.pop(key).discard()
         if not self.snapshot_store.series:
             return
         states = {
@@ -169,7 +202,7 @@ class Snapshots:
         if replication.buddy:
             url, timeout_s = replication.buddy_url, _SEND_TIMEOUT_S + taken.bytes / _SEND_BYTES_PER_S
             with path.open("rb") as file:
-                await self._send(file, taken, replication.buddy, f"{url}/v1/snapshot/kept", timeout_s)
+                await self._send(file, taken, Holder(replication.buddy, url), timeout_s, wanted=False)
         for tier in tiers:
             if reason := self._store_errors.get((taken.series, taken.rank, tier)):
                 raise OpFailed(reason)
@@ -212,21 +245,26 @@ class Snapshots:
         except FileNotFoundError:
             raise OpFailed(f"the snapshot of step {snapshot.step} is no longer stored: plan again") from None
 
-    async def _send(self, file: BinaryIO, snapshot: Snapshot, node: str, url: str, timeout_s: float) -> None:
-        timeout = aiohttp.ClientTimeout(total=timeout_s, connect=_CONNECT_S)
+    async def _send(
+        self, file: BinaryIO, snapshot: Snapshot, to: Holder, timeout_s: float, *, wanted: bool
+    ) -> None:
+        target, flow = ("wanted", Flow("urgent")) if wanted else ("kept", Flow("replication"))
+        descriptor, stop = os.dup(file.fileno()), threading.Event()  # the thread may outlive this call
+
+        def send() -> None:
+            client = PeerClient(self.routes, to, self._trust, min(timeout_s, _STALL_S), flow)
+            upload(client, f"/v1/snapshot/{target}", snapshot, descriptor, stop)
+
+        pool = ThreadPoolExecutor(1)  # its own, so that a recovery never waits for a thread
+        sent = pool.submit(send)
+        sent.add_done_callback(lambda _: os.close(descriptor))
         try:
-            async with (
-                aiohttp.ClientSession(
-                    connector=NodeConnector(self._tls, self._trust, node), timeout=timeout
-                ) as client,
-                client.put(url, params=plain(snapshot), data=_pieces(file), allow_redirects=False) as answer,
-            ):
-                if answer.status != 200:
-                    raise OpFailed(f"{node}: {msgspec.json.decode(await answer.read(), type=Refusal).text}")
-        except (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError) as error:
-            raise OpFailed(
-                f"cannot send the snapshot to {node}: {str(error) or type(error).__name__}"
-            ) from None
+            await asyncio.wait_for(asyncio.wrap_future(sent), timeout_s)
+        except (OSError, ValueError, identity.IdentityError, msgspec.MsgspecError) as error:
+            raise OpFailed(f"cannot send the snapshot to {to.node}: {str(error) or 'timed out'}") from None
+        finally:
+            stop.set()
+            pool.shutdown(wait=False)
 
 
 def _copy(file: BinaryIO, size_bytes: int, path: Path) -> None:
@@ -234,8 +272,3 @@ def _copy(file: BinaryIO, size_bytes: int, path: Path) -> None:
     with atomic_write(path) as out:
         while piece := file.read(min(_PIECE_BYTES, size_bytes - out.tell())):
             out.write(piece)
-
-
-async def _pieces(file: BinaryIO) -> AsyncIterator[bytes]:
-    while piece := await asyncio.to_thread(file.read, _PIECE_BYTES):
-        yield piece

@@ -2,6 +2,8 @@
 
 from typing import Literal, NamedTuple
 
+from gridagent.wire.message import Message
+
 Lane = Literal["urgent", "replication", "background"]
 
 
@@ -20,3 +22,28 @@ class Marks(NamedTuple):
 #: Most urgent first: AF42, CS2, AF11. Each priority is the one that Linux derives from the DSCP, so it holds
 #: wherever the kernel sets the DSCP again, and needs no privilege. Not EF, which switches often police.
 LANES: dict[Lane, Marks] = {"urgent": Marks(36, 6), "replication": Marks(16, 0), "background": Marks(10, 2)}
+
+
+class Pacing(Message):
+    """How a node paces the copies of its checkpoints. Totals count from its checkpoint server's start."""
+
+    copies: int = 0  #: that are running in the background lane
+    limit_bytes_per_s: float | None = None  #: None: they are not held back
+    backoffs: dict[str, int] = {}  #: how often the limit was lowered, by the sign of congestion
+    promoted: dict[str, int] = {}  #: copies that left the background lane, by reason
+
+
+class PathChange(Message):
+    """Snapshots or checkpoints have left a path to a peer, or use it again."""
+
+    traffic: str
+    peer: str
+    path: str
+    t_unix_s: float
+    moved_to: str = ""  #: "": the path is back
+    why: str = ""
+
+    def __str__(self) -> str:
+        if not self.moved_to:
+            return f"{self.traffic} use the path {self.path} to {self.peer} again"
+        return f"{self.traffic} lost the path {self.path} to {self.peer} ({self.why}); using {self.moved_to}"

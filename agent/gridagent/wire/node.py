@@ -3,6 +3,7 @@
 from typing import Any
 
 from gridagent.wire.exits import RankExit
+from gridagent.wire.lanes import Pacing
 from gridagent.wire.maintenance import PowerCap, Seat, SupervisorStatus
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
@@ -133,6 +134,7 @@ class NodeStatus(Message):
     config_warnings: list[str] = []  #: the first few about its agent.toml
     rehearsal: RehearsalStatus | None = None
     addresses: list[str] = []  #: the one of `url` first; []: an older agent
+    pacing: Pacing | None = None  #: None: no checkpoint server runs, or an older agent
 
 
 class LeaseRequest(Message):

@@ -164,6 +164,8 @@ class IncidentMonitor:
             self._phases.append(record)
         elif record.kind == "checkpoint":
             self._checkpoint(record)
+        elif record.kind == "note" and "path_change" in record.v:
+            self._path_change(record)
         for output in self._ingest.record(record, self._now_unix_s()):
             if output.node != record.node or record.node not in self.rereading:
                 self._handle_output(output)
@@ -263,6 +265,13 @@ class IncidentMonitor:
             saved = msgspec.convert({**record.v, "t_unix_s": record.t_unix_s}, Saved)
             about = {"node": record.node, "state": "told", "key": key}
             self._state.append("checkpoint", {**msgspec.to_builtins(saved), **about})
+
+    def _path_change(self, record: StreamRecord) -> None:
+        text = f"{record.node}: {record.v.get('text')}"
+        key = ["path", text, record.t_unix_s]
+        if tuple(key) not in self._state.journaled_keys:
+            about = {"node": record.node, "path_change": record.v["path_change"]}
+            self._state.append("note", {**about, "text": text, "key": key})
 
     def _handle_output(self, output: Output) -> None:
         output = self._conditions.correct(output)
