@@ -28,6 +28,7 @@ class Holding(msgspec.Struct, frozen=True, tag="holding"):
     status: int | None = None  #: set if the sender is exiting with this status
     adopted: bool = False  #: the job has shrunk, and the sender is another rank that does this one's work
     peers: list[Contact] = []  #: all supervisors by rank; sent until delivered once
+    quorum: bool = False  #: the job trains on without this rank, and can finish without it
 
 
 class Ended(msgspec.Struct, frozen=True, tag="ended"):

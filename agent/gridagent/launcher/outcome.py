@@ -59,6 +59,8 @@ class Outcome:
         status, since_s = last
         if holder is None:  # the rank exited before training, so no other process knows this supervisor
             return 0 if status == EXIT_LEFT else status
+        if holder.quorum and status:
+            return self._status_when_left_out(status, since_s, now_s)
         silent = holder.moved and holder.status is None  # its node may be dead, which can be recovered
         if status in (0, EXIT_REQUEUE) and not silent:
             return status
@@ -68,3 +70,10 @@ class Outcome:
         else:
             until_s = since_s + GRACE_S
         return None if now_s < until_s else EXIT_REQUEUE if status == EXIT_LEFT else status
+
+    def _status_when_left_out(self, status: int, since_s: float, now_s: float) -> int | None:
+        """However a replica has ended, its job fails only if the others do."""
+        if self._peer_status == 0:
+            return 0
+        hold_s = 0.0 if self._peer_status or self._all_dead else self._hold_s
+        return None if now_s < max(since_s, self._peers_alive_s) + hold_s + GRACE_S else status

@@ -19,6 +19,7 @@ from torch.distributed import Store, TCPStore, distributed_c10d
 from gridagent.launcher.detect import SUPERVISED
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
 from gridagent.train.context import CONTEXT
+from gridagent.train.replica_reports import ReplicaReporter
 from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
@@ -37,6 +38,7 @@ class Reporter:
         self._recoverable: Callable[[], bool] = bool
         self._contacts: list[Contact] = []
         self._shared_epoch = -1
+        self._replica: ReplicaReporter | None = None
         self._sent: dict[int, tuple[Holding, float]] = {}
         self._lock, self._stopped = threading.Lock(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-supervisors", daemon=True)
@@ -57,8 +59,14 @@ class Reporter:
             self._thread.start()
             atexit.register(self._at_exit)
 
+    def start_replica(self, rank: int, incarnation: int, contacts: list[str]) -> None:
+        """Start reporting on a rank of a quorum job, which has no store to find the supervisors in."""
+        self._replica = ReplicaReporter(rank, incarnation, contacts)
+
     def finish(self, status: int) -> None:
         """Report the exit status of a process that no supervisor has started, if it has a rank."""
+        if self._replica:
+            self._replica.finish(status)
         runtime = self._runtime
         if runtime is not None and runtime.is_owner and not runtime.frozen:
             self._stop()

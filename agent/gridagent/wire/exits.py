@@ -26,3 +26,4 @@ class RankExit(Message):
     code: int | None = None  #: its exit status; None: it died of a signal, or nobody saw the status
     detail: str = ""  #: the exception, or the reason for a stop or a requeue
     uid: int | None = None  #: of a user other than root and the agent's
+    quorum: bool = False  #: its job takes quorum steps, and may have trained on without it

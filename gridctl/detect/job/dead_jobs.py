@@ -133,8 +133,17 @@ def _of_last_run(exits: Sequence[Exit], newest: RankExit) -> Iterator[Exit]:
     run = [ended for ended in exits if ended.of.t_unix_s >= newest.started_unix_s - ORDER_S]
     lead = max(run, key=_claim, default=None)
     for ended in run:
-        if lead and not (ended.of.epoch < lead.of.epoch and ended.of.t_unix_s < lead.of.t_step_unix_s):
+        if lead and not _outlived(ended.of, lead.of):
             yield ended
+
+
+def _outlived(ended: RankExit, lead: RankExit) -> bool:
+    """Return whether the job made steps after this exit. A quorum needs no new generation for that."""
+    if ended.quorum and ended.how != "finished":
+        return ended.step < lead.step and (
+            lead.how == "finished" or ended.t_unix_s + ORDER_S < lead.t_step_unix_s
+        )
+    return ended.epoch < lead.epoch and ended.t_unix_s < lead.t_step_unix_s
 
 
 def _claim(ended: Exit) -> tuple[float, float]:

@@ -67,7 +67,7 @@ def build(
     ]
     selection = selection.with_hot_standbys() if _uses_hot_standby(selection, reports, policy) else selection
     request, job = selection.request, selection.job
-    blockers = [*selection.blockers, *_blockers(selection, reports, launches)]
+    blockers = [*selection.blockers, *report_blockers(selection, reports, launches)]
     refuse_if_fatal(blockers)
     relied_on = preconditions.member_facts(selection.members, nodes)
     relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
@@ -146,7 +146,7 @@ def _uses_hot_standby(selection: Selection, reports: Sequence[SessionReport], po
     return wanted and not selection.standing
 
 
-def _blockers(
+def report_blockers(
     selection: Selection, reports: Sequence[SessionReport], launches: Sequence[LaunchSpec]
 ) -> Iterator[Blocker]:
     for shortage in dict.fromkeys(report.file_shortage for report in reports if report.file_shortage):

@@ -140,7 +140,7 @@ def select(
     job = resolve_request(request, nodes)[1]
     leaving = _leaving(request, source, job)
     staying = [rank for rank in job.ranks if rank not in leaving]
-    chosen = _choose_spares(request, job, leaving, nodes, policy, claims, known or {})
+    chosen = choose_spares(request, job, leaving, nodes, policy, claims, known or {})
     blockers = [*_job_blockers(request, job, staying, nodes, policy), *chosen.blockers]
     refuse_if_fatal(blockers)
     spare_by_rank = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
@@ -185,7 +185,7 @@ def select(
     )
 
 
-def _choose_spares(
+def choose_spares(
     request: Request,
     job: Job,
     leaving: list[Rank],

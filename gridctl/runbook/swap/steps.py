@@ -224,7 +224,7 @@ class Steps:
                     gpu_by_local_rank=bool((gpu := self.selection.rank(move).seat.gpu) and gpu.by_local_rank),
                 )
             )
-            order["launch"] = _launch(self.selection, move, launch)
+            order["launch"] = launch_of(self.selection, move, launch)
             calls.append(self._call(move.target, "handover.specialise", order, self.warm_s))
             ended = {"handover": self.handover, "reason": f"handover {self.handover} ended"}
             retire = self._call(move.target, "handover.retire", ended)
@@ -474,7 +474,7 @@ class Steps:
         return max(120.0, self.join_s + self.cutover_s + 60.0)
 
 
-def _launch(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
+def launch_of(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
     """Return a reference to the rank's launch spec: its own, or else its donor replica's, adapted."""
     if spec.rank == move.rank:
         return launch_reference(move.origin, spec)

@@ -47,7 +47,8 @@ class View(msgspec.Struct):
 class Ledger:
     """One pod's view. `hold_s`: how long ranks wait for a dead one's replacement."""
 
-    def __init__(self, layout: Layout, launcher: str, hold_s: float) -> None:
+    def __init__(self, layout: Layout, launcher: str, hold_s: float, *, quorum: bool = False) -> None:
+        self._quorum = quorum  #: the job trains on, and can finish, without a minority of its ranks
         self._layout, self._silent_s = layout, max(hold_s, SILENT_S)
         self.view = View(layout.job_uid, layout.index, launcher)
         self._heard_s: dict[int, float] = {}
@@ -98,11 +99,16 @@ class Ledger:
             return own.verdict
         records = (own.ranks.get(rank, RankRecord()) for rank in range(self._layout.world_size))
         ended = {rank: record for rank, record in enumerate(records) if record.ended}
+        finished = sum(not record.status for record in ended.values())
+        is_over = len(ended) == self._layout.world_size or now_s - self._beat_s > SILENT_S
+        if self._quorum and is_over and 2 * finished > self._layout.world_size:
+            own.verdict = Verdict(0, "a quorum of the replicas has finished")
+            return own.verdict
         if len(ended) == self._layout.world_size:
             own.verdict = _failure(ended) or Verdict(0, "all ranks have finished")
             return own.verdict
         certain = any(record.status and not record.recoverable for record in ended.values())
-        given_up = any(record.status == EXIT_REQUEUE for record in ended.values())
+        given_up = not self._quorum and any(record.status == EXIT_REQUEUE for record in ended.values())
         if not (certain or given_up or now_s - self._beat_s > self._silent_s):
             self._failing_s = None
             return None
