@@ -62,7 +62,8 @@ def run_page(run: Run) -> Page:
 def _result(run: Run) -> str:
     pause_s = run.transfer.measured.pause_s if run.transfer else None
     pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
-    return f"{run.job}: moved from {run.node} to {', '.join(run.targets)}; the cutover's pause {pause}."
+    how = "grew onto" if run.grows else f"moved from {run.node} to"
+    return f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
 
 
 def confirm_and_apply(

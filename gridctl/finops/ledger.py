@@ -35,7 +35,7 @@ class Step(NamedTuple):
 class Event(NamedTuple):
     """Something that explains lost time."""
 
-    kind: Literal["swap", "recovery", "aborted", "stall", "death", "saved", "straggler"]
+    kind: Literal["swap", "recovery", "grow", "aborted", "stall", "death", "saved", "straggler"]
     from_unix_s: float
     until_unix_s: float
     step: int | None = None  #: the step that it delayed
@@ -201,7 +201,7 @@ class _Books:
             doubt_s = spread_s * (count / min(count, _PACE_STEPS) ** 0.5)
         if kinds & {"recovery", "stall", "death"}:
             self._count(events, step, take("stalled", max(excess_s, pause_s)))
-        elif kinds & {"swap", "aborted"}:
+        elif kinds & {"swap", "grow", "aborted"}:
             self._count(events, step, take("swap_pauses", max(excess_s if count == 1 else 0.0, pause_s)))
         elif kinds:
             take("checkpoint_stalls", excess_s)
@@ -219,7 +219,7 @@ class _Books:
     def _count(self, events: Sequence[Event], step: Step, lost_gpu_h: float) -> None:
         """Count an interruption once, however many handovers it took: one restart would have ended it."""
         kinds, own = {event.kind for event in events}, self.account
-        if kinds & {"swap", "recovery", "aborted"}:
+        if kinds & {"swap", "recovery", "grow", "aborted"}:
             own.handover_gpu_h += lost_gpu_h
         if not self._period[0] < step.t_unix_s <= self._period[1]:
             return

@@ -68,7 +68,8 @@ _EVENTS = f"""{_PLACED}, found AS (
                       AND f.t_unix_s BETWEEN p.from_unix_s AND p.until_unix_s
     WHERE NOT f.suppressed AND f.kind IN ('straggler', 'job_died', 'rank_died', 'rank_silent', 'silent_hang')
 )
-SELECT job, CASE WHEN outcome <> 'commit' THEN 'aborted' WHEN standing THEN 'recovery' ELSE 'swap' END,
+SELECT job, CASE WHEN outcome <> 'commit' THEN 'aborted' WHEN standing THEN 'recovery'
+                 WHEN runbook = 'grow' THEN 'grow' ELSE 'swap' END,
        t_boundary_unix_s, t_resume_unix_s, boundary_step
 FROM handovers WHERE t_boundary_unix_s > 0 AND t_resume_unix_s >= t_boundary_unix_s
 UNION SELECT job, if(kind = 'job_died', 'death', 'stall'), t_unix_s, t_unix_s, NULL

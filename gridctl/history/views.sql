@@ -317,7 +317,7 @@ FROM folded;
 --   plan            plan id
 --   incident        incident id
 --   job             job whose ranks moved
---   node            source node
+--   node            source node; null for a grow, in which no rank leaves a node
 --   targets         list of target nodes
 --   ranks_moved     list of the ranks moved
 --   gpus            GPUs in the job, all of which wait during a pause; on CPU a rank counts as one
@@ -338,6 +338,7 @@ FROM folded;
 --   attestation     for each target: attested if the run took quotes and all passed, else not_attested
 --   step_s_before   median step time before the handover
 --   step_s_after    median step time after the handover
+--   runbook         the plan's runbook, such as hot-swap or grow
 CREATE VIEW handovers AS
 WITH cut AS (
     SELECT run, handover, outcome, boundary_step, epoch, cut_ms, state_bytes, t_boundary_unix_s,
@@ -353,7 +354,8 @@ WITH cut AS (
     QUALIFY row_number() OVER (PARTITION BY run ORDER BY seq DESC) = 1
 )
 SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, coalesce(r.job, p.job) AS job,
-       coalesce(r.node, p.node) AS node, p.targets, p.ranks_moved, p.gpus, p.standing, r.started_unix_s,
+       CASE WHEN p.runbook <> 'grow' THEN coalesce(r.node, p.node) END AS node,
+       p.targets, p.ranks_moved, p.gpus, p.standing, r.started_unix_s,
        r.ended_unix_s, r.state, r.who, c.outcome, c.boundary_step, c.epoch, c.cut_ms AS pause_ms,
        c.state_bytes,
        c.t_boundary_unix_s, c.t_resume_unix_s, c.digests, c.key_ids,
@@ -361,10 +363,10 @@ SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, 
              WHEN list_contains(q.nodes, target) THEN 'attested'
              WHEN (p.relied_on ->> ('attestation of ' || target)) IS NOT NULL THEN 'not_attested' END
         FOR target IN p.targets] AS attestation,
-       w.step_s_before, w.step_s_after
+       w.step_s_before, w.step_s_after, p.runbook
 FROM runs r
 JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device', 'recover-rank', 'recover-node',
-                                                  'rollback-to-checkpoint')
+                                                  'rollback-to-checkpoint', 'grow')
 LEFT JOIN cut c ON c.run = r.run
 LEFT JOIN quoted q ON q.run = r.run
 LEFT JOIN watched w ON w.run = r.run

@@ -69,7 +69,7 @@ def _processes(plan: Plan, nodes: Mapping[str, Node]) -> Iterator[tuple[str, int
             yield "target", member.adopts, member.node, member.session
             yield _dead(plan.job, member.adopts, plan.node, nodes.values())
     for move in plan.moves if plan.has_cutover else ():
-        if move.dead:
+        if move.dead and plan.standing:  # before a grow, the shrink has recorded it
             yield _dead(plan.job, move.rank, move.origin, filter(None, [nodes.get(move.origin)]))
         if not (move.dead and restores):
             yield "donor" if move.dead else "source", move.rank, move.source.node, move.source.session

@@ -14,6 +14,8 @@ from gridctl.model.transfers import Transfer
 NOT_TAKEN = "not-taken"
 #: The requester of plans that the controller proposes by itself.
 PROPOSER = "gridctl"
+#: The blocker that every grow has: the order of summation changes.
+GROWN = "grown"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -28,7 +30,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     who: str = ""
     runbook: str = "hot-swap"  #: one of `RUNBOOKS`; or "reset": of the device in `devices`, else a reboot
     waiver: str = ""  #: for a reset: the operator's reason to proceed without evidence
-    rank: int = -1  #: the rank of a standby, or the rank to fence
+    rank: int = -1  #: the rank of a standby, or the rank to fence or to bring back
     shadow: bool | None = None  #: use a hot standby before the cutover; None: if the state is large
     source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": least loss
     step: int = -1  #: step of the snapshot to roll back to; -1: the newest
@@ -199,6 +201,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.bit_identical:
             return "yes"
         return "unverified" if self.unverified and not self.blockers else "no"
+
+    @property
+    def accepts_differences(self) -> bool:
+        """Return whether confirming it accepts that the new process differs. Growing alone does not."""
+        return self.identity == "no" and {blocker.code for blocker in self.blockers} != {GROWN}
 
     @property
     def purpose(self) -> str:

@@ -1,10 +1,11 @@
 """The registry of runbooks. `gridctl.runbook` builds their plans, and the controller's planner calls it."""
 
 ROLLBACK = "rollback-to-checkpoint"
+GROW = "grow"
 
 
 #: Runbooks that start a new generation of a job.
-HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
+HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK, GROW)
 
 
 #: Runbook -> the command that plans it, and what it does.
@@ -14,6 +15,7 @@ RUNBOOKS = {
     "recover-rank": ("recover rank {job}", "{job} resumes from its stalled step"),
     "recover-node": ("recover node {node}", "{job} leaves {node}"),
     ROLLBACK: ("recover rollback {job}", "{job} rolls back to a snapshot"),
+    GROW: ("grow {job}", "{job} gets lost ranks back"),
     "fence": ("recover fence {node}", "{job} stops waiting for {node}"),
     "standby-add": ("standby add {job} {rank}", "rank {rank} of {job} gets a standby"),
     "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),

@@ -78,6 +78,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     targets: list[str] = []  #: the nodes that its plan moves ranks to, or puts standbys on
     replanning: bool = False  #: its spare failed attestation, and the controller is looking for another
     next_run: str = ""  #: the run that then tries the next spare
+    grows: bool = False  #: the job gets ranks back, and none leaves `node`
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):

@@ -27,6 +27,7 @@ from gridctl.cli.page import (
 )
 from gridctl.errors import Refused
 from gridctl.model.plans import Cost, Plan, Request, format_amount
+from gridctl.model.runbooks import GROW
 
 
 class _NodeFirst(TyperGroup):
@@ -191,7 +192,7 @@ def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
         ("cost", f"{pause}, {preparation}, {size(cost.state_bytes)} of state"),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
         ("basis", cost.basis),
-        *(_deferral_facts(plan.cost) if plan.moves and not plan.standing else ()),
+        *(_deferral_facts(plan.cost) if plan.moves and not plan.standing and plan.runbook != GROW else ()),
         ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
         *(("unverified", text) for text in plan.unverified),
     ]
@@ -238,19 +239,36 @@ def now(
 
     `gridctl swap NODE` is short for this. With --yes, a plan that would not be bit-identical is refused.
     """
-    console, request = Console.of(context), _request(context.params)
+    plan_and_move(context, _request(context.params), reason, output, yes=yes, dry_run=dry_run, detach=detach)
+
+
+def plan_and_move(
+    context: typer.Context,
+    request: Request,
+    reason: str,
+    output: Format,
+    *,
+    yes: bool,
+    dry_run: bool,
+    detach: bool,
+) -> None:
+    """Plan, confirm and follow a swap or a grow."""
+    console, grows = Console.of(context), request.runbook == GROW
     if dry_run:
         propose(context, request, output, dry_run=True)
         return
-    console.require_writable("swap a node")
+    console.require_writable("grow a job" if grows else "swap a node")
     check_can_confirm(yes=yes, reason=reason)
     made = console.controller.plan(replace(request, job=job_names.resolve(console, request.job, yes=yes)))
     if yes:
         print_preview(plan_page(made))
-        if made.identity == "no":  # nobody has read this plan
-            raise Refused(
-                "not-confirmed", f"the swap would not be bit-identical; to accept that: {made.apply_command}"
+        if made.accepts_differences:  # nobody has read this plan
+            why = (
+                "more than the order of summation would differ"
+                if grows
+                else "the swap would not be bit-identical"
             )
+            raise Refused("not-confirmed", f"{why}; to accept that: {made.apply_command}")
     confirm_and_apply(
         console, made.id, "hot-swap", plan_page, reason, output, yes=yes, dry_run=False, detach=detach
     )

@@ -78,7 +78,7 @@ def _reports_unchanged(context: Context) -> Problem | None:
 
 def _unconfirmed(plan: Plan, report: SessionReport) -> str:
     """Return what makes a live swap less certain by now than its plan says, or ""."""
-    if plan.standing or plan.identity == "no":
+    if plan.standing or plan.accepts_differences:
         return ""
     unverified = report.unverified if plan.bit_identical else []
     return "; ".join([*(blocker.text for blocker in report.blockers), *unverified])
@@ -171,7 +171,7 @@ def _loader_blockers(report: SessionReport) -> str:
 def _joined(context: Context) -> Problem | None:
     """Roll the run back if source and spare differ, unless the plan was confirmed as not bit-identical."""
     differs = identity.merged(context.values).differs
-    if not differs or context.plan.identity == "no":
+    if not differs or context.plan.accepts_differences:
         return None
     return Problem(
         "not-possible",

@@ -2,6 +2,7 @@
 
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan
+from gridctl.model.runbooks import GROW
 from gridctl.runbook.engine.machine import RunState, committed, in_commit_step
 
 
@@ -28,6 +29,8 @@ def done(run: str, plan: Plan) -> Refused:
     """Return the refusal for undoing or resuming a run that is done."""
     if plan.runbook == "reset":
         return Refused("boundary-past", f"run {run} is done, and a reset cannot be undone")
+    if plan.runbook == GROW:
+        return Refused("boundary-past", f"run {run} is done, and a job shrinks only when a rank dies")
     if not (plan.has_cutover and plan.moves):
         return Refused("boundary-past", f"run {run} is done ({plan.purpose}): make a new plan to change it")
     return Refused(

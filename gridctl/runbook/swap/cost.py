@@ -10,6 +10,7 @@ from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.forecast import DAY_H, Forecast
 from gridctl.model.plans import Cost, format_amount
 from gridctl.model.policy import Policy
+from gridctl.model.runbooks import GROW
 from gridctl.model.transfers import Outcome
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
@@ -76,7 +77,7 @@ def estimate_cost(
         ),
         priors(),
     )
-    return Cost(
+    cost = Cost(
         steps_lost=selection.way.steps_lost,
         shadow_bytes_per_step=step_bytes,
         shadow_memory_bytes=step_bytes + sum(sum(report.state_bytes.values()) for report in following),
@@ -89,6 +90,11 @@ def estimate_cost(
         basis=why,
         transfer=transfer,
         now_gpu_h=comparison.now.gpu_h,
+    )
+    if selection.runbook == GROW:  # it forestalls no fault
+        return cost
+    return replace(
+        cost,
         deferred_gpu_h=comparison.deferred.gpu_h,
         defer_h=policy.window_h,
         p_fault=comparison.p_fault,

@@ -262,7 +262,8 @@ def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
     job_runs = [run for run in runs if run.job == row.name]
     for run in reversed(job_runs):
         state = short(run.state, WORD).upper()
-        began = f"from {short(run.node, WORD)}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
+        what = "a grow" if run.grows else f"from {short(run.node, WORD)}"
+        began = f"{what}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
         yield f"  {short(run.id, WORD)}: {state}, {began} {short(run.text, SENTENCE)}".rstrip()
         for step in run.steps:
             yield from filter(

@@ -6,6 +6,7 @@ from typing import Any
 from gridagent.plural import plural
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan, Step, format_amount
+from gridctl.model.runbooks import GROW
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.text import hanging, table
 from gridctl.visible import visible
@@ -80,11 +81,14 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         ("state", _size(cost.state_bytes)),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
         ("basis", cost.basis),
+    ]
+    deferral = [
         ("now", f"{format_amount(cost.now_gpu_h, 2)} GPU-h"),
         ("later", f"{format_amount(cost.deferred_gpu_h, 2)} GPU-h, if deferred by {cost.defer_h:g} h"),
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]
+    facts += deferral if plan.runbook != GROW else []
     facts.append(("identical", _IDENTITY[plan.identity]))
     return [*facts, *(("unchecked", text) for text in plan.unverified)]
 

@@ -34,7 +34,7 @@ WITH waited AS (
     JOIN plans p ON p.plan = s.plan
     LEFT JOIN stands f ON f.run = s.run
     LEFT JOIN waited w ON w.incident = s.incident
-    WHERE s.outcome = 'commit'
+    WHERE s.outcome = 'commit' AND p.runbook <> 'grow'
 ), summed AS (
     SELECT scope, count(*) AS all_swaps, avg(gpu_power_w) AS mean_power_w,
            count(*) FILTER (recovered_gpu_h + spent_gpu_h IS NOT NULL)             AS swaps,

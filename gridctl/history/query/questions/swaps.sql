@@ -27,6 +27,7 @@ SELECT scope, started_unix_s, run, job, node, targets, ranks_moved, state, outco
        nullif(concat_ws('; ',
            CASE WHEN outcome IS NULL THEN 'no cutover was attempted' END,
            CASE WHEN standing THEN 'the job was already stalled: the pause covers only the cutover' END,
+           CASE WHEN runbook = 'grow' THEN 'the job was to get lost ranks back' END,
            CASE WHEN ended_unix_s IS NULL THEN 'not finished' END), '') AS note
 FROM subject
 ORDER BY started_unix_s, run
