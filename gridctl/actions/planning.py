@@ -11,7 +11,7 @@ from gridctl.actions.values import optional, whole
 from gridctl.actions.verb import READ_ONLY, Param, Verb
 from gridctl.model.live import Picture
 from gridctl.model.plans import Gate, Request
-from gridctl.model.runbooks import ROLLBACK
+from gridctl.model.runbooks import GROW, ROLLBACK
 from gridctl.model.runs import ENDS
 
 if TYPE_CHECKING:
@@ -184,6 +184,16 @@ RECOVER = planned(
     _FROM,
     _SHRINK,
 )
+REGROW = planned(
+    "grow",
+    "w",
+    "job",
+    "give its absent ranks to spares",
+    "grow {name}",
+    of_job(GROW),
+    optional("rank", "only this rank", whole()),
+    _TO,
+)
 REWIND = planned(
     "rewind",
     "b",
@@ -248,6 +258,7 @@ VERBS = (
     CAP,
     UNCAP,
     RECOVER,
+    REGROW,
     REWIND,
     STANDBY,
     DROP,

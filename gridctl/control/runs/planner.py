@@ -31,7 +31,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Move, Plan, Request
 from gridctl.model.rehearsals import Combination
-from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
+from gridctl.model.runbooks import GROW, HANDOVER_RUNBOOKS, RUNBOOKS
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import (
@@ -48,6 +48,7 @@ from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.growing import launch_doubts, resolve_growth, select_growth
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import Selection, members_of, refuse_if_fatal, resolve_request, select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
@@ -131,6 +132,8 @@ class Planner:
                     nodes[name], status=msgspec.structs.replace(status, spares=[])
                 )
         try:
+            if request.runbook == GROW:
+                return await self._plan_handover(resolve_growth(request, nodes)[0], nodes, None)
             if moves:
                 return await self._from_best_source(request, nodes)
             return await _plan_job_command(self._fleet, request, nodes, preview=preview)
@@ -161,27 +164,31 @@ class Planner:
         known_nodes = self._candidates(
             {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}
         )
-        selection = select(
-            request, nodes, self._fleet.policy, self._fleet.state.claims(time.time()), snapshots, known_nodes
-        )
+        grows, claims = request.runbook == GROW, self._fleet.state.claims(time.time())
+        if grows:
+            selection = select_growth(request, nodes, self._fleet.policy, claims, known_nodes)
+        else:
+            selection = select(request, nodes, self._fleet.policy, claims, snapshots, known_nodes)
         node, job = selection.request.node, selection.job.name
         # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
         fixes = request.runbook in HANDOVER_RUNBOOKS and (selection.moves or request.shrink)
-        known = self._fleet.state.incidents.open_for(node, job) if fixes else None
+        known = self._fleet.state.incidents.open_for(node, job) if fixes and not grows else None
         incident = request.incident or (known.id if known else _new_id("i"))
         pod_notes = await check_pods(self._fleet, selection)
         reports = [await _describe(self._fleet, speaker) for speaker in selection.reporters]
+        launches = [await _launch(self._fleet, selection, move) for move in selection.to_parked]
+        doubts = await _launch_doubts(self._fleet, selection, launches) if grows else []
         plan = build(
             selection,
             reports,
-            [await _launch(self._fleet, selection, move) for move in selection.to_parked],
+            launches,
             nodes,
             self._fleet.policy,
             ids=(_new_id("p"), f"h-{secrets.token_hex(6)}", incident),
             now_unix_s=time.time(),
             outcomes=self._fleet.state.transfer_outcomes(),
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
-            warnings=[*self._monitor.warnings(job), *pod_notes],
+            warnings=[*self._monitor.warnings(job), *pod_notes, *doubts],
         )
         check_releasable(self._fleet, selection.job, plan)
         plan = adapt_to_drain(plan, self._fleet.state.incidents.get(incident))
@@ -330,7 +337,8 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
     Raises `AgentRefused` or `AgentUnreachable`.
     """
     job = selection.job.name
-    if not selection.request.assume_dead or move.origin != selection.request.node:
+    silent = selection.request.assume_dead and move.origin == selection.request.node
+    if selection.rank(move).session and not silent:  # a stand-in for an absent rank has no session
         try:
             return await fleet.agents.launch(move.origin_url, job, move.rank)
         except AgentRefused as error:
@@ -338,6 +346,15 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
                 raise
     donor = selection.donor(move)
     return await fleet.agents.launch(donor.url, job, donor.rank)
+
+
+async def _launch_doubts(fleet: FleetState, selection: Selection, launches: list[LaunchSpec]) -> list[str]:
+    """Compare how absent ranks were started with how their adopters were. Raises like `_launch`."""
+    doubts: list[str] = []
+    for move, own in zip(selection.moves, launches, strict=True):
+        adopter = selection.donor(move)
+        doubts += launch_doubts(move, own, await fleet.agents.launch(adopter.url, own.job, adopter.rank))
+    return doubts
 
 
 async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:

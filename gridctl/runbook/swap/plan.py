@@ -233,7 +233,7 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
         f" replica rank {selection.donor(move).rank}, and the loader position, random state and buffers"
         " from the donor's memory"
         for move in selection.moves
-        if move.dead and not move.source.state_from
+        if move.dead and selection.standing and not move.source.state_from
     ]
     if selection.way.back:
         more = "" if selection.standing else ", plus all steps until the cutover"

@@ -11,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import ROLLBACK
+from gridctl.model.runbooks import GROW, ROLLBACK
 from gridctl.model.topology import Ranked
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
@@ -46,6 +46,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     way: StateSources = StateSources()
     ranking: list[Ranked] = []
     leaves_domain: bool = False  #: a spare is on another tenant's node
+    returning: list[Rank] = []  #: in a grow: the absent ranks' last processes, or stand-ins for them
 
     @property
     def reporters(self) -> list[Member]:
@@ -86,7 +87,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     def rank(self, move: Move) -> Rank:
         """Return the rank that leaves."""
-        return next(rank for rank in self.job.ranks if rank.rank == move.rank)
+        return next(rank for rank in self.returning or self.job.ranks if rank.rank == move.rank)
 
     def donor(self, move: Move) -> Member:
         """Return the donor replica of a dead rank, as a surviving member with its own rank."""
@@ -197,7 +198,7 @@ def choose_spares(
     """Return the chosen spares with their differences from the source, or why there are none."""
     if not leaving or request.shrink:
         return Chosen()
-    source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
+    source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device", GROW)
     chosen = choose(
         leaving,
         source,

@@ -25,7 +25,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import ROLLBACK
+from gridctl.model.runbooks import GROW, ROLLBACK
 from gridctl.runbook import attestation, checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
 from gridctl.runbook.engine.references import (
@@ -167,7 +167,7 @@ class Steps:
         request = self.selection.request
         if status_of(self.node).cordoned or request.devices or request.assume_dead:
             return None
-        if request.runbook in ("recover-rank", ROLLBACK, "standby-add"):  # no node is vacated
+        if request.runbook in ("recover-rank", ROLLBACK, GROW, "standby-add"):  # no node is vacated
             return None
         reason = f"gridctl handover {self.handover}"
         return Step(
@@ -479,5 +479,6 @@ def launch_of(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, A
     if spec.rank == move.rank:
         return launch_reference(move.origin, spec)
     there = sorted(rank.rank for rank in selection.job.ranks if rank.node == move.origin)
-    other = RankOverrides(rank=move.rank, local_rank=there.index(move.rank), gpus=move.gpus)
+    local_rank = there.index(move.rank) if move.rank in there else spec.local_rank  # it is absent
+    other = RankOverrides(rank=move.rank, local_rank=local_rank, gpus=move.gpus)
     return launch_reference(selection.donor(move).node, spec, other)

@@ -73,6 +73,7 @@ ELSEWHERE = {
     *("ha status", "backup create", "backup verify", "backup restore", "approvals", "checkpoint export"),
     *("tenant add", "tenant change", "tenant list", "tenant show"),
     *("attest status", "attest verify", "attest baseline"),
+    "grow",
     "standby add",
     "standby drop",
     "standby list",

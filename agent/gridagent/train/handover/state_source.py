@@ -77,6 +77,8 @@ class StateSource:
         feeds, buddy = self._parts.feeds, self._parts.attempts.buddy_exchange.store
         if rank == self._runtime.rank and not self._stalled:
             return preview.rank_preview(feeds)
+        if rank in self._runtime.absent:
+            return preview.Preview(self._parts.sharing.positions(rank))
         if buddy is None:
             return preview.Preview(last=True)
         if rank == self._runtime.rank:
@@ -194,6 +196,8 @@ class StateSource:
                 if live
                 else own_state(runtime, self._parts.attempts, boundary)
             )
+        if rank in runtime.absent:
+            return self._parts.sharing.state_of(rank)
         memory = self._parts.attempts.buddy_exchange
         if rank != memory.peer_rank or (memory.sharded and not source.state_from):
             raise StateError(

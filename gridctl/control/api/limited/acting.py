@@ -13,7 +13,7 @@ from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.fleet import Node, active_ranks, join_names, ranks_of
 from gridctl.model.notices import Silence, SilenceRequest
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import HANDOVER_RUNBOOKS
+from gridctl.model.runbooks import GROW, HANDOVER_RUNBOOKS
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.trust import people
 
@@ -41,7 +41,7 @@ async def _plan(call: Call) -> Plan:
     sight.check_job(request.job)
     if request.incident:  # the run will close it
         about = sight.incident(request.incident).node
-        if about != request.node or request.runbook not in HANDOVER_RUNBOOKS:
+        if about != request.node or request.runbook not in HANDOVER_RUNBOOKS or request.runbook == GROW:
             _check_stake(call, request.incident, OWN)
     previews = fleet.read_only or call.request.path == "/v1/preview"
     plan = await (runs.preview(request) if previews else runs.plan(request))
