@@ -109,17 +109,11 @@ def _job_blockers(request: Request, job: Job) -> Iterator[Blocker]:
             "nothing-to-move",
             f"{job.name} runs without {_named(job.absent)}, not without rank {request.rank}: omit --rank",
         )
-    elif not all(rank.protection.moves_shares for rank in job.ranks):
-        yield fatal(
-            "version-skew",
-            f"a rank or agent of {job.name} is too old to give a share back: requeue the job to restore all"
-            " its ranks",
-        )
-    else:
-        yield from preflight.job_blockers(job)
-        if unknown := set(job.absent).difference(*(rank.protection.adopted for rank in job.ranks)):
-            text = f"no process reports yet that it computes the batches of {_named(sorted(unknown))}"
-            yield fatal("not-now", f"{text}: plan again")
+    elif found := list(preflight.job_blockers(job)):
+        yield from found
+    elif unknown := set(job.absent).difference(*(rank.protection.adopted for rank in job.ranks)):
+        text = f"no process reports yet that it computes the batches of {_named(sorted(unknown))}"
+        yield fatal("not-now", f"{text}: plan again")
 
 
 def _wanted(request: Request, job: Job) -> list[int]:
