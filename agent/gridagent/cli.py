@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from gridagent import __version__
 from gridagent.errors import AgentError
 from gridagent.home import DEFAULT_HOME, AgentConfig, Home
+from gridagent.launcher import quorum_options
 from gridagent.launcher.pod.reports import REPORT_TO
 
 EXIT_FAILED = 1
@@ -72,6 +73,7 @@ def _parser() -> argparse.ArgumentParser:
             action="store_true",
             help="support an unchanged transformers.Trainer or Lightning script",
         )
+        quorum_options.add_options(sub)
         sub.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     execute.add_argument(
         "--spares",
@@ -107,6 +109,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 
+    quorum_options.apply_options(arguments, os.environ)
     home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv
@@ -157,6 +160,7 @@ def _pod(arguments: argparse.Namespace) -> int:
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 
+    quorum_options.apply_options(arguments, os.environ)
     if launcher := " ".join(starts_launcher(arguments.argv)):
         raise AgentError(
             f"`gridagent pod` takes the place of {launcher}: use `gridagent pod --pods N --ranks-per-pod N --"

@@ -36,6 +36,7 @@ from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.power import PowerCaps
 from gridagent.ops.purge import Purge, Remains
+from gridagent.ops.replicas import AdmitReplica, RejoinSpare, StopReplica
 from gridagent.ops.reset import ResetNode
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.ops.snapshots import KINDS, Snapshots
@@ -160,6 +161,9 @@ class Daemon:
             "handover.specialise": SpecialiseSpare(
                 self.sessions, self.handovers, self.launches, self._cordons
             ),
+            "handover.admit": AdmitReplica(self.sessions, self.handovers),
+            "handover.rejoin": RejoinSpare(self.sessions, self.handovers, self.launches, self._cordons),
+            "replica.stop": StopReplica(self.sessions),
             "handover.pin": PinKey(self.handovers),
             "handover.retire": RetireSpare(self.sessions, self.handovers),
             **dict.fromkeys(KINDS, self.snapshots),

@@ -16,6 +16,7 @@ from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Page, duration, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import NoResponse, Refused
 from gridctl.model.plans import Plan
+from gridctl.model.runbooks import REJOIN
 from gridctl.model.runs import ENDS, Run, StepRun
 
 POLL_S = 0.2
@@ -60,6 +61,8 @@ def run_page(run: Run) -> Page:
 
 
 def _result(run: Run) -> str:
+    if any(step.name == REJOIN for step in run.steps):
+        return f"{run.job}: the ranks from {run.node} have rejoined on {', '.join(run.targets)}."
     pause_s = run.transfer.measured.pause_s if run.transfer else None
     pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
     how = "grew onto" if run.grows else f"moved from {run.node} to"

@@ -38,6 +38,7 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, run_forever
@@ -111,6 +112,7 @@ class Controller:
         planner = Planner(fleet, self.monitor, self.assessor, spares)
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
+        self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.schedulers = Schedulers(fleet)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
         self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers)
@@ -161,6 +163,7 @@ class Controller:
                 lambda: relay_missed(self.fleet.agents, self.fleet.state, self.fleet.nodes),
             ),
             ("resuming interrupted runs", self.autopilot.resume_interrupted),
+            ("replacing the replicas of quorum jobs", self.replica_keeper.tick),
             ("running periodic checks", self._run_periodic_checks),
             ("sending notifications", self.notifier.tick),
             ("storing the streams' cursors", self._store_cursors),
@@ -218,6 +221,7 @@ class Controller:
         await self.drain_manager.close()
         await self.quarantine_manager.close()
         await self.rehearsals.close()
+        await self.replica_keeper.close()
         await self.runs.close()
         await self.exposure_watch.close()
         await self.job_deaths.close()

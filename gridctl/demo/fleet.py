@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -48,6 +48,7 @@ class _Job:
     damaged: str
     damage: str
     framework: str
+    options: Sequence[str] = ()  #: of `gridagent exec`
     ports: list[int] = field(default_factory=list)
 
 
@@ -137,21 +138,28 @@ class DemoFleet:
             self._spawn(f"spare {index}", argv, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
 
     def start_job(
-        self, job: str, *, fsdp: bool, damaged: str = "", damage: str = "", framework: str = ""
+        self,
+        job: str,
+        *,
+        fsdp: bool,
+        damaged: str = "",
+        damage: str = "",
+        framework: str = "",
+        options: Sequence[str] = (),
     ) -> None:
         """Start one process a rank, `ranks_per_node` on each of the first three nodes.
 
         If the rendezvous port turns out to be taken, `wait` starts the job again on another.
         """
         (self.root / job).mkdir()
-        self._start_ranks(_Job(job, fsdp, damaged, damage, framework))
+        self._start_ranks(_Job(job, fsdp, damaged, damage, framework, options))
 
     def _start_ranks(self, job: _Job) -> None:
         folder = self.root / job.name
         job.ports.append(free_port())
         for rank in range(self.world_size):
             node, local_rank = NODES[rank // self.ranks_per_node], rank % self.ranks_per_node
-            argv = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name]
+            argv = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name, *job.options]
             # The control run of an unchanged script loads no gridctl code.
             argv += ["--auto"] * (job.framework in ("trainer", "lightning") and bool(job.damaged))
             module = f"gridctl.demo.train_{job.framework}" if job.framework else "gridctl.demo.train"
@@ -197,19 +205,26 @@ class DemoFleet:
 
     def step(self, job: str) -> int:
         """Return the newest step that every rank of the job has logged; -1 before the first."""
-        return min(self._last_step(job, rank) for rank in range(self.world_size))
+        return min(self.last_step(job, rank) for rank in range(self.world_size))
 
-    def _last_step(self, job: str, rank: int) -> int:
+    def last_step(self, job: str, rank: int) -> int:
         rows = read_log(self.root / job, rank)
         return int(str(rows[-1][0])) if rows else -1
 
-    def stop_job(self, job: str, step: int) -> None:
+    def stop_job(self, job: str, step: int, timeout_s: float = 150.0) -> None:
         """Make every rank of the job stop before `step`, and wait for that."""
         file = self.root / job / "stop"
         file.with_suffix(".new").write_text(str(step))
         file.with_suffix(".new").rename(file)
         done = [self.root / job / f"digests-{rank}.json" for rank in range(self.world_size)]
-        self.wait(lambda: all(path.exists() for path in done), f"job {job} to end at step {step}", 150.0, job)
+        self.wait(
+            lambda: all(path.exists() for path in done), f"job {job} to end at step {step}", timeout_s, job
+        )
+
+    def kill_rank(self, job: str, rank: int) -> None:
+        child = self._children.pop(f"{job} rank {rank}")
+        child.kill()
+        child.wait()
 
     def trigger_fault(self) -> None:
         (self.root / "n2" / "replay.go").touch()

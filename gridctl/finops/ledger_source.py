@@ -66,7 +66,8 @@ _EVENTS = f"""{_PLACED}, found AS (
     LEFT JOIN incident_states i USING (incident)
     LEFT JOIN placed p ON coalesce(f.job, '') IN ('', p.job) AND p.node = f.node
                       AND f.t_unix_s BETWEEN p.from_unix_s AND p.until_unix_s
-    WHERE NOT f.suppressed AND f.kind IN ('straggler', 'job_died', 'rank_died', 'rank_silent', 'silent_hang')
+    WHERE NOT f.suppressed
+      AND f.kind IN ('straggler', 'job_died', 'rank_died', 'rank_silent', 'silent_hang', 'quorum_lost')
 )
 SELECT job, CASE WHEN outcome <> 'commit' THEN 'aborted' WHEN standing THEN 'recovery'
                  WHEN runbook = 'grow' THEN 'grow' ELSE 'swap' END,

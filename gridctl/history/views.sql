@@ -329,7 +329,7 @@ FROM folded;
 --   outcome         commit if ranks moved, abort if the cutover was aborted, null if none was attempted
 --   boundary_step   step before which the job paused
 --   epoch           job's generation after a commit
---   pause_ms        how long the job paused for the cutover
+--   pause_ms        how long the job paused for the cutover; null for a rejoin, which has none
 --   state_bytes     size of the state moved
 --   t_boundary_unix_s  start of the pause, by the coordinator's clock
 --   t_resume_unix_s    end of the pause, by the same clock
@@ -344,7 +344,7 @@ WITH cut AS (
     SELECT run, handover, outcome, boundary_step, epoch, cut_ms, state_bytes, t_boundary_unix_s,
         t_resume_unix_s,
            digests, key_ids
-    FROM row_steps WHERE step = 'cut' AND (outcome IS NOT NULL OR cut_ms IS NOT NULL)
+    FROM row_steps WHERE step IN ('cut', 'rejoin') AND (outcome IS NOT NULL OR cut_ms IS NOT NULL)
     QUALIFY row_number() OVER (PARTITION BY run ORDER BY seq DESC) = 1
 ), quoted AS (
     SELECT run, list(node) AS nodes, list(node) FILTER (state <> 'attested') AS failed
@@ -366,7 +366,7 @@ SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, 
        w.step_s_before, w.step_s_after, p.runbook
 FROM runs r
 JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device', 'recover-rank', 'recover-node',
-                                                  'rollback-to-checkpoint', 'grow')
+                                                  'rollback-to-checkpoint', 'grow', 'rejoin')
 LEFT JOIN cut c ON c.run = r.run
 LEFT JOIN quoted q ON q.run = r.run
 LEFT JOIN watched w ON w.run = r.run
@@ -386,7 +386,7 @@ WITH ended AS (
     FROM handovers WHERE outcome = 'commit' AND standing
 ), told AS (
     SELECT f.incident, f.job, f.node, f.t_unix_s, e.run, e.gpus, e.until_unix_s
-    FROM (FROM row_findings WHERE kind IN ('rank_died', 'rank_silent') AND NOT suppressed
+    FROM (FROM row_findings WHERE kind IN ('rank_died', 'rank_silent', 'quorum_lost') AND NOT suppressed
         AND incident <> '') f
     ASOF LEFT JOIN ended e ON e.incident = f.incident AND f.t_unix_s <= e.until_unix_s
 )

@@ -13,6 +13,7 @@ from gridctl.assess.rollout import criteria, scope, why_not_covered, why_tripped
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
 from gridctl.model.rollout import RolloutStatus, Swap
+from gridctl.model.runbooks import REJOIN
 
 #: A loss spike that is found this soon after a cutover counts against the swap.
 SPIKE_WITHIN_S = 1800.0
@@ -21,6 +22,11 @@ SPIKE_WITHIN_S = 1800.0
 def by_standbys(plan: Plan) -> bool:
     """Return whether hot standbys take over all ranks. Adding them is what arms that, not `auto`."""
     return bool(plan.moves) and all(move.dead and move.source.state_from == "shadow" for move in plan.moves)
+
+
+def needs_auto(plan: Plan) -> bool:
+    """Return whether it is `auto` that lets gridctl apply the plan, and not a standby or quorum steps."""
+    return not by_standbys(plan) and plan.runbook != REJOIN
 
 
 class RolloutRecords:
@@ -81,7 +87,7 @@ class RolloutRecords:
             self._waiting.add(data["unarmed_plan"])
         elif kind == "gate" and self.settings and data.get("who") == self._policy_who:
             plan = self._plans[data["plan"]]
-            if plan.has_cutover and not by_standbys(plan):
+            if plan.has_cutover and needs_auto(plan):
                 self._runs[data["run"]] = plan
         elif kind in ("run", "step") and data["run"] in self._runs:
             self._take_progress(kind, data, t_unix_s)

@@ -18,6 +18,7 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
+from gridctl.model.quorum import Quorum, Voice, job_state, quorum_of
 from gridctl.model.tenants import UNKNOWN
 
 
@@ -97,6 +98,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     #: wait for a checkpoint)
     state: str
     absent: list[int] = []  #: ranks that the job dropped when it shrank
+    quorum: Quorum | None = None  #: None: its steps are synchronous
 
     @property
     def shrunk_for_good(self) -> bool:
@@ -366,7 +368,11 @@ def _job(name: str, world_size: int, reported: list[Rank]) -> Job:
     ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in ACTIVE_STATES] or ranks
     whole = len(ranks) + len(absent) == world_size
     states = {rank.state for rank in ranks}
-    if any(resuming := [rank.protection.resuming and rank.state == "training" for rank in ranks]):
+    quorum = None
+    if newest.protection.quorum and (voices := _voices(ranks)):
+        quorum = quorum_of(voices)
+        state = job_state(quorum, voices)
+    elif any(resuming := [rank.protection.resuming and rank.state == "training" for rank in ranks]):
         state = "resuming" if whole and all(resuming) else "incomplete"
     elif whole and states == {"finished"}:
         state = "finished"
@@ -383,8 +389,13 @@ def _job(name: str, world_size: int, reported: list[Rank]) -> Job:
         step=max(rank.step for rank in ranks),
         ranks=ranks,
         absent=absent,
+        quorum=quorum,
         state=state,
     )
+
+
+def _voices(ranks: list[Rank]) -> list[Voice]:
+    return [Voice(rank.state, rank.step, status) for rank in ranks if (status := rank.protection.quorum)]
 
 
 def _spare(node: Node, spare: SpareStatus) -> Spare:

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.model.fleet import Spare
+from gridctl.model.quorum import Quorum
 from gridctl.model.rollout import RolloutStatus
 from gridctl.model.runs import Run
 from gridctl.model.team import Seat
@@ -104,6 +105,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     safeguards: Safeguards | None = None  #: None: unknown
     t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown
     tenant: str = ""  #: "": none is defined
+    quorum: Quorum | None = None
 
 
 class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -8,6 +8,7 @@ from gridagent.wire import Owner
 from gridctl.model.attestation import ATTESTATION_FAILED
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
+from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.rollout import AUTO_DISARMED
 
 #: The work on a node. command: `renew` from its agent.toml; repair, replace: done by a person, who reports
@@ -23,7 +24,7 @@ TRANSITIONS = {
     "resume": (("paused",), "scheduled"),
     "cancel": (("scheduled", "running", "paused"), "ending"),
 }
-#: Kinds of incident that need a person. No finding or plan is attached to them.
+#: Kinds of incident that are no fault of a node. The watchdog attaches no finding or plan to them.
 TICKETS = (
     "quarantine",
     "quarantine_overdue",
@@ -32,6 +33,8 @@ TICKETS = (
     AUTO_DISARMED,
     ATTESTATION_FAILED,
     NODE_DRAINED,
+    LEFT_OUT,
+    QUORUM_LOST,
 )
 
 SECONDS_MAX = 366 * 86400

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
-from gridctl.model.runbooks import HANDOVER_RUNBOOKS, RUNBOOKS
+from gridctl.model.runbooks import HANDOVER_RUNBOOKS, REJOIN, RUNBOOKS
 from gridctl.model.topology import Ranked
 from gridctl.model.transfers import Transfer
 
@@ -214,6 +214,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return (
                 f"{self.devices[0]} of {self.node} is reset" if self.devices else f"{self.node} is rebooted"
             )
+        if self.runbook == REJOIN:
+            ranks = ", ".join(str(move.rank) for move in self.moves)
+            return f"{self.job} gives rank {ranks} of {self.node} to a spare"
         return self._format_template(1)
 
     def _format_template(self, part: int) -> str:

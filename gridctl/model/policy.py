@@ -8,6 +8,7 @@ from msgspec import Meta
 from gridagent.toml_hints import OR_LIST, usable
 from gridctl.model.attestation import AttestationPolicy
 from gridctl.model.name_patterns import split
+from gridctl.model.quorum import QuorumPolicy
 
 _DAY_S = 86_400
 _Cap = Annotated[int, Meta(ge=0), usable(0, 1_000_000)]
@@ -137,6 +138,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     slo: Slo = Slo()
     quarantine: Quarantine = Quarantine()
     drains: Drains = Drains()
+    quorum: QuorumPolicy = QuorumPolicy()
     attestation: AttestationPolicy = AttestationPolicy()
 
     @property

@@ -74,6 +74,7 @@ MEANINGS: dict[str, str] = {
     "job-stands": "a process of the job has died; only an action that replaces it is possible now",
     "state-lost": "a rank died and there is no copy of its own state: the job is requeued",
     "shrunk": "the job continues without some ranks, or would fall below its floor",
+    "quorum-steps": "the job takes quorum steps, and this needs a synchronous one",
     "outcome-unknown": "the outcome is not known yet",
     "out-of-band": "after the swap, a loss or gradient norm was outside the range of the preceding steps",
     "step-failed": "a step of the run failed",

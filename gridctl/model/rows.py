@@ -151,6 +151,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*ACTIVE_STATES, "finished")]
         + [f"{rank}:absent" for rank in job.absent],
         saved=saved,
+        quorum=job.quorum,
         safeguards=_safeguards(working) if working else None,
         t_step_unix_s=newest.t_step_unix_s if newest else 0.0,
     )

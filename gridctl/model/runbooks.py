@@ -2,10 +2,12 @@
 
 ROLLBACK = "rollback-to-checkpoint"
 GROW = "grow"
+#: What a swap or recovery of a job with quorum steps becomes. It moves ranks within their generation.
+REJOIN = "rejoin"
 
 
 #: Runbooks that start a new generation of a job.
-HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK, GROW)
+HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK, GROW, REJOIN)
 
 
 #: Runbook -> the command that plans it, and what it does.

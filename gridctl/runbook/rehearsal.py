@@ -6,6 +6,7 @@ from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.signals.values import number
 from gridagent.wire import plain
+from gridagent.wire.quorum import QUORUM, QUORUM_STEPS, is_wanted
 from gridagent.wire.rehearsal import Order, Start
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, join_names
@@ -19,11 +20,16 @@ from gridctl.runbook.swap.selection import status_of
 _CALL_S = 60.0
 #: The driver, a display and a probe's own context take less than both of these.
 _IDLE_BYTES, _IDLE_SHARE = 2 << 30, 0.05
+NO_QUORUM = (
+    f"a rehearsal compares runs bit for bit, and runs with quorum steps differ: rehearse without {QUORUM}"
+)
 _GPU_SOURCES = ("nvml", "amdsmi")
 
 
 def outline(request: RehearsalRequest, gpus: int) -> Rehearsal:
     """Return the planned rehearsal for nodes with so many GPUs each. Raises `Refused`."""
+    if is_wanted(request.program.env):
+        raise Refused(QUORUM_STEPS, NO_QUORUM)
     if request.ranks_per_node > gpus > 0:
         raise Refused("bad-request", f"a node has only {plural(gpus, 'GPU')}: lower --ranks-per-node")
     words, per_node, notes = script_args(request.program.argv), request.ranks_per_node or gpus or 1, []

@@ -26,6 +26,7 @@ from gridagent.wire import (
     HandoverCut,
     HandoverJoin,
     HandoverOpen,
+    LaunchSpec,
     MeetReply,
     MeetRequest,
     Member,
@@ -40,6 +41,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.attestation import TransferKey
 from gridagent.wire.owner import uid_in
+from gridagent.wire.rejoin import Rejoin
 
 
 class _Abort(msgspec.Struct):
@@ -70,6 +72,10 @@ class _Interrupt(msgspec.Struct):
     step: int
 
 
+class _Assignment(msgspec.Struct):
+    launch: LaunchSpec
+
+
 class _ToSession(msgspec.Struct):
     session: str
 
@@ -97,6 +103,7 @@ class _Roster:
 RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.startup": Startup,
     "handover.specialise": Specialise,
+    "handover.rejoin": Rejoin,
     "handover.shadow": Shadow,
     "handover.open": HandoverOpen,
     "handover.join": HandoverJoin,
@@ -169,7 +176,7 @@ class SpecialiseSpare(Relay):
             raise Refused(
                 "quarantined", f"this node is quarantined: {self._cordons.state.reason}; choose another"
             )
-        launch = arguments(request, Specialise).launch
+        launch = arguments(request, _Assignment).launch
         # By the name too: an older controller drops the owner.
         if uid_in(launch.job) != spare.guest or (
             launch.owner and not launch.owner.has_rights_of(spare.owner)
@@ -188,13 +195,14 @@ class SpecialiseSpare(Relay):
     async def run(self, request: OpRequest) -> Any:
         """Return the session's `SessionReport` once it is warm."""
         spare = target_session(request, self._sessions)
-        self._launches.assign(spare.id, arguments(request, Specialise).launch)
+        self._launches.assign(spare.id, arguments(request, _Assignment).launch)
         spare.state = "specialising"
         try:
             value = await super().run(request)
         except BaseException:
-            spare.state = "spent"
-            self._launches.forget(spare.id)
+            if spare.role == "spare":  # else it has rejoined its job, and only the reply is lost
+                spare.state = "spent"
+                self._launches.forget(spare.id)
             raise
         if spare.state == "specialising":
             spare.state = "warm"
@@ -253,15 +261,19 @@ class Handovers:
                 kept = {} if request.kind == "handover.open" else self._roster(args.handover).by_party
                 members = [*kept.values(), *args.members, *([args.me] if args.me else [])]
                 self._rosters[args.handover] = _Roster(members, now_s + args.ttl_s - age_s)
-        elif request.kind == "handover.specialise":
+        elif request.kind in ("handover.specialise", "handover.rejoin"):
             self._owners[request.args["session"]] = request.args["handover"]
         elif request.kind == "handover.pin":
             pin = arguments(request, _Pin)
             self._pinned[pin.handover, pin.target] = pin.key
 
+    def allows_key(self, handover: str, target: str, key: str) -> bool:
+        """Return whether no other key is pinned for the target's session."""
+        return self._pinned.get((handover, target)) in (None, key)
+
     def check_reply(self, request: MeetRequest, reply: MeetReply, node: str) -> None:
         """Raise `OpFailed` if a target answers with another key than the pinned one."""
-        if self._pinned.get((request.handover, request.to_session)) not in (None, reply.public_key.hex()):
+        if not self.allows_key(request.handover, request.to_session, reply.public_key.hex()):
             raise OpFailed(f"{node} answered with another key than the attested one: nothing is sent to it")
 
     def owner(self, session: str) -> str:

@@ -67,6 +67,16 @@ def _in_range(name: str, value: Any) -> bool:
         return all(_in_range(name, item) for item in (value.values() if isinstance(value, dict) else value))
     if not isinstance(value, int | float):
         return True
-    if name in ("rank", "world_size", "ward", "absent", "adopted", "gpus", "nodes"):
+    if name in (
+        "rank",
+        "world_size",
+        "ward",
+        "absent",
+        "replicas",
+        "ranks_per_replica",
+        "adopted",
+        "gpus",
+        "nodes",
+    ):
         return -1 <= value <= RANKS_MAX
     return abs(value) < (SECONDS_MAX if name.endswith("_s") else 2**31 if name == "epoch" else 2**62)

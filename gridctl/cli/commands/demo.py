@@ -4,6 +4,7 @@ import enum
 import subprocess
 import sys
 from importlib.util import find_spec
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -17,6 +18,7 @@ from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, print_preview, size
 from gridctl.errors import GridctlError
 from gridctl.model.plans import Plan
+from gridctl.model.quorum import NOT_IDENTICAL
 from gridctl.model.runs import Run
 
 if TYPE_CHECKING:
@@ -81,6 +83,12 @@ def demo(
     console: Annotated[
         bool, typer.Option("--console", help="Open the console during training and do the swap yourself.")
     ] = False,
+    quorum: Annotated[
+        bool,
+        typer.Option(
+            "--quorum", help="Take quorum steps: kill a replica, see it replaced, and replay the run."
+        ),
+    ] = False,
     yes: Yes = False,
     reason: Reason = "",
     output: Output = Format.table,
@@ -95,7 +103,12 @@ def demo(
 
     if console:
         require_terminal()
-    else:
+    if quorum:
+        if fsdp or framework or evacuate or sabotage or ranks_per_node > 1:
+            raise typer.BadParameter("--quorum has a job and a fault of its own; add only --console")
+        _quorum_demo(output, console=console)
+        return
+    if not console:
         check_can_confirm(yes=yes, reason=reason)
     _check_options(fsdp=fsdp, framework=framework, ranks_per_node=ranks_per_node, evacuate=evacuate)
 
@@ -116,6 +129,30 @@ def demo(
     report = run(options, apply_plan)
     present(_page(report), output)
     if not _identical(report):
+        raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _quorum_demo(output: Format, *, console: bool) -> None:
+    from gridctl.demo.quorum import run
+
+    _require_packages("demo", "torch", "numpy")
+    report = run(_open_console if console else lambda: None)
+    rejoin = report["run"]
+    facts = [
+        ("steps", report["steps"]),
+        ("replaced", f"{rejoin['node']} by {', '.join(rejoin['targets'])}, without a confirmation"),
+        ("note", NOT_IDENTICAL),
+        ("replay", "bit-identical" if report["replay_identical"] else "NOT identical"),
+    ]
+    runs = (Column("demo", lambda pair: pair[1]["demo"]), Column("replay", lambda pair: pair[1]["replay"]))
+    digests = list(report["digests"].items())
+    below = [Page(data=None, columns=(*DIGESTS[:2], *runs), items=digests, title="Final state")]
+    columns = [Column(name, itemgetter(name)) for name in ("replica", "steps", "processes")]
+    page = Page(
+        data=report, columns=columns, items=report["replicas"], facts=facts, below=below, title="Replicas"
+    )
+    present(page, output)
+    if not report["replay_identical"]:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 
@@ -144,9 +181,13 @@ def _require_packages(extra: str, *modules: str) -> None:
         )
 
 
+def _open_console() -> None:
+    subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
+
+
 def _run_console(client: "Client") -> str:
     """Open the console on the demo's fleet; return the ID of the newest run started there."""
-    subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
+    _open_console()
     runs = client.view("runs", Run)
     if not runs:
         raise GridctlError("the console was closed before a swap was started; nothing to compare")

@@ -307,6 +307,7 @@ def jobs(
 
 def _protection(job: Job) -> list[tuple[str, str]]:
     facts = [("running without", f"rank {rank}") for rank in job.absent]
+    facts += job.quorum.facts() if job.quorum else ()
     if uneven := {rank.rank: count for rank in job.ranks if (count := rank.protection.portion)}:
         least = min(uneven, key=uneven.__getitem__)
         facts.append(

@@ -27,7 +27,7 @@ from gridctl.cli.page import (
 )
 from gridctl.errors import Refused
 from gridctl.model.plans import Cost, Plan, Request, format_amount
-from gridctl.model.runbooks import GROW
+from gridctl.model.runbooks import GROW, REJOIN
 
 
 class _NodeFirst(TyperGroup):
@@ -184,15 +184,22 @@ def propose(
 def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
     pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
+    generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
+    if plan.runbook == REJOIN:
+        pause, generations = "0 steps lost", "quorum steps"
     meanwhile = "while the job stays stalled" if plan.standing else "while training continues"
     preparation = f"{duration(cost.preparation_s)} of preparation {meanwhile}"
     return [
         ("devices", " ".join(plan.devices)),
-        ("job", f"{plan.job}, generation {plan.epoch_from} -> {plan.epoch_to}"),
+        ("job", f"{plan.job}, {generations}"),
         ("cost", f"{pause}, {preparation}, {size(cost.state_bytes)} of state"),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
         ("basis", cost.basis),
-        *(_deferral_facts(plan.cost) if plan.moves and not plan.standing and plan.runbook != GROW else ()),
+        *(
+            _deferral_facts(plan.cost)
+            if plan.moves and not plan.standing and plan.runbook not in (GROW, REJOIN)
+            else ()
+        ),
         ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
         *(("unverified", text) for text in plan.unverified),
     ]

@@ -5,6 +5,7 @@ from typing import Any
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS
+from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
 
 #: A stall is notified once no further rank has died for `SETTLE_S`, and after `SETTLE_MAX_S` at the latest.
@@ -23,6 +24,13 @@ def settling(incidents: Sequence[Incident], now_unix_s: float) -> set[str]:
         if found.get("kind") in KINDS and abs(now_unix_s - found["t_unix_s"]) < SETTLE_S
     }
     return {i.id for i in stalls if i.job in dying and abs(now_unix_s - i.opened_unix_s) < SETTLE_MAX_S}
+
+
+def routine(incident: Incident, now_unix_s: float) -> bool:
+    """Return whether a quorum job's incident needs nobody yet."""
+    if incident.kind == QUORUM_LOST:
+        return abs(now_unix_s - incident.opened_unix_s) < SETTLE_S
+    return incident.kind == LEFT_OUT and all(found.get("severity") == "info" for found in incident.findings)
 
 
 def last_death(incident: Incident) -> list[dict[str, Any]]:

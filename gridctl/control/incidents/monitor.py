@@ -105,25 +105,37 @@ class IncidentMonitor:
         all_reported = all(node.status for node in nodes)
         known, by_name = self._job_cache.jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
+        synchronous = [job for job in known if not job.quorum]
         found = self._stalls.update(
-            known, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
+            synchronous, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
         )
         self._close_resolved()
         for output in found:
             self._handle_output(output)
         switches = self.switches()
+        # That a job trains on says nothing about the node of a replica that it has left out.
+        left_out = {
+            r.session for job in known if job.quorum for r in job.ranks if job.quorum.leaves_out(r.rank)
+        }
         for node in nodes:
             if node.status:
                 self._watch.update(watched_node(node, switches.get(node.name, ())))
                 self._apply_conditions(node.name, node.status)
                 self._jobs[node.name] = {
-                    rank.job for rank in node.status.ranks if rank.state in _ACTIVE_STATES
+                    rank.job
+                    for rank in node.status.ranks
+                    if rank.state in _ACTIVE_STATES and rank.session not in left_out
                 }
         if known != self._placed:
             self._watch.place_ranks(
                 {(job.name, r.rank): r.gpus for job in known for r in job.ranks if r.gpus}
             )
         self._placed = known
+
+    @property
+    def jobs(self) -> list[Job]:
+        """The jobs as of the last `nodes_changed`."""
+        return self._placed
 
     def _apply_conditions(self, name: str, status: NodeStatus) -> None:
         if name in self.rereading:

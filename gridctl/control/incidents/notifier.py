@@ -16,7 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.job_notices import last_death, own_news, settling
+from gridctl.control.incidents.job_notices import last_death, own_news, routine, settling
 from gridctl.control.incidents.pages import subjects_to_notify
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.findings import SEVERITIES
@@ -29,6 +29,7 @@ from gridctl.model.notices import (
     SilenceRequest,
     format_matchers,
 )
+from gridctl.model.quorum import LEFT_OUT
 from gridctl.model.runs import Incident
 from gridctl.notify import messages
 from gridctl.notify.config import LABELS, Config, Labels, load
@@ -285,7 +286,7 @@ class Notifier:
         notified = {name for thread in self.history.threads.values() for name in thread.incidents}
         notified.update(name for notice in self.history.begun.values() for name in notice.incidents)
         incidents = self._fleet.state.incidents
-        chosen = {incident.id: incident for incident in incidents.open()}
+        chosen = {i.id: i for i in incidents.open() if not routine(i, time.time())}
         for name in settling(incidents.open(), time.time()):
             chosen.pop(name, None)
         chosen |= {name: found for name in notified if (found := incidents.get(name))}
@@ -297,9 +298,10 @@ class Notifier:
             str(found.get("severity")) for found in (*incident.findings, incident.decision) if found
         ]
         known = [severity for severity in severities if severity in SEVERITIES]
+        grounds = incident.findings[-1:] if incident.kind == LEFT_OUT else incident.findings[:1]
         why = [
             str(line)
-            for found in last_death(incident) or (incident.decision, *incident.findings[:1])
+            for found in last_death(incident) or (incident.decision, *grounds)
             for line in found.get("why", [])
         ]
         subject = Subject(

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.wire.quorum import QUORUM_STEPS
 from gridagent.wire.rehearsal import Order, Pace, Trace
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
@@ -14,7 +15,7 @@ from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
 from gridctl.model.rehearsals import Rehearsal
 from gridctl.runbook.engine.scope import Scope
-from gridctl.runbook.rehearsal import call, start_orders
+from gridctl.runbook.rehearsal import NO_QUORUM, call, start_orders
 from gridctl.runbook.swap.selection import status_of
 
 POLL_S = 0.25
@@ -115,6 +116,8 @@ class RehearsedJob:
             raise Stopped(f"this controller cannot make changes: {why}")
 
     def _check_processes(self, node: Node) -> None:
+        if any(rank.job == self.name and rank.protection.quorum for rank in status_of(node).ranks):
+            raise Refused(QUORUM_STEPS, NO_QUORUM)
         report = status_of(node).rehearsal
         for pid, text in report.exits.items() if report else ():
             if (node.name, pid) not in self.may_exit:

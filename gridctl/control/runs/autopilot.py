@@ -17,7 +17,7 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.errors import Refused
-from gridctl.journal.rollout import by_standbys
+from gridctl.journal.rollout import by_standbys, needs_auto
 from gridctl.journal.state import POLICY
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
@@ -258,8 +258,8 @@ class Autopilot:
         """Return (code, text) for why this controller may not resume its own run, or None if it may."""
         fleet = self._fleet
         plan = fleet.state.plan(run.plan)
-        needs_auto = self._is_automatic(run) and not by_standbys(plan)
-        if needs_auto and (why := fleet.state.rollout.why_plan_waits(fleet.policy, plan)):
+        by_auto = self._is_automatic(run) and needs_auto(plan)
+        if by_auto and (why := fleet.state.rollout.why_plan_waits(fleet.policy, plan)):
             return "disarmed", why if fleet.policy.auto else "`auto` is not armed any more"
         if why := fleet.read_only:
             return "read-only", why

@@ -23,6 +23,7 @@ from gridctl.model.attestation import REFUSAL
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
+from gridctl.model.quorum import QUORUM_LOST
 from gridctl.model.runs import ENDS, Run
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import gates
@@ -252,6 +253,8 @@ class RunManager:
     def _closes(self, incident: str, run_state: str) -> bool:
         found = self._journal_state.incidents.get(incident)
         if found is None or found.kind == NODE_DRAINED:  # other jobs may still be on its node
+            return False
+        if found.kind == QUORUM_LOST:  # one replica more may not be enough
             return False
         return run_state == "done" or (run_state in ENDS and found.kind == "manual")
 

@@ -27,6 +27,7 @@ from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.pod_check import check_pods
 from gridctl.control.runs.snapshot_keys import check_releasable
 from gridctl.control.runs.survey import concerned, survey_for
+from gridctl.detect.job.replicas import incident_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Move, Plan, Request
@@ -47,6 +48,8 @@ from gridctl.runbook import (
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
+from gridctl.runbook.quorum import plan as rejoin_plan
+from gridctl.runbook.quorum import selection as rejoin
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.growing import launch_doubts, resolve_growth, select_growth
 from gridctl.runbook.swap.plan import build
@@ -134,6 +137,8 @@ class Planner:
         try:
             if request.runbook == GROW:
                 return await self._plan_handover(resolve_growth(request, nodes)[0], nodes, None)
+            if job := rejoin.quorum_job(request, nodes):
+                return await self._plan_rejoin(request, job, nodes)
             if moves:
                 return await self._from_best_source(request, nodes)
             return await _plan_job_command(self._fleet, request, nodes, preview=preview)
@@ -141,6 +146,27 @@ class Planner:
             raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
         except AgentRefused as error:
             raise Refused(error.code, error.text) from None
+
+    async def _plan_rejoin(self, request: Request, job: Job, nodes: Mapping[str, Node]) -> Plan:
+        fleet, incidents = self._fleet, self._fleet.state.incidents
+        candidates = self._candidates(concerned(request, nodes) & nodes.keys())
+        claims = fleet.state.claims(time.time())
+        selection = rejoin.select(request, job, nodes, fleet.policy, claims, candidates)
+        # Only a plan that vacates the node may close the incident of a fault there.
+        fault = None if request.runbook == "recover-rank" else incidents.open_for(request.node, job.name)
+        known = fault or incident_for(job, (move.rank for move in selection.moves), incidents.open())
+        incident = request.incident or (known.id if known else _new_id("i"))
+        plan = rejoin_plan.build(
+            selection,
+            await _describe(fleet, selection.chair),
+            [await _launch(fleet, selection, move) for move in selection.moves],
+            nodes,
+            fleet.policy,
+            ids=(_new_id("p"), f"h-{secrets.token_hex(6)}", incident),
+            now_unix_s=time.time(),
+            warnings=await check_pods(fleet, selection),
+        )
+        return gates.with_digest(adapt_to_drain(plan, incidents.get(incident)))
 
     async def _from_best_source(self, request: Request, nodes: Mapping[str, Node]) -> Plan:
         """Plan from live state, and list snapshots only if no live process has the state."""
@@ -338,6 +364,7 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
     """
     job = selection.job.name
     silent = selection.request.assume_dead and move.origin == selection.request.node
+    silent |= bool(selection.job.quorum) and selection.rank(move).state == "unknown"
     if selection.rank(move).session and not silent:  # a stand-in for an absent rank has no session
         try:
             return await fleet.agents.launch(move.origin_url, job, move.rank)

@@ -149,6 +149,7 @@ def _uses_hot_standby(selection: Selection, reports: Sequence[SessionReport], po
 def report_blockers(
     selection: Selection, reports: Sequence[SessionReport], launches: Sequence[LaunchSpec]
 ) -> Iterator[Blocker]:
+    """Yield what the sessions' reports and launch commands have against a plan."""
     for shortage in dict.fromkeys(report.file_shortage for report in reports if report.file_shortage):
         yield preflight.fatal("file-limit", shortage)
     if (size_bytes := len(msgspec.json.encode(selection.members))) > MEMBERS_BYTES_MAX:

@@ -57,6 +57,8 @@ def job_blockers(job: Job) -> Iterator[Blocker]:
             f"{job.name} has shrunk under an older gridagent: requeue it to restore all ranks",
         )
         return
+    if job.quorum:  # it needs only some of its ranks: see `quorum/selection.py`
+        return
     if job.state == "resuming":
         yield fatal("not-now", f"{job.name} is not training yet: run `gridctl checkpoint restore {job.name}`")
         return

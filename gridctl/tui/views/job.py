@@ -195,6 +195,7 @@ def _head(row: JobRow) -> Iterator[str]:
         ("state", row.state if row.state in ("training", "finished") else row.state.upper()),
         ("ranks", f"{row.ranks} of {row.world_size} active"),
         ("missing", " ".join(row.missing[:RANKS_MAX])),
+        *(row.quorum.facts() if row.quorum else ()),
         ("generation", str(row.epoch)),
         ("step", str(row.step)),
         ("step time", f"{row.step_s:.3f} s (slowest rank)" if row.step_s else "unknown"),

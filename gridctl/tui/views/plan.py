@@ -6,7 +6,7 @@ from typing import Any
 from gridagent.plural import plural
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan, Step, format_amount
-from gridctl.model.runbooks import GROW
+from gridctl.model.runbooks import GROW, REJOIN
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.text import hanging, table
 from gridctl.visible import visible
@@ -59,20 +59,25 @@ def plan_summary(plan: Plan) -> list[str]:
     lines += [f"rank{'s' * (len(ranks) > 1)} {' '.join(ranks)}: {route}" for route, ranks in routes.items()]
     if plan.has_cutover:
         lost, identity = plural(plan.cost.steps_lost, "step"), plan.identity
-        lines.append(f"{lost} lost, a pause of about {_span(plan.cost.pause_s)}; bit-identical: {identity}")
+        lines.append(f"{lost} lost, {_pause(plan)}; bit-identical: {identity}")
     lines += ["cannot be undone"] * (plan.runbook == "reset")
     return lines + [f"you accept: {blocker.text}" for blocker in plan.blockers]
 
 
+def _pause(plan: Plan) -> str:
+    return "no cutover" if plan.runbook == REJOIN else f"a pause of about {_span(plan.cost.pause_s)}"
+
+
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
+    generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
     cost = plan.cost
     facts = [
         ("moves", f"rank {m.rank}: {m.origin or m.source.node} -> {m.target.node}{_gpus(m.gpus)}")
         for m in plan.moves
     ]
     facts += [
-        ("job", f"{plan.job}, generation {plan.epoch_from} -> {plan.epoch_to}"),
-        ("costs", f"{plural(cost.steps_lost, 'step')} lost, a pause of about {_span(cost.pause_s)}"),
+        ("job", f"{plan.job}, {'quorum steps' if plan.runbook == REJOIN else generations}"),
+        ("costs", f"{plural(cost.steps_lost, 'step')} lost, {_pause(plan)}"),
         (
             "lead time",
             f"{_span(cost.preparation_s)} of preparation, while"
@@ -88,7 +93,7 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]
-    facts += deferral if plan.runbook != GROW else []
+    facts += deferral if plan.runbook not in (GROW, REJOIN) else []
     facts.append(("identical", _IDENTITY[plan.identity]))
     return [*facts, *(("unchecked", text) for text in plan.unverified)]
 

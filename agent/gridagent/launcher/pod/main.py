@@ -23,6 +23,7 @@ from gridagent.launcher.registry import announce
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
 from gridagent.users.guest_home import guest_of
+from gridagent.wire.quorum import is_wanted
 
 _POLL_S, _ROUND_S, _REMIND_S = 0.1, 0.5, 30.0
 #: How many pods are asked in a round. News reaches N pods in about log N rounds.
@@ -53,7 +54,7 @@ class PodLauncher:
                 f"cannot write to {home.pods}: mount the node's folder at that same path (a hostPath volume)"
             )
         self._home, self._layout, self._rank_args = home, layout, rank_args
-        self._ledger = Ledger(layout, secrets.token_hex(8), hold_s())
+        self._ledger = Ledger(layout, secrets.token_hex(8), hold_s(), quorum=is_wanted(os.environ))
         self._peers = Peers(layout)
         self._others = [index for index in range(len(layout.hosts)) if index != layout.index]
         self._rounds: queue.SimpleQueue[list[View]] = queue.SimpleQueue()

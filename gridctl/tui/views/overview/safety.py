@@ -75,6 +75,8 @@ def _threat(job: JobRow, picture: Picture) -> str:
     if sick := [row for row in rows if row.verdict in ("faulty", "suspect")]:
         worst = min(sick, key=lambda row: row.verdict != "faulty")
         return f"runs on {worst.name}, which is {worst.verdict}"
+    if (quorum := job.quorum) and quorum.left_out:
+        return f"trains with {quorum.present} of {quorum.replicas} replicas, {quorum.needed} needed"
     return next((i.title or i.id for i in picture.incidents if i.state == "open" and i.job == job.name), "")
 
 
@@ -100,8 +102,9 @@ def _gaps(job: JobRow, picture: Picture) -> str:
     needed, parked = guards.node_ranks or -(-job.ranks // max(1, len(job.nodes))), _parked(job, picture)
     covered = {
         "a freeze blocks actions": not any(picture.nodes[name].frozen for name in job.nodes),
-        "a dead rank ends it": guards.waits
-        and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed),
+        "a dead rank ends it": job.quorum.replicas > 1
+        if job.quorum
+        else guards.waits and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed),
         f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
         or parked >= needed,
         _checkpoint(job, picture): recent,
@@ -146,6 +149,8 @@ def _checkpoint(job: JobRow, picture: Picture) -> str:
 
 def protection(job: JobRow, picture: Picture) -> str:
     """Describe a job's standbys, snapshots and checkpoint."""
+    if job.quorum:
+        return f"quorum {job.quorum.needed} of {job.quorum.replicas}, {_checkpoint(job, picture)}"
     steps = job.safeguards.snapshot_steps if job.safeguards else None
     snapshots = "unknown" if steps is None else f"every {steps}" if steps else "off"
     standbys = f"{_standbys(job, picture)}/{job.world_size}"
