@@ -73,7 +73,8 @@ def describe(
         blockers=[*blockers, *script.blockers],
         notes=script.notes,
         portions=rebalancer.counts,
-        startup_bytes=CONTEXT.registry.recording.size_bytes + len(CONTEXT.registry.recording.peer[1]),
+        startup_bytes=CONTEXT.registry.recording.size_bytes
+        + sum(map(len, CONTEXT.registry.recording.peers.values())),
         unverified=[
             *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
             *script.unverified,

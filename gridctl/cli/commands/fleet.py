@@ -307,6 +307,8 @@ def jobs(
 
 def _protection(job: Job) -> list[tuple[str, str]]:
     facts = [("running without", f"rank {rank}") for rank in job.absent]
+    if job.absent and job.state == "training" and not job.shrunk_for_good:
+        facts.append(("to grow again", f"park a spare, then run `gridctl grow {job.name}`"))
     facts += job.quorum.facts() if job.quorum else ()
     if uneven := {rank.rank: count for rank in job.ranks if (count := rank.protection.portion)}:
         least = min(uneven, key=uneven.__getitem__)

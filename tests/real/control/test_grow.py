@@ -63,7 +63,7 @@ def test_shrink_grow_and_shrink_again(crashing: CrashFleet) -> None:
         shrink(it, 1)
         check_exact(it)
         run = it.ended(data(it.home.state, "grow", it.run.name, *YES)["id"])
-        assert (run.state, run.identity) == ("done", "no")
+        assert (run.state, run.identity, run.unverified) == ("done", "no", [])
         assert "a batch of loader" in run.verified
         wait_absent(it)
         shrink(it, 0)  # whose buddy is the new process
@@ -77,6 +77,7 @@ def test_a_grow_that_fails_half_way_leaves_the_shrunken_job_training(crashing: C
         for moment, code in (
             ("target:0@ARMED", "cut-aborted"),
             ("target@RECEIVING", "cut-aborted"),
+            ("target:0@GO", "cut-aborted"),
             ("target:0@PREPARED", "cut-aborted"),
             ("target:0@COMMITTED", "target-lost"),
             ("target:0@READY", "target-lost"),  # the others have switched to the new groups
@@ -85,6 +86,9 @@ def test_a_grow_that_fails_half_way_leaves_the_shrunken_job_training(crashing: C
             plan, spare = it.plan(runbook="grow"), it.run.left[-1].process
             run = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
             wait_for(moment, lambda spare=spare: is_stopped(spare.pid))
+            if moment.endswith("@GO"):  # it only hangs, so a deadline must free the job
+                it.hold(10)
+                it.release()
             spare.kill()
             assert it.ended(run.id).code == code, moment
             wait_absent(it, 0)

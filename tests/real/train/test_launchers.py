@@ -134,6 +134,17 @@ def test_a_job_that_has_shrunk_ends_with_0(fleet: LaunchedFleet) -> None:
 
 
 @matrix
+def test_a_job_that_has_grown_again_ends_with_0(fleet: LaunchedFleet) -> None:
+    with launch(fleet, static(), (1, 2)) as it:
+        launchers = {item.process for item in it.run.ranks.values()}
+        recover(it, 1, shrink=True)
+        it.do(runbook="grow")
+        it.run.write("stop", str(it.hold(20)))
+        it.run.let_run()
+        assert [item.wait(DEADLINE_S) for item in (*launchers, it.run.ranks[1].process)] == [0, 0, 0]
+
+
+@matrix
 def test_the_job_outlives_the_exit_barrier(fleet: LaunchedFleet) -> None:
     """The store's host has no rank left either, and GRIDAGENT_HOLD_S has long passed."""
     with launch(fleet, c10d(RESTARTS), (1, 1, 1), hold_s=60, spares=2) as it:

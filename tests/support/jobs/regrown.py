@@ -60,11 +60,14 @@ def train(batch: torch.Tensor) -> None:
 
 
 layers = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1)).double()
+layers.register_buffer("ballast", torch.zeros(1 << 18))  # so that a transfer has a middle
 model = nn.parallel.DistributedDataParallel(layers)
 optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
 loader = loader_of(dist.get_rank())
+seed = torch.tensor(0)
+dist.scatter(seed, None if dist.get_rank() else list(100 + torch.arange(WORLD)))
 session = Session(model=model, optimizer=optimizer, loader=loader)
-record.seed(100 + session.rank)
+record.seed(int(seed))
 if not session.is_owner and (record.FOLDER / "damage").exists():
     os.environ["GRIDAGENT_DAMAGE"] = (record.FOLDER / "damage").read_text()
 if not session.is_owner and (record.FOLDER / "other-data").exists():

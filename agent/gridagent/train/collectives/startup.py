@@ -82,7 +82,7 @@ class Recording:
         self.enabled = False  #: the process runs under an agent
         self.phase = Phase.SETUP
         self.size_bytes = 0  #: only grows
-        self.peer: tuple[int, bytes] = (-1, b"")  #: this buddy's peer rank, and its recording
+        self.peers: dict[int, bytes] = {}  #: recordings of this buddy's peers; a former one may come back
         self._results: dict[str, list[Result | None]] = {}
         self._replayed: Counter[str] = Counter()
         self._missed: list[tuple[str, set[StorageWeakRef]]] = []

@@ -19,8 +19,7 @@ def send(rank: int, args: dict[str, Any]) -> Any:
     request = msgspec.convert(args, wire.Startup)
     source, target = request.members
     recording = CONTEXT.registry.recording
-    peer, data = recording.peer
-    if source.rank == rank or source.rank != peer:
+    if source.rank == rank or not (data := recording.peers.get(source.rank)):
         data = recording.dump()
     assert CONTEXT.link is not None
     channels = _channels(request)

@@ -487,7 +487,7 @@ class BuddyExchange:
             memory_of(out)[:] = ours
             self._send_and_receive(out, received, _TAG + 2)
             if received.numel():
-                recording.peer = (peer, bytes(memory_of(received)))
+                recording.peers[peer] = bytes(memory_of(received))
         return data[_HEAD_BYTES:]
 
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
