@@ -78,7 +78,7 @@ class Mesh:
         host, port = self._server.getsockname()[:2]
         self.own = Peer(rank=rank, key=pair.public.hex(), host=host, port=port)
         self.listener: Listener | None = None
-        self.lost: set[int] = set()  #: ranks whose link has ever broken
+        self.lost: set[int] = set()  #: ranks whose link broke before they had finished
         self.services: dict[str, Callable[[int], bytes]] = {}  #: they answer `call`
         self.look_up: Callable[[], list[Peer]] = list  #: asked when a stranger calls
         self._changed = threading.Condition()
@@ -119,6 +119,9 @@ class Mesh:
 
     def hears(self, rank: int) -> bool:
         return rank in self._incoming
+
+    def has_finished(self, replica: int) -> bool:
+        return self.counterparts[replica] in self._finished
 
     def wait_for(self, condition: Callable[[], object], timeout_s: float) -> bool:
         """Wait for a condition on the table or the links."""
@@ -293,7 +296,7 @@ class Mesh:
                 if is_current := self._incoming.get(rank) is channel:
                     del self._incoming[rank]
                 self._changed.notify_all()
-            self.lost.add(rank)
+            self.lost |= {rank} - self._finished
             self._letters[rank].put(None)
             if is_current:
                 self._tell("disconnected", rank)

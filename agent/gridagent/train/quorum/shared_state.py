@@ -40,8 +40,8 @@ class SharedState:
             module.reshard()  # type: ignore[operator]
         return [entry for entry in self._state.inventory(loaders=False) if entry.category != "rng"]
 
-    def offer(self, step: int, samples: int, positions: Positions) -> None:
-        """Serve the present state until `withdraw`."""
+    def offer(self, step: int, samples: int, positions: Positions) -> list[Entry]:
+        """Serve the present state until `withdraw`, and return it."""
         entries = [
             Entry(e.name, e.category, e.data.clone())
             if isinstance(e.data, Tensor) and e.category not in _STEADY
@@ -52,6 +52,7 @@ class SharedState:
         with self._changed:
             self._offered = (step, samples, positions, entries)
             self._changed.notify_all()
+        return entries
 
     def withdraw(self) -> None:
         """Call this before the parameters change. It waits for a copy in memory, never for the network."""

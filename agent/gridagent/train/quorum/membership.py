@@ -1,0 +1,135 @@
+"""How a process becomes a rank: with the others as the job starts, or later in the place of a dead one."""
+
+import os
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import torch.distributed as dist
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.launcher.notices import CONTACT
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import SessionError
+from gridagent.train.handover.rendezvous import connect_store, host_store
+from gridagent.train.quorum.mesh import Mesh
+from gridagent.train.transport.encrypted import KeyPair
+from gridagent.wire.quorum import QUORUM, Admit, Peer, QuorumSettings, Ticket
+
+_JOIN_S = 30.0
+
+
+class Briefing(msgspec.Struct):
+    """What a new process gets from a live rank before it runs the script."""
+
+    rules: QuorumSettings  #: without the folders
+    script: str  #: its digest
+    supervisors: list[str]  #: by rank
+    recording: bytes  #: of the collectives of the start-up
+
+
+@dataclass
+class Membership:
+    """A process's place in a job."""
+
+    mesh: Mesh
+    briefing: Briefing
+
+    def __post_init__(self) -> None:
+        self.mesh.services["briefing"] = lambda _step: msgspec.msgpack.encode(self.briefing)
+
+
+#: Set before the script runs, in a process that replaces another.
+rejoined: Membership | None = None
+
+
+def settings_of(env: Mapping[str, str]) -> QuorumSettings:
+    """Return the settings, with the record's folder filled in. Raises `SessionError`."""
+    try:
+        settings = QuorumSettings.from_environment(env)
+    except ValueError as error:
+        raise SessionError(str(error)) from None
+    if settings is None:
+        raise SessionError(f"only a job with quorum steps can be rejoined: {QUORUM} is not set")
+    folder = settings.record or Path("quorum-record", env.get("GRIDAGENT_JOB", "job"))
+    return replace(settings, record=os.path.abspath(folder))
+
+
+def _rules(settings: QuorumSettings) -> QuorumSettings:
+    return replace(settings, record="", replay="yes" if settings.replay else "")
+
+
+def found(settings: QuorumSettings, ranks_per_replica: int) -> Membership:
+    """Exchange keys and addresses: the job's last collective across replicas. Raises `SessionError`."""
+    mesh = Mesh(dist.get_rank(), KeyPair(), settings.timeout_s)
+    run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{os.urandom(3).hex()}"
+    own = msgspec.msgpack.encode((mesh.own, _rules(settings), run, os.environ.get(CONTACT, "")))
+    CONTEXT.registry.recording.enabled = False
+    dist.all_gather_object(gathered := [b""] * dist.get_world_size(), own)
+    cards = (msgspec.msgpack.decode(data, type=tuple[Peer, QuorumSettings, str, str]) for data in gathered)
+    peers, rules, runs, supervisors = zip(*cards, strict=True)
+    if odd := [rank for rank, theirs in enumerate(rules) if theirs != rules[0]]:
+        raise SessionError(f"ranks 0 and {odd[0]} differ in {QUORUM}*: give all ranks the same settings")
+    mesh.start(Ticket(run=runs[0], ranks_per_replica=ranks_per_replica, peers=list(peers)))
+    recording = CONTEXT.registry.recording.dump()
+    return Membership(mesh, Briefing(rules[0], CONTEXT.script, list(supervisors), recording))
+
+
+def admit(mesh: Mesh, request: Admit) -> Ticket:
+    """Let new processes be a dead replica. Raises `SessionError`."""
+    ranks, width = sorted(request.keys), len(mesh.siblings)
+    replica = ranks[0] // width if ranks else -1
+    if not 0 <= replica < len(mesh.counterparts) or ranks != [replica * width + at for at in range(width)]:
+        raise SessionError(f"ranks {ranks} are not one replica: each has {width} of {len(mesh.ticket.peers)}")
+    if all(mesh.ticket.peers[rank].key == key for rank, key in request.keys.items()):
+        return mesh.ticket
+    if replica == mesh.replica or not mesh.wait_for(lambda: not mesh.hears(mesh.counterparts[replica]), 2.0):
+        raise SessionError(f"replica {replica} is still connected: end its processes before replacing it")
+    # The time keeps apart the admissions of two ranks that do not hear each other.
+    incarnation = max(mesh.ticket.peers[ranks[0]].incarnation + 1, time.time_ns() // 1_000_000)
+    mesh.merge(Peer(rank=rank, key=key, incarnation=incarnation) for rank, key in request.keys.items())
+    return mesh.ticket
+
+
+def rejoin(mesh: Mesh, settings: QuorumSettings) -> None:
+    """Get the briefing over a started mesh, before the script runs. Raises `SessionError`."""
+    global rejoined
+    deadline_s = time.monotonic() + _JOIN_S
+    try:
+        while not (data := _ask_for_briefing(mesh)):
+            if time.monotonic() > deadline_s:
+                raise SessionError(f"no replica of run {mesh.ticket.run} answers: has the job ended?")
+            time.sleep(0.05)
+        briefing = msgspec.msgpack.decode(data, type=Briefing)
+        if briefing.rules != _rules(settings):
+            raise SessionError(f"this process differs from the job in {QUORUM}*: give it the same settings")
+    except SessionError:
+        mesh.close(0.0)
+        raise
+    CONTEXT.registry.recording.load(briefing.recording)
+    rejoined = Membership(mesh, briefing)
+
+
+def _ask_for_briefing(mesh: Mesh) -> bytearray | None:
+    answers = (mesh.call(rank, "briefing") for rank in mesh.counterparts if mesh.hears(rank))
+    return next(filter(None, answers), None)
+
+
+def connect_siblings(mesh: Mesh) -> list[dist.Store]:
+    """Replace a new process's fake groups inside its replica by real ones. Keep the returned stores."""
+    first, *others = mesh.siblings
+    CONTEXT.registry.fake_group_factory, CONTEXT.registry.recording.enabled = None, False
+    store: dist.Store = dist.HashStore()
+    if mesh.rank != first:
+        store = connect_store(mesh.take(first, wire.ChairOffer))
+    elif others:
+        store, offer = host_store()
+        for rank in others:
+            mesh.post(rank, offer)
+    for group in CONTEXT.registry.groups():
+        if set(group.ranks).issubset(mesh.siblings):
+            group.inner = group.build(dist.PrefixStore(f"group/{group.group_name}", store), group.timeout)
+    return [store]

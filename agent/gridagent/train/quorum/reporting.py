@@ -1,0 +1,84 @@
+"""What a rank with quorum steps tells its agent, and the commands that it takes."""
+
+import os
+import statistics
+from collections import Counter, deque
+from typing import Any
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train import gpu_choice
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import SessionError
+from gridagent.train.exit import end_soon
+from gridagent.train.handover.requests import check_spare_handover
+from gridagent.train.quorum.membership import admit
+from gridagent.train.quorum.mesh import Mesh
+from gridagent.train.runtime import Runtime
+from gridagent.train.state.inventory import Entry, inventory_digest
+from gridagent.wire.quorum import QUORUM_STEPS, Admit, QuorumStatus
+
+_REFUSED = ("open", "join", "cut", "shadow", "startup", "replicate", "portions", "checkpoint", "interrupt")
+_REFUSAL = (
+    "the job takes quorum steps, which rule out swaps, standbys, snapshots and gridctl's checkpoints:"
+    " a dead replica is replaced from a live one"
+)
+
+
+class Reporting:
+    """Answers from any thread, also while the job is below its quorum."""
+
+    def __init__(self, runtime: Runtime, mesh: Mesh) -> None:
+        self._runtime = runtime
+        self.step_times_s: deque[float] = deque(maxlen=64)
+        self.entries: list[Entry] = []  #: the state, as of the step's beginning
+        self.handlers: dict[str, Any] = dict.fromkeys(_REFUSED, _refuse) | {
+            "describe": lambda _args: wire.plain(self._describe()),
+            "admit": lambda args: wire.plain(admit(mesh, msgspec.convert(args, Admit, str_keys=True))),
+            "retire": self._retire,
+        }
+
+    def _identity(self) -> dict[str, Any]:
+        runtime = self._runtime
+        return {
+            "role": "rank" if runtime.is_owner else "spare",
+            "pid": os.getpid(),
+            "facts": CONTEXT.facts(),
+            "environment": CONTEXT.environment,
+            **{name: getattr(runtime, name) for name in ("job", "rank", "world_size", "epoch", "step")},
+        }
+
+    def hello(self, status: QuorumStatus) -> wire.Hello:
+        return wire.Hello(
+            **self._identity(),
+            session=CONTEXT.session_id,
+            state="standing" if status.stalled else "training",
+            protection=wire.Protection(tenant=self._runtime.tenant, quorum=status),
+            seat=CONTEXT.seat,
+            gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],
+        )
+
+    def _describe(self) -> wire.SessionReport:
+        sizes: Counter[str] = Counter()
+        for entry in self.entries:
+            sizes[entry.category] += entry.nbytes
+        return wire.SessionReport(
+            **self._identity(),
+            state_bytes=dict(sizes),
+            groups=CONTEXT.registry.describe(),
+            inventory=inventory_digest([e for e in self.entries if e.category in ("parameters", "buffers")]),
+            blockers=[wire.Blocker(code=QUORUM_STEPS, text=_REFUSAL, fatal=True)],
+            step_s_median=statistics.median(list(self.step_times_s) or [0.0]),
+        )
+
+    def _retire(self, args: dict[str, Any]) -> Any:
+        if self._runtime.is_owner:
+            raise SessionError(f"this process is rank {self._runtime.rank}, and no spare")
+        check_spare_handover(CONTEXT.spare, args)
+        end_soon(self._runtime, "retired")
+        return {}
+
+
+def _refuse(_args: dict[str, Any]) -> None:
+    raise SessionError(_REFUSAL)
