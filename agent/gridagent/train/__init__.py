@@ -10,8 +10,10 @@ from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.quorum import without_agent
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError
+from gridagent.wire.quorum import is_wanted
 
 __all__ = [
     "CONTEXT",
@@ -27,8 +29,10 @@ __all__ = [
 backend.register(CONTEXT.registry)
 object_collectives.install()
 batched_p2p.install()
-if os.environ.get("GRIDAGENT_SOCKET"):
+if os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ):
     backend.take_over()
     CONTEXT.registry.recording.enabled = True
 if os.environ.get("GRIDAGENT_RESUME") == "1":
     OUTPUTS.hold(Protected.NONE)
+if os.environ.pop(without_agent.REJOIN, "") == "1":  # the loader's workers must not inherit it
+    without_agent.rejoin()

@@ -11,6 +11,7 @@ import os
 import queue
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,9 @@ from gridagent.train.handover import transfer_key
 from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.quorum import membership
+from gridagent.train.quorum.mesh import Mesh
+from gridagent.wire.rejoin import Rejoin
 
 _WARM_TIMEOUT_S = 600.0
 _SETTLE_S = 2.0
@@ -55,10 +59,7 @@ def main(wanted_gpu: str = "") -> int:
     recordings = Receiver()
 
     def specialise(args: dict[str, Any]) -> Any:
-        if CONTEXT.spare is not None:
-            raise LinkError(
-                f"this spare is already rank {CONTEXT.spare.launch.rank} of {CONTEXT.spare.launch.job}"
-            )
+        _check_parked()
         CONTEXT.spare = msgspec.convert(args, wire.Specialise)
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
         requests.put(CONTEXT.spare)
@@ -79,6 +80,7 @@ def main(wanted_gpu: str = "") -> int:
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}
+    link.handlers["rejoin"] = lambda args: _rejoin(msgspec.convert(args, Rejoin), requests.put)
     link.handlers |= {"startup": recordings.receive, "meet": recordings.meet, "key": transfer_key.reserve}
     # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
     torch.optim.SGD([torch.zeros(1)]).step()
@@ -91,6 +93,31 @@ def main(wanted_gpu: str = "") -> int:
         return run_as_rank(request)
     finally:
         link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
+
+
+def _check_parked() -> None:
+    if (spare := CONTEXT.spare) is not None:
+        raise LinkError(f"this spare is already rank {spare.launch.rank} of {spare.launch.job}")
+
+
+def _rejoin(order: Rejoin, run: Callable[[wire.Specialise], None]) -> Any:
+    """Carry out the command `rejoin`. The spare stays parked if it cannot reach the job."""
+    _check_parked()
+    launch, pair = order.launch, transfer_key.key_for(order.handover)
+    if (launch.rank, pair.public.hex()) not in [(peer.rank, peer.key) for peer in order.ticket.peers]:
+        raise LinkError(f"the ticket does not admit this spare as rank {launch.rank}")
+    settings = membership.settings_of(launch.env)
+    transfer_key.forget(order.handover)
+    mesh = Mesh(launch.rank, pair, settings.timeout_s)
+    mesh.start(order.ticket)
+    membership.rejoin(mesh, settings)
+    CONTEXT.spare = wire.Specialise(
+        handover=order.handover, launch=launch, epoch=0, step=0, gpu_by_local_rank=order.gpu_by_local_rank
+    )
+    run(CONTEXT.spare)
+    if not CONTEXT.warm.wait(_WARM_TIMEOUT_S) or CONTEXT.failed or CONTEXT.session is None:
+        raise LinkError(f"the script did not reach its first step: {CONTEXT.failed or 'it took too long'}")
+    return {"step": CONTEXT.session.step}
 
 
 def select_gpu(gpu: wire.Gpu | None) -> None:

@@ -43,6 +43,8 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.quorum.eligibility import refuse
+from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import build_hello, describe
@@ -56,6 +58,7 @@ from gridagent.train.step.process_age import process_age_s
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
+from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
@@ -75,6 +78,17 @@ class Session:
         SessionError: there is no process group, or it is not one of gridagent's.
         StateError: an object is of no known kind.
     """
+
+    def __new__(cls, *_args: Any, **objects: Any) -> Any:
+        if not is_wanted(os.environ):
+            return super().__new__(cls)
+        if cls is not Session:
+            refuse(cls.__name__, "use Session in a loop of your own")
+        _check_group()
+        if CONTEXT.session is not None:
+            raise SessionError("this process already has a Session")
+        _bind_device(state := RankState(with_local_optimizers(objects)))
+        return QuorumSession(state)
 
     def __init__(self, **objects: Any) -> None:
         if not (unsupported_reason := self._unsupported_reason()):
@@ -298,6 +312,9 @@ class Session:
         """The ranks whose batches this process computes: its own, and dead ones once the job has shrunk."""
         return [self.rank, *self.sharing.ranks]
 
+    def weigh(self, samples: int) -> None:
+        """Add samples or tokens to this rank's weight in a quorum step. Synchronous ranks weigh the same."""
+
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
         """Mark the boundary after an optimizer step. Call it on every rank.
 
@@ -516,7 +533,8 @@ class Session:
 def _check_group() -> None:
     if not dist.is_initialized():
         raise SessionError("call torch.distributed.init_process_group() before creating a Session")
-    if os.environ.get("GRIDAGENT_SOCKET") and not isinstance(dist.group.WORLD, ForwardingGroup):
+    is_served = os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ)
+    if is_served and not isinstance(dist.group.WORLD, ForwardingGroup):
         raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import logging
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
@@ -18,11 +19,13 @@ from gridagent.train.frameworks.object_state import ObjectState, is_user_defined
 from gridagent.train.frameworks.support import NOTICES, version_of
 from gridagent.train.frameworks.variables import Unmoved, Variables
 from gridagent.train.output_guard import OUTPUTS
+from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.session import Session
 from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.instances import instances
 from gridagent.train.state.rng import Rng
 from gridagent.train.unsupported import unsupported
+from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
 
@@ -99,6 +102,8 @@ class Run:
             module_internals: attributes that the framework keeps on modules, and that need not move.
             holders: objects of the script that hold data besides their state, by name.
         """
+        if is_wanted(os.environ):
+            refuse(package, "use Session in a loop of your own")
         Run.count += 1
         self.muted = False  #: suppress side effects that the rank has already had
         self._callbacks = callbacks

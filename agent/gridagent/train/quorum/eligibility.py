@@ -41,7 +41,9 @@ def check(state: RankState) -> None:
         if partitioned(optimizer) or isinstance(optimizer, torch.optim.LBFGS):
             refuse("ZeroRedundancyOptimizer and LBFGS", "use another optimizer")
         is_scheduled = any(getattr(scheduler, "optimizer", None) is optimizer for scheduler in schedulers)
-        if is_scheduled and all(isinstance(tree, dict | torch.amp.GradScaler) for tree in state.trees.values()):
+        if is_scheduled and all(
+            isinstance(tree, dict | torch.amp.GradScaler) for tree in state.trees.values()
+        ):
             refuse(f"the unregistered LR scheduler of {name}", "pass it to Session")
     buffers = [buffer for module in state.modules.values() for buffer in module.buffers()]
     if sum(t.numel() * t.element_size() for t in (*_trained(state), *buffers)) > _GRADIENT_BYTES_MAX:
@@ -57,7 +59,7 @@ def ranks_per_replica(state: RankState) -> int:
     if len(widths) != 1 or not (width := widths.pop()):
         refuse(
             "this model's layout",
-            "wrap all trained parameters in DDP over all ranks, or in fully_shard on a (replicate, shard) mesh",
+            "put all trained parameters under DDP over all ranks or fully_shard on a (replicate, shard) mesh",
         )
     if width == world_size:
         refuse("a job with one replica", "start at least three")

@@ -46,6 +46,7 @@ class Shard(msgspec.Struct, array_like=True):
 
 
 def shards_of(payload: bytes) -> list[Shard]:
+    """Decode a payload without copying its tensors."""
     return msgspec.msgpack.decode(payload, type=list[Shard])
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 
@@ -68,14 +69,25 @@ def found(settings: QuorumSettings, ranks_per_replica: int) -> Membership:
     run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{os.urandom(3).hex()}"
     own = msgspec.msgpack.encode((mesh.own, _rules(settings), run, os.environ.get(CONTACT, "")))
     CONTEXT.registry.recording.enabled = False
-    dist.all_gather_object(gathered := [b""] * dist.get_world_size(), own)
-    cards = (msgspec.msgpack.decode(data, type=tuple[Peer, QuorumSettings, str, str]) for data in gathered)
+    cards = (
+        msgspec.msgpack.decode(data, type=tuple[Peer, QuorumSettings, str, str]) for data in _gather(own)
+    )
     peers, rules, runs, supervisors = zip(*cards, strict=True)
     if odd := [rank for rank, theirs in enumerate(rules) if theirs != rules[0]]:
         raise SessionError(f"ranks 0 and {odd[0]} differ in {QUORUM}*: give all ranks the same settings")
     mesh.start(Ticket(run=runs[0], ranks_per_replica=ranks_per_replica, peers=list(peers)))
     recording = CONTEXT.registry.recording.dump()
     return Membership(mesh, Briefing(rules[0], CONTEXT.script, list(supervisors), recording))
+
+
+def _gather(own: bytes) -> list[bytes]:
+    sizes = torch.zeros(dist.get_world_size(), dtype=torch.int64, device="cpu")
+    sizes[dist.get_rank()] = len(own)
+    dist.all_reduce(sizes)
+    rows = torch.zeros(len(sizes), int(sizes.max()), dtype=torch.uint8, device="cpu")
+    rows[dist.get_rank(), : len(own)] = torch.frombuffer(bytearray(own), dtype=torch.uint8)
+    dist.all_reduce(rows)
+    return [bytes(row[:size]) for row, size in zip(rows.tolist(), sizes.tolist(), strict=True)]
 
 
 def admit(mesh: Mesh, request: Admit) -> Ticket:

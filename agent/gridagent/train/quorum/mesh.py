@@ -151,7 +151,8 @@ class Mesh:
     def call(self, rank: int, service: str, step: int = 0) -> bytearray:
         """Return a service's answer, over a connection of its own; empty if there is none."""
         with contextlib.suppress(OSError, ChannelError):
-            with contextlib.closing(self._dial(self.ticket.peers[rank], urgent=True)) as channel:
+            channel = self._dial(self.ticket.peers[rank], urgent=True)
+            with contextlib.closing(channel):
                 _write(channel, msgspec.msgpack.encode(_Call(service, step)))
                 return _read(channel, lambda: None)
         return bytearray()

@@ -78,6 +78,6 @@ def _read_file(path: Path) -> list[Decision]:
                 raise ValueError("no gradient is of this step")
         except (msgspec.MsgspecError, ValueError) as error:
             raise SessionError(
-                f"{path}, line {number}, is damaged ({error}): remove the file, the other replicas have copies"
+                f"{path}, line {number}, is damaged ({error}): remove the file, other replicas have copies"
             ) from None
     return decisions

@@ -59,7 +59,9 @@ class QuorumSession:
         self._mesh.services["state"] = self._stepping.shared.serve
         self._reporting = Reporting(runtime, self._mesh)
         self._isolation = Isolation(registry, self._mesh.siblings, self._stepping.reduce)
-        self._hooks = [o.register_step_pre_hook(self._stepping.require_mean) for o in state.optimizers.values()]
+        self._hooks = [
+            o.register_step_pre_hook(self._stepping.require_mean) for o in state.optimizers.values()
+        ]
         self._groups = set(registry.describe())
         CONTEXT.session = self
         self._connect(supervisors)
@@ -85,7 +87,9 @@ class QuorumSession:
         folder = Path(settings.record, mesh.ticket.run)
         if membership.rejoined:
             if member.briefing.script != CONTEXT.script:
-                raise SessionError("the script or its modules differ from the job's: restore the job's version")
+                raise SessionError(
+                    "the script or its modules differ from the job's: restore the job's version"
+                )
             self.runtime.is_owner, self.runtime.stores = False, membership.connect_siblings(mesh)
         elif not (decisions or os.environ.get("GRIDAGENT_SOCKET")):
             without_agent.publish(mesh, folder)
@@ -173,7 +177,9 @@ class QuorumSession:
             return [self.rank] if self.is_owner and not self._reporting.step_times_s else []
         on_time = decision.on_time
         deputies = (r if r in on_time else on_time[0] for r in range(len(mesh.counterparts)))
-        return [rank for rank, deputy in zip(mesh.counterparts, deputies, strict=True) if deputy == mesh.replica]
+        return [
+            rank for rank, deputy in zip(mesh.counterparts, deputies, strict=True) if deputy == mesh.replica
+        ]
 
     def on_takeover(self, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)
@@ -224,7 +230,10 @@ class QuorumSession:
         now_s = time.perf_counter()
         step_s, runtime.boundary_s = now_s - runtime.boundary_s, now_s
         if runtime.link is not None:
-            loss, grad_norm = (None if v is None else torch.as_tensor(v, dtype=torch.float64).item() for v in (loss, grad_norm))
+            loss, grad_norm = (
+                None if v is None else torch.as_tensor(v, dtype=torch.float64).item()
+                for v in (loss, grad_norm)
+            )
             is_first = not (self._reporting.step_times_s or runtime.takeovers)
             startup_s = max(step_s, process_age_s()) if is_first else None
             runtime.link.step(0, wire.StepEntry(step, time.time(), step_s, loss, grad_norm, None, startup_s))
@@ -232,7 +241,11 @@ class QuorumSession:
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         if self.runtime.link is not None and self.is_owner:
-            args = {"step": self.step, "path": os.fsencode(path).decode(errors="replace"), "bytes": size_bytes}
+            args = {
+                "step": self.step,
+                "path": os.fsencode(path).decode(errors="replace"),
+                "bytes": size_bytes,
+            }
             self.runtime.link.send(wire.Ask(id=0, kind="saved", args=args))
 
     def close(self) -> dict[str, str]:
@@ -252,11 +265,15 @@ class QuorumSession:
             self._voter.close()
         if self._replay and not self.rank:
             recorded = plural(self._replay.recorded_steps, "recorded step")
-            print_notice(f"replayed {self._replay.verified_steps} of {recorded}, with bit-identical gradients")
+            print_notice(
+                f"replayed {self._replay.verified_steps} of {recorded}, with bit-identical gradients"
+            )
         if self.runtime.link is not None:
             note_end("finished")
             self.runtime.link.wait_for_commands(2.0)
-            self.runtime.link.close(wire.Farewell(reason="finished", step=self.step, digests=self._final_digests))
+            self.runtime.link.close(
+                wire.Farewell(reason="finished", step=self.step, digests=self._final_digests)
+            )
         CONTEXT.session = None
         return self._final_digests
 

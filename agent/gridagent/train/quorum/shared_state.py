@@ -1,6 +1,7 @@
 """The state that all replicas have in common, for one that is behind or new."""
 
 import threading
+from copy import copy as shallow_copy
 
 import msgspec
 from torch import Tensor
@@ -28,7 +29,8 @@ class SharedState:
     """Gives the state away from other threads, while the training thread computes a gradient."""
 
     def __init__(self, state: RankState) -> None:
-        self._state = state
+        self._state = shallow_copy(state)
+        self._state.loaders = {}
         parts = (part for module in state.modules.values() for part in module.modules())
         self._sharded = [part for part in parts if hasattr(part, "_get_fsdp_state")]
         self._changed = threading.Condition()
@@ -38,7 +40,7 @@ class SharedState:
         """Return the state without loaders and random states, which follow from the step."""
         for module in self._sharded:  # an evaluation leaves the root's parameters gathered
             module.reshard()  # type: ignore[operator]
-        return [entry for entry in self._state.inventory(loaders=False) if entry.category != "rng"]
+        return [entry for entry in self._state.inventory() if entry.category != "rng"]
 
     def offer(self, step: int, samples: int, positions: Positions) -> list[Entry]:
         """Serve the present state until `withdraw`, and return it."""

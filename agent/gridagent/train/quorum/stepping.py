@@ -61,16 +61,18 @@ class Stepping:
         self.decision, shard = mean
         if shard.fingerprint != own.fingerprint:
             raise SessionError(
-                f"at step {step}, the parameters of rank {self._runtime.rank} differ from the other replicas'."
-                " Pass Session all that the update depends on, count with session.step, and base no update on"
-                " a replica's own loss or random numbers"
+                f"at step {step}, the parameters of rank {self._runtime.rank} differ from other replicas'."
+                " Pass Session all that the update depends on, count with session.step, and base no update"
+                " on a replica's own loss or random numbers"
             )
         self._gradients.write(shard)
 
     def weigh(self, samples: int) -> None:
         """Raises `SessionError`."""
         if self._is_reduced or not (samples >= 0 and samples % 1 == 0):
-            raise SessionError(f"session.weigh({samples}): pass a count, before the step's last backward pass")
+            raise SessionError(
+                f"session.weigh({samples}): pass a count, before the step's last backward pass"
+            )
         self.stated = (self.stated or 0) + int(samples)
 
     def require_mean(self, *_: object) -> None:
@@ -78,7 +80,7 @@ class Stepping:
         if not self._is_reduced:
             refuse(
                 "a step without a synchronised backward pass",
-                "call the wrapped model and backward() outside no_sync() before optimizer.step() and end_step()",
+                "run the wrapped model and backward(), outside no_sync(), before each optimizer step",
             )
 
     def end(self) -> None:

@@ -51,7 +51,9 @@ class Voter:
             agreement = self._agreement
             on_time = agreement.accepted.decision.on_time if agreement.accepted else []
             donors = agreement.voters() if agreement.voting else []
-            return agreement.open_step, sorted(donors, key=lambda r: (r not in on_time, r == agreement.leader))
+            return agreement.open_step, sorted(
+                donors, key=lambda r: (r not in on_time, r == agreement.leader)
+            )
 
     def present(self) -> list[int]:
         """Return the replicas that can vote with this one."""
