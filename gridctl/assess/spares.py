@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.assess.fabric import Reach, reach
+from gridctl.model.fabric import FabricPath, bandwidth_text
 from gridctl.model.topology import Place, Ranked
 
 #: A node repaired this recently fails again about ten times as often (`priors.toml`).
@@ -31,11 +33,16 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     faults_30d: int = 0
     p_24h: float = 0.0
     foreign: bool = False  #: it belongs to another tenant than the job
+    paths: list[FabricPath] = []  #: the probed ones that begin or end at it
 
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
     """Rank `spares` for the node `source`, best first. Excluding a spare is up to the pre-flight check."""
-    scored = [(list(_reasons(source, spare)), spare.place.node) for spare in spares]
+    ways = [(s, reach(source.place.node, s.place.node, source.paths + s.paths)) for s in spares]
+    probed = any(way != Reach() for _, way in ways)  # or else no plan mentions paths
+    scored = [
+        (list(_reasons(source, spare, way if probed else None)), spare.place.node) for spare, way in ways
+    ]
     scored.sort(key=lambda entry: ([weight for weight, _ in entry[0]], entry[1]))
     found = []
     for at, (reasons, node) in enumerate(scored):
@@ -51,9 +58,10 @@ def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
     return found
 
 
-def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
+def _reasons(source: Candidate, spare: Candidate, way: Reach | None) -> Iterator[Reason]:
     here, there, left = source.place, spare.place, spare.processes - source.processes
     yield bool(there.barred), there.barred
+    yield (1, "no working path") if way and way.state == "down" else (0, "")
     yield spare.foreign, "another tenant's node" * spare.foreign
     yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
     yield (0, "same machine") if there.node == here.node else (1, "another machine")
@@ -64,6 +72,8 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     yield _compare("NVLink domain", here.nvlink_domain, there.nvlink_domain)
     yield _compare("switch", here.switch, there.switch)
     yield _cooling(here, there)
+    if way:
+        yield from _paths(way)
     # Bucket the load by tenths and the risk by powers of two, so that noise does not mask later criteria.
     share = there.uplink_share
     yield (math.inf, "uplink load unknown") if share is None else (int(share * 10), f"uplink at {share:.0%}")
@@ -72,6 +82,19 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     yield recent, f"repaired within {REPAIR_DAYS:g} days" * recent
     yield math.floor(math.log2(max(spare.p_24h, 1e-9))), f"P(fault in 24 h) {spare.p_24h:.2g}"
     yield abs(left), f"spare surplus {left:+d}" if left else "fits exactly"
+
+
+def _paths(way: Reach) -> Iterator[Reason]:
+    """Bandwidths count in factors of two, and alike where the probe itself may have been the limit."""
+    yield -way.paths, plural(way.paths, "working path") if way.paths else f"paths {way.state}"
+    yield way.state != "up", f"paths {way.state}" * (way.paths > 0 and way.state != "up")
+    if not way.bytes_per_s:
+        yield math.inf, "bandwidth unknown"
+    else:
+        yield (
+            -round(math.log2(way.bytes_per_s)) if way.is_limit else -math.inf,
+            bandwidth_text(way.bytes_per_s),
+        )
 
 
 def _compare(what: str, ours: str, theirs: str) -> Reason:

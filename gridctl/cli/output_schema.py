@@ -13,6 +13,7 @@ def kinds() -> dict[str, Any]:
     from gridctl.control.hosted.checks import Check
     from gridctl.control.hosted.settings import Setting
     from gridctl.model.attestation import Attestation
+    from gridctl.model.fabric import Fabric
     from gridctl.model.fleet import Job, Node, Spare
     from gridctl.model.plans import Plan
     from gridctl.model.runs import Incident, Run
@@ -25,6 +26,7 @@ def kinds() -> dict[str, Any]:
         ),
         **dict.fromkeys(("doctor", "config validate"), list[Check]),
         **dict.fromkeys(("attest status", "attest verify"), list[Attestation]),
+        **dict.fromkeys(("fabric paths", "fabric check"), Fabric),
         "jobs": list[Job],
         "spares": list[Spare],
         "incidents": list[Incident],

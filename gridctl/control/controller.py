@@ -36,6 +36,7 @@ from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecord
 from gridctl.control.rehearsals.manager import RehearsalManager
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.path_probes import PathProbes
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.replicas import ReplicaKeeper
@@ -81,6 +82,7 @@ class Controller:
             fleet.poll, lambda: self.monitor.nodes_changed(without_rehearsals(fleet.nodes.values()))
         )
         self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)
+        self.path_probes = PathProbes(fleet)
         self.preconnector = Preconnector(fleet.agents)
         self.taps = Taps(self._on_record)
         self.archiver = TelemetryArchiver(home, self.taps)
@@ -176,6 +178,7 @@ class Controller:
             ("managing quarantines", self.quarantine_manager.tick),
             ("confirming the ends of exposures", self.exposure_watch.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
+            ("probing the paths between nodes", self.path_probes.tick),
             ("archiving the history", self.archiver.tick),
         )
 
@@ -205,6 +208,7 @@ class Controller:
         await self.fleet.attestor.close()
         await self.fleet.poll.close()
         await self.peer_probes.close()
+        await self.path_probes.close()
         await self.preconnector.close()
         await self.streams.close()
         await self.poll_timer.close()

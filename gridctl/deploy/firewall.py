@@ -82,6 +82,8 @@ def _addresses(node: Node) -> list[Network]:
             text = f"cannot resolve {url!a} of {node.name} ({error}): run this on a machine of the cluster"
             raise Refused("node-unreachable", text) from None
         found += [ipaddress.ip_network(str(answer[4][0]).partition("%")[0]) for answer in answers]
+    further = node.status.addresses[1:] if node.status else []
+    found += map(_network, further)
     return [address for address in found if not address.is_unspecified]
 
 

@@ -20,6 +20,7 @@ class PathProbe(Message):
     addresses: Annotated[list[str], Meta(min_length=1, max_length=8)]
     port: Annotated[int, Meta(ge=1, le=65535)]
     load: bool = False  #: measure only the bandwidth; otherwise all but the bandwidth
+    skip: list[int] = []  #: positions in `addresses`
 
 
 class Arrival(Message):

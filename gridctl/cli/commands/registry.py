@@ -35,6 +35,7 @@ TASKS = {
         "risk": ("risk:risk", "Show each node's failure risk and the recommended action."),
         "topology": ("topology:topology", "Show racks, switches and cooling zones."),
         "latency": ("topology:latency", "Measure the latency between nodes."),
+        "fabric": ("fabric:app", "Measure the paths between nodes, and set up their lanes."),
     },
     "Handle an incident": {
         "incidents": ("incidents:incidents", "List open incidents."),

@@ -6,12 +6,12 @@ import msgspec
 from aiohttp import web
 
 from gridctl.control.api.routes import Route, any_segment, json_response, read_body
+from gridctl.control.api.selection import select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
 from gridctl.journal.attestations import FORGOTTEN
-from gridctl.model import hostlist
 from gridctl.model.attestation import BASELINE, Attestation, Attestations, BaselineApproval, Selection
-from gridctl.model.name_patterns import matches, split
+from gridctl.model.name_patterns import split
 from gridctl.model.plans import Gate
 from gridctl.model.team import ADMIN, OPERATOR, VIEWER
 from gridctl.runbook.engine.gates import check_confirmed
@@ -35,7 +35,7 @@ class AttestationRoutes:
         ]
 
     async def _status(self, request: web.Request) -> web.StreamResponse:
-        fleet, names = self._fleet, self._select(await read_body(request, Selection))
+        fleet, names = self._fleet, select_nodes(self._fleet, (await read_body(request, Selection)).nodes)
         verdicts = [fleet.attestor.verdict(fleet.nodes[name]) for name in names]
         return json_response(Attestations(mode=fleet.policy.attestation_mode, nodes=verdicts))
 
@@ -95,24 +95,7 @@ class AttestationRoutes:
         )
 
     async def _quote(self, selection: Selection) -> list[Attestation]:
-        fleet, names = self._fleet, self._select(selection)
+        fleet, names = self._fleet, select_nodes(self._fleet, selection.nodes)
         fleet.check_config_and_journal()  # a verdict by the previous policy would mislead
         await fleet.poll_now({name for name in names if not fleet.nodes[name].reachable})
         return await fleet.attestor.attest_all(names)
-
-    def _select(self, selection: Selection) -> list[str]:
-        """Raises `Refused` for a name that the fleet lacks, which must not pass as verified."""
-        self._fleet.refresh()
-        nodes, chosen = self._fleet.nodes, set()
-        for word in split(selection.nodes):
-            try:
-                listed = [] if {"*", "?"} & set(word) else hostlist.expand(word)
-            except ValueError as error:
-                raise Refused("bad-request", str(error)) from None
-            found = listed or [name for name in nodes if matches(word, name)] or [word]
-            if missing := [name for name in found if name not in nodes]:
-                raise Refused(
-                    "unknown-node", f"the fleet has no node {missing[0][:60]!a}: see `gridctl nodes`"
-                )
-            chosen.update(found)
-        return sorted(chosen or nodes)

@@ -18,6 +18,7 @@ from gridctl.control.api import devices, hosted, keys, kubernetes, metrics, team
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.attestation import AttestationRoutes
+from gridctl.control.api.fabric import FabricRoutes
 from gridctl.control.api.limited.guard import TenantGuard
 from gridctl.control.api.live import LIVE_S, PictureBuilder
 from gridctl.control.api.routes import (
@@ -94,6 +95,7 @@ class Service:
             *self._own_routes(),
             *self._approvals.routes(),
             *AttestationRoutes(controller.fleet).routes(),
+            *FabricRoutes(controller.fleet, controller.path_probes).routes(),
             *devices.routes(controller),
             *keys.routes(controller),
             *kubernetes.routes(controller.fleet),

@@ -15,6 +15,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.attestation import TpmRequest
 from gridagent.wire.exposure import Gone, Inquiry
+from gridagent.wire.fabric import PROBE_S_MAX
 from gridctl.control.fleet.role import Role
 from gridctl.errors import Refused
 from gridctl.ports.agents import READ_S, AgentRefused, Agents, T
@@ -55,6 +56,10 @@ class GuardedAgents(Agents):
     async def gone(self, url: str, inquiry: Inquiry) -> list[Gone]:
         """Return what the node confirms to be gone. An agent of an earlier release refuses."""
         return await self._call("POST", f"{url}/v1/gone", list[Gone], content=msgspec.json.encode(inquiry))
+
+    async def fabric(self, url: str, what: str, request: msgspec.Struct, answer: type[T]) -> T:
+        """Have the node probe its paths, or describe a set-up. An agent of an earlier release refuses."""
+        return await self._call("POST", f"{url}/v1/fabric/{what}", answer, body=request, read_s=PROBE_S_MAX)
 
     def _check_leads(self) -> None:
         try:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from gridagent.journal import Writer
+from gridctl.assess.path_log import PathLog
 from gridctl.config import holder_name, load_fleet, load_policy, load_tenants
 from gridctl.config_check import config_problems
 from gridctl.control.fleet.attestor import Attestor
@@ -70,6 +71,7 @@ class FleetState:
         self.lease.confirm = self.role.check_leads
         self.steps = StepLog()
         self.devices = DeviceLog()
+        self.paths = PathLog()
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)

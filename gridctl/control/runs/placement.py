@@ -65,6 +65,7 @@ def candidates(
             repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
             faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
             p_24h=forecasts[name].p_24h,
+            paths=fleet.paths.paths_of(name, fleet.nodes, fleet.policy, now_unix_s),
         )
     return found
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from gridagent.plural import plural
+from gridctl.assess.fabric import Reach
 from gridctl.model.transfers import Outcome
 
 #: Until a fleet has measurements: encrypting and hashing on one core, plain TCP, and half of 100 Gbit/s.
@@ -31,9 +32,22 @@ class Predictor:
     ranks: int = 1
     backend: str = ""
     in_pause: bool = True  #: the state travels during the pause
+    way: Reach | None = None  #: what probes found between the nodes
 
     def bandwidth(self, transport: str) -> tuple[float, int]:
-        """Return bytes per second, and the number of runs that it was measured in; 0 if it is assumed."""
+        """Return bytes per second, and the number of runs that it was measured in; 0 if in none."""
+        probed = self.probed_bytes_per_s(transport)
+        return (probed, 0) if probed else self._from_runs(transport)
+
+    def probed_bytes_per_s(self, transport: str) -> float | None:
+        """Return the probes' bandwidth if there are no runs, or these paths are too slow to match them."""
+        if transport != "tcp" or not (self.way and self.way.bytes_per_s):
+            return None
+        bytes_per_s, runs = self._from_runs(transport)
+        slower = self.way.is_limit and self.way.bytes_per_s < bytes_per_s
+        return self.way.bytes_per_s if slower or not runs else None
+
+    def _from_runs(self, transport: str) -> tuple[float, int]:
         runs = self._nearest(run for run in self._telling(transport) if run.measured.bytes_per_s)
         if not runs:
             link = transport if transport == "tcp" else "gloo" if self.backend == "gloo" else "fabric"
@@ -54,6 +68,8 @@ class Predictor:
             if count
             else f"estimate without measurements from this fleet: {bytes_per_s / 1e9:g} GB/s assumed"
         )
+        if self.probed_bytes_per_s(transport):
+            basis = f"estimate from probes of the nodes' paths, at {bytes_per_s / 1e6:,.1f} MB/s"
         return fixed_s + self.state_bytes / bytes_per_s, basis
 
     def standby_step_s(self, transport: str, step_bytes: int) -> float:

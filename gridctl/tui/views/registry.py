@@ -76,6 +76,8 @@ _PLACES = (
     Place("approvals", "operations.site:ApprovalsView", "what waits for a second person", "approvals"),
     Place("topology", "operations.site:TopologyView", "racks, switches and power", "topology"),
     Place("latency", "operations.site:LatencyView", "round trips between nodes", "latency"),
+    Place("fabric", "operations.fabric:FabricView", "which nodes have a second path", "fabric paths"),
+    Place("paths", "operations.fabric:PathsView", "bandwidth, latency and marks", "fabric paths"),
     Place("attestation", "operations.attestation:AttestationView", "what the TPMs prove", "attest status"),
     Place("doctor", "operations.site:DoctorView", "checks of the set-up", "doctor"),
     Place("config", "operations.site:ConfigView", "each setting and its origin", "config show"),

@@ -1,0 +1,150 @@
+"""`gridctl fabric`: the paths between nodes, and each node's queues and MPTCP."""
+
+from dataclasses import replace
+from typing import Annotated, Literal
+
+import typer
+
+from gridagent.wire.fabric import RATE_MBIT_MAX, SetupRequest
+from gridctl.actions import fabric
+from gridctl.cli import complete
+from gridctl.cli.commands.attest import Nodes
+from gridctl.cli.commands.recover import Node
+from gridctl.cli.confirm import check_can_confirm, consent
+from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
+from gridctl.cli.exits import Exit
+from gridctl.cli.output import Column, Format, emit, escape, print_notice
+from gridctl.cli.page import Output, age, listing, present, to_full_builtins, where_option
+from gridctl.errors import UsageError
+from gridctl.model.fabric import LOAD, Fabric, FabricQuery, bandwidth_text
+
+app = typer.Typer(no_args_is_help=True, help="Measure the paths between nodes, and set up their lanes.")
+
+To = Annotated[
+    str,
+    typer.Option(
+        metavar="NODE", help="Pair them with this node, not their neighbours.", autocompletion=complete.nodes
+    ),
+]
+Only = Annotated[Literal["queues", "mptcp"] | None, typer.Option(help="Leave the other part as it is.")]
+_US = "{:,.0f} us".format
+_SHOWN = (
+    Column("node", lambda p: p.node),
+    Column("peer", lambda p: p.peer),
+    Column("remote", lambda p: p.remote),
+    Column("state", lambda p: p.state),
+    Column("bytes_per_s", lambda p: p.bytes_per_s, bandwidth_text),
+    Column("rtt_us", lambda p: p.rtt_us, _US),
+    Column("slo_us", lambda p: p.slo_us, _US),
+    Column("microbursts", lambda p: p.microbursts),
+    Column("marks", lambda p: p.marks),
+    Column("checked_unix_s", lambda p: p.t_unix_s, age),
+    Column("why", lambda p: p.why, wraps=True),
+)
+_PATHS = (
+    *_SHOWN,
+    Column("local", lambda p: p.local),
+    Column("device", lambda p: p.device),
+    Column("median_rtt_us", lambda p: p.median_rtt_us, _US),
+    Column("longest_rtt_us", lambda p: p.longest_rtt_us, _US),
+    Column("congested", lambda p: p.congested),
+    Column("loaded_unix_s", lambda p: p.bandwidth_unix_s, age),
+)
+_NODES = (
+    Column("node", lambda n: n.node),
+    Column("state", lambda n: n.state),
+    Column("why", lambda n: n.why, wraps=True),
+)
+
+
+@app.command()
+def paths(
+    context: typer.Context,
+    nodes: Nodes = None,
+    to: To = "",
+    where: Annotated[str, where_option(_PATHS)] = "",
+    output: Output = Format.table,
+) -> None:
+    """Show the paths as they were last measured, worst first."""
+    query = FabricQuery(nodes=" ".join(nodes or ()), to=to)
+    _present(fabric.paths(Console.of(context).controller, query), output, where)
+
+
+@app.command()
+def check(
+    context: typer.Context,
+    nodes: Nodes = None,
+    to: To = "",
+    load: Annotated[
+        bool, typer.Option("--load", help="Also measure the bandwidth of nodes that train.")
+    ] = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    output: Output = Format.table,
+) -> None:
+    """Measure the paths now; exit with 7 unless all are up."""
+    console = Console.of(context)
+    console.require_writable("send probes")
+    gate = to_gate(consent(LOAD, yes=yes, reason=reason)) if load else None
+    found = fabric.check(console.controller, FabricQuery(nodes=" ".join(nodes or ()), to=to, load=gate))
+    _present(found, output)
+    if not found.passed:
+        raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+@app.command()
+def setup(
+    context: typer.Context,
+    node: Node,
+    apply: Annotated[bool, typer.Option("--apply", help="Run the commands on the node.")] = False,
+    only: Only = None,
+    rate_mbit: Annotated[
+        int | None, typer.Option(min=1, max=RATE_MBIT_MAX, help="Set the links' rate; default: their speed.")
+    ] = None,
+    yes: Yes = False,
+    reason: Reason = "",
+) -> None:
+    """Print the commands that give a node its three lanes and MPTCP."""
+    if yes and not apply:
+        raise UsageError("without --apply there is nothing to confirm: add it to run the commands")
+    request = SetupRequest(only=only or "", rate_mbit=rate_mbit or 0)
+    _change(Console.of(context), node, request, apply=apply, yes=yes, reason=reason)
+
+
+@app.command()
+def undo(
+    context: typer.Context,
+    node: Node,
+    only: Only = None,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    reason: Reason = "",
+) -> None:
+    """Take a node's set-up back, except what somebody has changed since."""
+    request = SetupRequest(undo=True, only=only or "")
+    _change(Console.of(context), node, request, apply=not dry_run, yes=yes, reason=reason)
+
+
+def _change(
+    console: Console, node: str, request: SetupRequest, *, apply: bool, yes: bool, reason: str
+) -> None:
+    if apply:
+        console.require_writable("change a node's network")
+        check_can_confirm(yes=yes, reason=reason)
+    shown = fabric.preview(console.controller, node, request)
+    emit("".join(f"{escape(line)}\n" for line in fabric.lines(shown)))
+    if apply and shown.commands:
+        gate = to_gate(consent(node, yes=yes, reason=reason))
+        print_notice(fabric.change(console.controller, node, request, shown, gate))
+    elif apply:
+        print_notice(fabric.nothing_to_do(node, shown))
+    elif shown.commands and not request.undo:
+        print_notice(f"not applied: run this as root on {node}, or repeat with --apply")
+
+
+def _present(found: Fabric, output: Format, where: str = "") -> None:
+    page = listing(found.paths, _PATHS, "no paths: the fleet has fewer than two nodes", where)
+    weakened = [node for node in found.nodes if node.addresses[1:] and node.why and node.state != "unknown"]
+    data = {"paths": page.data, "nodes": to_full_builtins(found.nodes)}
+    below = [listing(weakened, _NODES, "")]
+    present(replace(page, data=data, facts=found.facts(), shown=_SHOWN, below=below), output)
