@@ -14,6 +14,9 @@ from aiohttp.typedefs import Handler
 from gridagent import identity
 from gridagent.checkpoint.stores import FILE_BYTES_MAX
 from gridagent.errors import OpFailed, Refused
+from gridagent.fabric.prober import Prober
+from gridagent.fabric.setup import HostSetup
+from gridagent.fabric.sink import absorb
 from gridagent.home import Home
 from gridagent.lanes.marks import LANE_HEADER, end_on_silence, mark
 from gridagent.lanes.uploads import Part
@@ -51,6 +54,7 @@ from gridagent.wire import (
 from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
 from gridagent.wire.batches import CONTENT_TYPE
 from gridagent.wire.exposure import Inquiry
+from gridagent.wire.fabric import PathProbe, SetupRequest
 
 T = TypeVar("T")
 
@@ -84,6 +88,8 @@ class Node(Protocol):
     snapshots: Snapshots
     checkpoints: Checkpoints
     remains: Remains
+    prober: Prober
+    host_setup: HostSetup
 
     async def devices(self) -> DeviceReport:
         """Return the body of GET /v1/devices."""
@@ -140,6 +146,9 @@ class Service:
                 web.post("/v1/tpm/{what:identity|activate|quote}", self._for_roles(OPERATOR, self._tpm)),
                 web.post("/v1/gone", self._for_roles(OPERATOR, self._gone)),
                 web.post("/v1/probe", self._for_roles(OPERATOR, self._probe)),
+                web.post("/v1/fabric/probe", self._for_roles(OPERATOR, self._probe_paths)),
+                web.post("/v1/fabric/sink", self._for_roles(NODE, self._sink)),
+                web.post("/v1/fabric/setup", self._for_roles(READERS, self._plan_setup)),
                 web.put("/v1/controllers", self._for_roles(OPERATOR, self._controllers)),
                 web.get("/v1/crl", self._for_roles(OPERATOR, self._get_crl)),
                 web.put("/v1/crl", self._for_roles(OPERATOR, self._crl)),
@@ -314,6 +323,16 @@ class Service:
         result = {"target": target, "rtt_us": await round_trip_us(host, port)}
         self._node.spool.append("probe", result)
         return _json(result)
+
+    async def _probe_paths(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.prober.probe(await _body(request, PathProbe)))
+
+    async def _sink(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await absorb(request))
+
+    async def _plan_setup(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        setup, _ = await asyncio.to_thread(self._node.host_setup.plan, await _body(request, SetupRequest))
+        return _json(setup)
 
     async def _controllers(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         from gridagent.enrolment import keep_controllers

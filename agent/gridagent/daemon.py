@@ -19,6 +19,8 @@ from gridagent.checkpoint.orders import Orders
 from gridagent.disk import DiskWatch
 from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.exits.holders import Holders
+from gridagent.fabric.prober import Prober
+from gridagent.fabric.setup import HostSetup
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.http_log import server_log
 from gridagent.journal import JournalError
@@ -124,6 +126,8 @@ class Daemon:
             home, config, self._reset, self._cordons, self.samples, self.spool, self._coverage
         )
         self._caps = PowerCaps(home.caps_file, self._boot)
+        self.prober = Prober(config, home.trust)
+        self.host_setup = HostSetup(home.root / "fabric.json", config, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
         self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
@@ -175,6 +179,7 @@ class Daemon:
             **dict.fromkeys(maintenance.KINDS, self._maintenance),
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
             "node.purge": Purge(self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons),
+            "fabric.setup": self.host_setup,
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.sessions),

@@ -64,7 +64,7 @@ def redundancy(node: str, addresses: list[str], paths: Sequence[FabricPath]) -> 
     down = [
         link.local if link.node == node else link.remote for link in links.values() if link.state == "down"
     ]
-    devices = {path.number: path.device for path in paths if path.node == node and path.works and path.device}
+    devices = {p.number: p.device for p in paths if p.node == node and p.device and links[p.number].works}
     lost = f"no answer on {', '.join(down)}"
     if down and len(down) == len(links):
         state, why = "down", lost
@@ -90,7 +90,11 @@ def reach(source: str, target: str, paths: Sequence[FabricPath]) -> Reach:
     ends = [[path for path in paths if name in (path.node, path.peer)] for name in (source, target)]
     here, there = map(_links, ends)
     direct = [path for path in ends[1] if source in (path.node, path.peer)]
-    measured = _links(path for path in direct if path.state != "unknown")
+    measured = {  # the worse direction counts
+        path.number: path
+        for path in sorted(direct, key=lambda path: -STATES.index(path.state))
+        if path.state != "unknown"
+    }
     if not any(link.works for link in here.values()):
         here = {}  # a dead source says nothing about a spare, whose state then comes from elsewhere
     states, rates = [], []
@@ -103,15 +107,20 @@ def reach(source: str, target: str, paths: Sequence[FabricPath]) -> Reach:
             rates.append(forward or min(out or into, into))
     if not states:
         return Reach()
-    state = (
-        states[0] if len(set(states)) == 1 else "unknown" if {"up", "unknown"} >= set(states) else "degraded"
-    )
-    working = sum(one in ("up", "degraded") for one in states)
+    working, state = sum(one in ("up", "degraded") for one in states), min(states, key=STATES.index)
+    if state == "down" and len(set(states)) > 1:
+        state = "degraded" if working else "unknown"
     if not (rates and all(rates)):
         return Reach(state, working)
     is_limit = max(rates) < PROBE_BYTES_PER_S
-    apart = len({path.device for path in ends[1] if path.node == target and path.device}) != 1
+    apart = all(len({p.device for p in paths if p.node == end} - {""}) != 1 for end in (source, target))
     return Reach(state, working, sum(rates) if is_limit and apart else max(rates), is_limit)
+
+
+def slowest(pairs: Iterable[tuple[str, str]], paths: Sequence[FabricPath]) -> Reach | None:
+    """Return the slowest of the ways between these nodes whose bandwidth is known."""
+    ways = (reach(*pair, paths) for pair in sorted(set(pairs)))
+    return min((way for way in ways if way.bytes_per_s), key=lambda way: way.bytes_per_s or 0, default=None)
 
 
 def _links(paths: Iterable[FabricPath]) -> dict[int, FabricPath]:

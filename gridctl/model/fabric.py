@@ -95,6 +95,11 @@ class SetupOrder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     gate: Gate
 
 
+def latency_text(latency_us: float | None) -> str:
+    """Format a round trip."""
+    return "-" if latency_us is None else f"{latency_us:,.0f} us"
+
+
 def bandwidth_text(bytes_per_s: float | None) -> str:
     """Format a probe's bandwidth, with ">" where it is only a lower bound."""
     if bytes_per_s is None:

@@ -90,7 +90,7 @@ class _Meter:
 
     def quality(self) -> PathReading:
         round_trips_us: list[float] = []
-        lost = 0
+        lost, device = 0, device_of(self._path)
         for _ in range(HANDSHAKES):
             if lost >= _LOST_MAX:
                 break
@@ -107,7 +107,7 @@ class _Meter:
             time.sleep(random.uniform(0, 2 * _GAP_S))  # out of step with periodic traffic
         if not round_trips_us:
             return (
-                PathReading("silent", "no answer")
+                PathReading("silent", "no answer", device)
                 if lost
                 else PathReading("unknown", "the kernel timed nothing")
             )
@@ -115,7 +115,7 @@ class _Meter:
         for lane in LANES:
             with self._connection(lane) as connection:
                 dscp[lane] = self._post(connection, None).dscp
-        return PathReading("answered", "", device_of(self._path), round_trips_us, lost, dscp=dscp)
+        return PathReading("answered", "", device, round_trips_us, lost, dscp=dscp)
 
     def bandwidth(self) -> PathReading:
         sent_bytes, piece = 0, bytes(_PIECE_BYTES)

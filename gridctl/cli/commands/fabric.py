@@ -16,7 +16,7 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, age, listing, present, to_full_builtins, where_option
 from gridctl.errors import UsageError
-from gridctl.model.fabric import LOAD, Fabric, FabricQuery, bandwidth_text
+from gridctl.model.fabric import LOAD, Fabric, FabricQuery, bandwidth_text, latency_text
 
 app = typer.Typer(no_args_is_help=True, help="Measure the paths between nodes, and set up their lanes.")
 
@@ -27,15 +27,14 @@ To = Annotated[
     ),
 ]
 Only = Annotated[Literal["queues", "mptcp"] | None, typer.Option(help="Leave the other part as it is.")]
-_US = "{:,.0f} us".format
 _SHOWN = (
     Column("node", lambda p: p.node),
     Column("peer", lambda p: p.peer),
     Column("remote", lambda p: p.remote),
     Column("state", lambda p: p.state),
-    Column("bytes_per_s", lambda p: p.bytes_per_s, bandwidth_text),
-    Column("rtt_us", lambda p: p.rtt_us, _US),
-    Column("slo_us", lambda p: p.slo_us, _US),
+    Column("bytes_per_s", lambda p: p.bytes_per_s, bandwidth_text, label="bandwidth"),
+    Column("rtt_us", lambda p: p.rtt_us, latency_text, label="rtt"),
+    Column("slo_us", lambda p: p.slo_us, latency_text, label="slo"),
     Column("microbursts", lambda p: p.microbursts),
     Column("marks", lambda p: p.marks),
     Column("checked_unix_s", lambda p: p.t_unix_s, age),
@@ -45,8 +44,8 @@ _PATHS = (
     *_SHOWN,
     Column("local", lambda p: p.local),
     Column("device", lambda p: p.device),
-    Column("median_rtt_us", lambda p: p.median_rtt_us, _US),
-    Column("longest_rtt_us", lambda p: p.longest_rtt_us, _US),
+    Column("median_rtt_us", lambda p: p.median_rtt_us, latency_text, label="median rtt"),
+    Column("longest_rtt_us", lambda p: p.longest_rtt_us, latency_text, label="longest rtt"),
     Column("congested", lambda p: p.congested),
     Column("loaded_unix_s", lambda p: p.bandwidth_unix_s, age),
 )

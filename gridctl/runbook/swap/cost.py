@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from gridagent.wire import SessionReport
 from gridctl.assess.costs import Comparison, Situation, compare, priors
+from gridctl.assess.fabric import slowest
 from gridctl.assess.forecast import DAY_H, Forecast
+from gridctl.model.fabric import FabricPath
 from gridctl.model.plans import Cost, format_amount
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import GROW
@@ -28,6 +30,7 @@ def estimate_cost(
     policy: Policy,
     outcomes: Sequence[Outcome],
     forecasts: Mapping[str, Forecast],
+    paths: Sequence[FabricPath] = (),
 ) -> Cost:
     """Estimate the pause, the preparation time, and the cost of acting now versus waiting.
 
@@ -51,6 +54,7 @@ def estimate_cost(
         state_bytes=sum(sum(report.state_bytes.values()) for report in travelling or reports),
         ranks=len(travelling) or 1,
         backend=reports[0].backend if reports else "",
+        way=slowest(((move.source.node, move.target.node) for move in selection.moves), paths),
         in_pause=bool(streamed or selection.way.back),  # loading a snapshot counts like receiving it
     )
     transfer = choose_transport(selection, travelling, policy, predictor) if travelling else None

@@ -23,11 +23,7 @@ def choose_transport(
     def option(transport: str) -> Transfer:
         bytes_per_s, runs = predictor.bandwidth(transport)
         return Transfer(
-            transport=transport,
-            backend=predictor.backend,
-            bytes_per_s=bytes_per_s,
-            measured_runs=runs,
-            probed=bool(predictor.probed_bytes_per_s(transport)),
+            transport=transport, backend=predictor.backend, bytes_per_s=bytes_per_s, measured_runs=runs
         )
 
     requested, obstacle = selection.request.transport, _obstacle(reports, policy)

@@ -74,6 +74,7 @@ ELSEWHERE = {
     *("tenant add", "tenant change", "tenant list", "tenant show"),
     *("attest status", "attest verify", "attest baseline"),
     "grow",
+    *("fabric paths", "fabric check"),
     "standby add",
     "standby drop",
     "standby list",

@@ -96,7 +96,7 @@ SUCCEED = """
     incident record {incident} --out incident.jsonl.gz
     simulate --nodes 2 --hours 0.5 --out made.jsonl; detect score made.jsonl; help exit-codes; version
     controller status; team list; context list; approvals
-    attest status; gpus; config schema; help schema; help man pages
+    attest status; fabric paths; gpus; config schema; help schema; help man pages
 """
 #: These only call the API, and need what this fleet lacks. The controller refuses them in the same words.
 REFUSED = """
@@ -111,7 +111,8 @@ REFUSED = """
     quarantine release none !; policy rearm !; rehearse --nodes none[1-3] --dry-run
     slurm nodes; slurm jobs; slurm reservations; slurm drain n1 !; slurm resume n1 !; slurm reboot n1 !
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
-    attest verify none; attest baseline none
+    attest verify none; attest baseline none; fabric check none; fabric setup none
+    fabric undo none --dry-run
     keys lock none !; keys merge none !
     deploy firewall none
     cordon none !; swap now none !; tenant show none

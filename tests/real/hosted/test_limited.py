@@ -40,6 +40,7 @@ CLOSED = """
     rehearsal/{id} rehearsal/{id}/stop rehearsal/{preview|start|record}
     approvals approval approval/{id} approval/{id}/{approve|deny}
     trust/{enroll|invite|revoke} tenants/{add|change|remove} kube/{nodes|jobs|checks}
+    fabric/{paths|check} fabric/{name}/{preview|setup|undo}
     attest/{baseline|save|verify} attest/{name}/forget keys keys/{lock|unlock|split|merge} targets
     maintain/{list|show|preview|plan|replan|apply|pause|resume|done|cancel}
     quarantine/{list|add|release|return}

@@ -5,7 +5,7 @@ from typing import Any
 
 from gridctl.actions.fabric import paths
 from gridctl.client.api import Client
-from gridctl.model.fabric import Fabric, FabricQuery, bandwidth_text
+from gridctl.model.fabric import Fabric, FabricQuery, bandwidth_text, latency_text
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.operations.base import DetailedList, column
 
@@ -18,10 +18,6 @@ _TONES = {
     "redundant": "good",
 }
 _STATE = column("state", 10, tone=lambda row: _TONES.get(row.state, "blind"))
-
-
-def _us(value: float | None) -> str:
-    return "-" if value is None else f"{value:,.0f} us"
 
 
 class _FabricList(DetailedList):
@@ -63,8 +59,8 @@ class PathsView(_FabricList):
         column("remote", 15),
         _STATE,
         column("bandwidth", 13, attrgetter("bytes_per_s"), text=bandwidth_text),
-        column("rtt", 9, attrgetter("rtt_us"), text=_us),
-        column("slo", 7, attrgetter("slo_us"), text=_us),
+        column("rtt", 9, attrgetter("rtt_us"), text=latency_text),
+        column("slo", 7, attrgetter("slo_us"), text=latency_text),
         column("why", 16, share=1),
         column("marks", 8),
         column("congested", 10, text={True: "yes", False: "no", None: "unknown"}.get),
