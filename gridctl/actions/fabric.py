@@ -122,7 +122,7 @@ VERBS: tuple[Verb[Any], ...] = (
     _setup_verb("undo", "u", "undo: take its set-up back", "fabric undo {name}", _ONLY),
     Verb(
         "survey",
-        "P",
+        "W",
         FLEET,
         "probe all: measure the paths of all nodes",
         REVERSIBLE,

@@ -226,7 +226,7 @@ def console(site: Site) -> None:
         assert "signal" in site.network(1)
         await act(person, "u", "n1", "n1")
         await person.sees("its end", lambda: site.network(1) == before and "n1: ran" in person.foot())
-        await act(person, "P")
+        await act(person, "W")
         await person.sees("the result", lambda: view.row().state == "redundant")
         person.app.go("paths")
         await person.sees("a path", lambda: (row := person.app.views["paths"].row()) and row.marks == "kept")
