@@ -46,7 +46,7 @@ _INSTEAD = {
 
 
 def quorum_job(request: Request, nodes: Mapping[str, Node]) -> Job | None:
-    """Return the request's job if that takes quorum steps. Raises `Refused` if it cannot serve the request."""
+    """Return the request's job if that takes quorum steps. Raises `Refused` if the request is unfit."""
     statuses = (node.status for node in nodes.values() if node.status)
     if request.runbook == "power-cap" or not any(r.protection.quorum for s in statuses for r in s.ranks):
         return None
