@@ -101,6 +101,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     quorum: Quorum | None = None  #: None: its steps are synchronous
 
     @property
+    def adoptions(self) -> list[str]:
+        """Name each absent rank, and the rank that computes its batches if that is known."""
+        by = {absent: f" (adopted by rank {r.rank})" for r in self.ranks for absent in r.protection.adopted}
+        return [f"rank {absent}{by.get(absent, '')}" for absent in self.absent]
+
+    @property
     def shrunk_for_good(self) -> bool:
         """Whether it shrank with a process or an agent too old to move shares, so no handover can follow."""
         live = (rank for rank in self.ranks if rank.state in ACTIVE_STATES)

@@ -101,6 +101,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     loss: float | None = None  #: the newest that a rank reported
     nodes: list[str] = []
     missing: list[str] = []  #: inactive ranks, such as "3:lost"
+    adoptions: list[str] = []  #: see `Job.adoptions`
     saved: Saved | None = None  #: its newest checkpoint
     safeguards: Safeguards | None = None  #: None: unknown
     t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown

@@ -150,6 +150,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         nodes=sorted({rank.node for rank in job.ranks}),
         missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*ACTIVE_STATES, "finished")]
         + [f"{rank}:absent" for rank in job.absent],
+        adoptions=job.adoptions,
         saved=saved,
         quorum=job.quorum,
         safeguards=_safeguards(working) if working else None,

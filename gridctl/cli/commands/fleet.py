@@ -306,7 +306,7 @@ def jobs(
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:
-    facts = [("running without", f"rank {rank}") for rank in job.absent]
+    facts = [("running without", text) for text in job.adoptions]
     if job.absent and job.state == "training" and not job.shrunk_for_good:
         facts.append(("to grow again", f"park a spare, then run `gridctl grow {job.name}`"))
     facts += job.quorum.facts() if job.quorum else ()

@@ -268,10 +268,8 @@ async def _plan_job_command(
         request, job = resolve_request(request, nodes)
         begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
         if job.state != "training" or (job.shrunk_for_good and begins):
-            raise Refused(
-                "not-now",
-                f"{job.name} is {'shrunk' if job.shrunk_for_good else job.state}: all its ranks must be training",
-            )
+            state = "shrunk" if job.shrunk_for_good else job.state
+            raise Refused("not-now", f"{job.name} is {state}: all its ranks must be training")
         if begins or request.runbook == "checkpoint":
             refuse_if_fatal(list(tenant_domain.job_blockers(job)))
         report = await _describe(fleet, members_of(job, nodes)[0])

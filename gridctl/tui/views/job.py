@@ -196,6 +196,7 @@ def _head(row: JobRow) -> Iterator[str]:
         ("ranks", f"{row.ranks} of {row.world_size} active"),
         ("missing", " ".join(row.missing[:RANKS_MAX])),
         *(row.quorum.facts() if row.quorum else ()),
+        ("without", ", ".join(row.adoptions[:RANKS_MAX])),
         ("generation", str(row.epoch)),
         ("step", str(row.step)),
         ("step time", f"{row.step_s:.3f} s (slowest rank)" if row.step_s else "unknown"),

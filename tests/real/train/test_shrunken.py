@@ -63,6 +63,7 @@ def test_adopters_die_down_to_the_floor(crashing: CrashFleet) -> None:
         it.wait_stalled()
         assert shrink(it) == {2: [0], 3: [1]}
         lose(it, 3)
+        assert "rank 0 (adopted by rank 2)" in gridctl(it.home.state, "jobs", it.run.name).stdout
         refusal = gridctl(it.home.state, "recover", "rank", it.run.name, "--shrink", expect=Exit.REFUSED)
         assert "shares_per_rank_max" in refusal.stdout + refusal.stderr
         it.home.policy_file.write_text(f"{POLICY}shares_per_rank_max = 4\n")
