@@ -18,7 +18,9 @@ from gridagent.wire import (
     Member,
     SessionReport,
 )
+from gridctl.assess.fabric import reach
 from gridctl.assess.forecast import Forecast
+from gridctl.model.fabric import FabricPath
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
@@ -48,6 +50,7 @@ def build(
     outcomes: Sequence[Outcome] = (),
     forecasts: Mapping[str, Forecast] | None = None,
     warnings: Sequence[str] = (),
+    paths: Sequence[FabricPath] = (),
 ) -> Plan:
     """Return the digested plan.
 
@@ -56,6 +59,7 @@ def build(
         launches: the launch specs of the ranks that go to parked spares.
         ids: the ids of plan, handover and incident.
         warnings: the plan's first notes.
+        paths: the probed ones of the nodes that send or receive state.
 
     Raises:
         Refused: a session reports that it cannot be moved.
@@ -71,10 +75,15 @@ def build(
     refuse_if_fatal(blockers)
     relied_on = preconditions.member_facts(selection.members, nodes)
     relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
-    cost = estimate_cost(selection, reports, policy, outcomes, forecasts or {})
+    cost = estimate_cost(selection, reports, policy, outcomes, forecasts or {}, paths)
     doubts = [text for report in reports for text in report.unverified]
     unverified = list(dict.fromkeys([*doubts, *_uncompared(selection, nodes)]))
     notes = [*_risks(selection, launches), *_standby_notes(selection, cost), *_notes(selection, nodes)]
+    notes += [
+        f"no path from {source} to {target} worked when last probed: `gridctl fabric check {target}`"
+        for source, target in sorted({(move.source.node, move.target.node) for move in selection.moves})
+        if reach(source, target, paths).state == "down"
+    ]
     notes += attestation.notes(request, selection.members, nodes, policy)
     return with_digest(
         Plan(
