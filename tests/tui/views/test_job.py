@@ -10,6 +10,7 @@ from gridagent.wire import StepEntry
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow, Live
+from gridctl.model.quorum import Quorum
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser
@@ -199,5 +200,17 @@ def test_related_items_get_keys_until_the_keys_run_out() -> None:
         assert "gridctl nodes m33" in world.text("foot"), "an unassigned key does nothing"
         await pilot.press("escape", "escape")
         assert world.app.current_view.name == "job"
+
+    play(world, test)
+
+
+def test_a_quorum_job_shows_who_is_left_out() -> None:
+    world = world_with(replace(ROW, quorum=Quorum(replicas=4, needed=3, left_out=[1], late=[2])))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "3 of 4 replicas, 3 needed" in world.page("job"))
+        for words in ("left out:    replica 1", "replica 2; late gradients are dropped", "identical:   NO"):
+            assert words in world.page("job")
 
     play(world, test)

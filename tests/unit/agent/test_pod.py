@@ -131,3 +131,13 @@ def test_pods_see_a_cordon_and_the_sockets_but_no_key(tmp_path):
     for owner in ("ann", "bob", ""):
         Cordons(home.node_file).set(CordonState(owner))
         assert home.cordon_flag.exists() == bool(owner)
+
+
+@pytest.mark.parametrize(("others", "status"), [(0, 0), (1, 1)])
+def test_a_quorum_outlives_a_rank_that_gave_up(others, status):
+    places = [layout(0, JOB_COMPLETION_INDEX=str(index), PET_NNODES="3") for index in range(3)]
+    talk(pods := [Ledger(place, str(place.index), hold_s=600, quorum=True) for place in places])
+    pods[0].record([0], RankRecord(ended=True, status=75, recoverable=True))
+    assert talk(pods, 30, 90) == [None] * 3
+    pods[1].record([1, 2], RankRecord(ended=True, status=others, recoverable=True))
+    assert talk(pods, 90, 120) == [status] * 3
