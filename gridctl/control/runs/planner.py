@@ -129,16 +129,12 @@ class Planner:
         if self._fleet.policy.attestation_mode == "require" and (moves or attestation.stores_state(request)):
             await self._fleet.attestor.ensure(concerned(request, nodes) & polled.keys())
             nodes = dict(self._fleet.nodes)
-        for name in nodes.keys() & without:
-            if status := nodes[name].status:
-                nodes[name] = msgspec.structs.replace(
-                    nodes[name], status=msgspec.structs.replace(status, spares=[])
-                )
+        nodes |= {name: _without_spares(nodes[name]) for name in nodes.keys() & without}
         try:
-            if request.runbook == GROW:
-                return await self._plan_handover(resolve_growth(request, nodes)[0], nodes, None)
             if job := rejoin.quorum_job(request, nodes):
                 return await self._plan_rejoin(request, job, nodes)
+            if request.runbook == GROW:
+                return await self._plan_handover(resolve_growth(request, nodes)[0], nodes, None)
             if moves:
                 return await self._from_best_source(request, nodes)
             return await _plan_job_command(self._fleet, request, nodes, preview=preview)
@@ -222,6 +218,11 @@ class Planner:
         used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]
         notes = [] if is_rehearsal(job) else plan_notes(used, self._fleet.state.rehearsals.values())
         return gates.with_digest(msgspec.structs.replace(plan, notes=[*plan.notes, *notes]))
+
+
+def _without_spares(node: Node) -> Node:
+    status = node.status and msgspec.structs.replace(node.status, spares=[])
+    return msgspec.structs.replace(node, status=status)
 
 
 def _title(request: Request, plan: Plan) -> str:
