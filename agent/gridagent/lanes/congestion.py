@@ -7,15 +7,17 @@ import struct
 from collections.abc import Mapping, Sequence
 
 #: A round trip that exceeds the path's shortest by this much has waited in a queue.
-QUEUED_US = 3000
+QUEUED_US = 5000
 #: Some marks are normal on a busy RoCE network.
 MARKS_PER_S = 1000.0
 SLOWDOWN = 1.2
+#: A receiver delays its acknowledgement of so few, which looks like a queue.
+_DELAYED_SEGMENTS = 2
 _RECENT_STEPS, _STEPS_MIN = 3, 10
 _COUNTERS = {"ecn_marked_total": "ECN marks", "cnp_total": "CNPs"}
 _COUNTER_EXPIRY_S = 30.0
-#: Of Linux's `struct tcp_info`: rtt, min_rtt, delivered_ce.
-_TCP_INFO = struct.Struct("=68xI76xI44xI")
+#: Of Linux's `struct tcp_info`: unacked, rtt, min_rtt, delivered_ce.
+_TCP_INFO = struct.Struct("=24xI40xI76xI44xI")
 
 
 class ConnectionSigns:
@@ -26,21 +28,23 @@ class ConnectionSigns:
 
     def __init__(self, sock: socket.socket, shortest_us: dict[str, int]) -> None:
         self._sock, self._shortest_us, self._address = sock, shortest_us, sock.getpeername()[0]
-        self._marked = 0
+        self._marked = self._rtt_us = 0
 
     def read(self) -> str:
         """Return the sign seen since the last call; "" if there is none, or the kernel does not say."""
         try:
             info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            rtt_us, shortest_us, marked = _TCP_INFO.unpack(info)
+            unacked, rtt_us, shortest_us, marked = _TCP_INFO.unpack(info)
         except (OSError, struct.error):
             return ""
         shortest_us = min(shortest_us, self._shortest_us.get(self._address, shortest_us))
         self._shortest_us[self._address] = shortest_us
         before, self._marked = self._marked, marked
+        # The kernel's average lags: while it falls, the queue may be long gone.
+        rising, self._rtt_us = rtt_us > self._rtt_us, rtt_us
         if marked != before:
             return "ECN marks"
-        return "round trips" if rtt_us - shortest_us > QUEUED_US else ""
+        return "round trips" if rising and unacked > _DELAYED_SEGMENTS and rtt_us - shortest_us > QUEUED_US else ""
 
 
 class CounterSigns:

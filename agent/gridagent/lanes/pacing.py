@@ -123,12 +123,13 @@ class BackgroundFlow(Flow):
                 return
 
     def slices(self, sock: socket.socket, pieces: Iterable[memoryview]) -> Iterator[memoryview]:
-        signs = ConnectionSigns(sock, self._pacer.shortest_us)
+        signs, sign = ConnectionSigns(sock, self._pacer.shortest_us), ""
         for piece in pieces:
             rest = piece
             while rest:
                 size_bytes = min(len(rest), self._pacer.slice_bytes)
-                self.wait(size_bytes, signs.read())
+                self.wait(size_bytes, sign)
+                sign = signs.read()  # after the wait, when the last slice should have arrived
                 if self.lane != "background":
                     mark(sock, self.lane)
                     size_bytes = len(rest)

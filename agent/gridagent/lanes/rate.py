@@ -1,23 +1,25 @@
 """Decide how fast background traffic may go. Pure: the time is passed in."""
 
 import math
-from collections import Counter
+from collections import Counter, deque
 
 from gridagent.wire import Schedule
 
 #: The limit changes at most this often, so that a queue can drain before it is judged again.
-PERIOD_S = 0.05
+PERIOD_S = 0.1
 FLOOR_BYTES_PER_S = 1e6
 BUDGET_S_MAX = 120.0
-_DECREASE, _INCREASE = 0.5, 1.15
+_DECREASE, _INCREASE = 0.85, 1.1
+#: What is sent counts as the best of so many periods: in one, the sender may have waited for its disk.
+_PERIODS_KEPT = 5
 #: A limit this many times above what is sent holds nothing back, and is lifted.
 _SLACK = 8.0
 #: A sender that overslept may catch up by this much.
-_CREDIT_S = 0.005
+_CREDIT_S = 0.01
 
 
 class RateLimit:
-    """No limit until there is congestion. It halves in each congested period, and grows in the others."""
+    """No limit until there is congestion. It falls in each congested period, and grows in the others."""
 
     def __init__(self) -> None:
         self.backoffs = Counter[str]()
@@ -26,14 +28,18 @@ class RateLimit:
     def reset(self, now_s: float) -> None:
         """Forget the limit after a pause in the traffic."""
         self.bytes_per_s = math.inf
+        self._recent_bytes_per_s = deque[float](maxlen=_PERIODS_KEPT)
         self.free_at_s = now_s  #: when the next bytes may go
         self._since_s, self._sent_bytes, self._sign = now_s, 0, ""
 
     def sent(self, size_bytes: int, sign: str, now_s: float) -> None:
         """Account for bytes that go now. `sign` names the congestion that was seen, if any."""
         self._sign = self._sign or sign
-        if (elapsed_s := now_s - self._since_s) >= PERIOD_S and self._sent_bytes:
-            self._adjust(self._sent_bytes / elapsed_s)
+        if not self._sent_bytes:
+            self._since_s = now_s
+        if (elapsed_s := now_s - self._since_s) >= PERIOD_S:
+            self._recent_bytes_per_s.append(self._sent_bytes / elapsed_s)
+            self._adjust(max(self._recent_bytes_per_s))
             self._since_s, self._sent_bytes, self._sign = now_s, 0, ""
         self._sent_bytes += size_bytes
         # Bytes that went early to meet a deadline leave no debt.

@@ -32,6 +32,13 @@ class Pacing(Message):
     backoffs: dict[str, int] = {}  #: how often the limit was lowered, by the sign of congestion
     promoted: dict[str, int] = {}  #: copies that left the background lane, by reason
 
+    def __str__(self) -> str:
+        parts = [f"held to {self.limit_bytes_per_s / 1e6:.0f} MB/s"] if self.limit_bytes_per_s else []
+        for label, counts in (("backed off", self.backoffs), ("promoted", self.promoted)):
+            if counts:
+                parts.append(f"{label}: " + ", ".join(f"{why} ({count})" for why, count in counts.items()))
+        return "; ".join(parts)
+
 
 class PathChange(Message):
     """Snapshots or checkpoints have left a path to a peer, or use it again."""
