@@ -49,6 +49,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     gpu_model: str = ""
     sources: list[str] = []  #: the sources that work
     failed_sources: list[str] = []  #: for each that does not, why
+    pacing: str = ""  #: what has slowed or promoted the copies of its checkpoints
 
 
 class Figures(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -70,6 +70,7 @@ def node_row(
         unmonitored=status.unmonitored if node.reachable else "",
         gpu_model=status.gpu_model,
         sources=[source.name for source in status.sources or () if source.state == "working"],
+        pacing=str(status.pacing or ""),
         failed_sources=[source.why for source in status.sources or () if source.state == "failed"],
     )
 

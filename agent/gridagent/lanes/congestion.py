@@ -44,7 +44,11 @@ class ConnectionSigns:
         rising, self._rtt_us = rtt_us > self._rtt_us, rtt_us
         if marked != before:
             return "ECN marks"
-        return "round trips" if rising and unacked > _DELAYED_SEGMENTS and rtt_us - shortest_us > QUEUED_US else ""
+        return (
+            "round trips"
+            if rising and unacked > _DELAYED_SEGMENTS and rtt_us - shortest_us > QUEUED_US
+            else ""
+        )
 
 
 class CounterSigns:

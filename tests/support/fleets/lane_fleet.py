@@ -61,7 +61,9 @@ class LaneFleet(SwapFleet):
 class Saved:
     """A new job with one checkpoint, whose copy to n2's memory begins at `commit`."""
 
-    def __init__(self, fleet: LaneFleet, chunk_count: int, chunk_bytes: int = MIB, every_s: float = 300) -> None:
+    def __init__(
+        self, fleet: LaneFleet, chunk_count: int, chunk_bytes: int = MIB, every_s: float = 300
+    ) -> None:
         self._fleet, job = fleet, f"j{secrets.token_hex(4)}"
         for agent in fleet.agents.values():
             fleet.op(agent, "checkpoint.expect", job=job, series=SERIES, senders=["n1"])
@@ -74,7 +76,9 @@ class Saved:
             shard = wire.Shard(job, order, 0, 1, 0, 1, time.time())
             self.line.call("begin", [shard], type(None), files=[file.fileno()])
         for index, content in enumerate(self._contents):
-            chunk = wire.Chunk("parameters", index * chunk_bytes, chunk_bytes, hashlib.sha256(content).hexdigest())
+            chunk = wire.Chunk(
+                "parameters", index * chunk_bytes, chunk_bytes, hashlib.sha256(content).hexdigest()
+            )
             self.line.call("put", [[chunk]], type(None))
 
     def commit(self) -> "Saved":
@@ -95,7 +99,9 @@ class Saved:
         offer = line.call("offer", [], str)
         terms = wire.Terms(offer, "n1", self._job, copy.shard.checkpoint, time.time() + 600, "not_attested")
         sought = wire.Sought(copy.shard.path, copy.sha256, {"memory": self._buddy})
-        line.call("redeem", [wire.Release(terms, self._escrow.release([copy.shard], terms), [sought])], type(None))
+        line.call(
+            "redeem", [wire.Release(terms, self._escrow.release([copy.shard], terms), [sought])], type(None)
+        )
         for index, content in enumerate(self._contents):
             assert line.call("chunk", [offer, 0, index], bytes) == content
 

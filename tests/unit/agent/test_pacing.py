@@ -95,7 +95,12 @@ def test_a_connection_shows_new_marks_and_a_queue_that_it_began_in() -> None:
     sock: Any = SimpleNamespace(getpeername=lambda: ("peer", 1), getsockopt=lambda *_: info)
     struct.pack_into("I", info, 24, 10)  # segments in flight
     signs = ConnectionSigns(sock, {"peer": 100})
-    for *values, sign in ((9000, 8000, 0, "round trips"), (8500, 150, 0, ""), (200, 150, 3, "ECN marks"), (3000, 150, 3, "")):
+    for *values, sign in (
+        (9000, 8000, 0, "round trips"),
+        (8500, 150, 0, ""),
+        (200, 150, 3, "ECN marks"),
+        (3000, 150, 3, ""),
+    ):
         for offset, value in zip((68, 148, 196), values, strict=True):  # as in linux/tcp.h
             struct.pack_into("I", info, offset, value)
         assert signs.read() == sign
