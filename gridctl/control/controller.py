@@ -35,6 +35,7 @@ from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.rehearsals.manager import RehearsalManager
 from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.lost_paths import journal_lost_paths
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
 from gridctl.control.runs.placement import candidates
@@ -258,6 +259,7 @@ class Controller:
         if not self.fleet.read_only:
             self.preconnector.tick(self.fleet.nodes)
         journal_facts(self.fleet.state, self.fleet.devices, without_rehearsals(self.fleet.nodes.values()))
+        journal_lost_paths(self.fleet.state, self.fleet.nodes.values())
 
     def _has_journaled_all(self) -> bool:
         return True

@@ -42,6 +42,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     transport: str  #: the one that was used; "mixed" if some ranks fell back; "": none
     backend: str = ""
     fallbacks: list[str] = []  #: why ranks did not use the planned backend
+    multipath: list[str] = []  #: "mptcp", "streams"; []: each rank had one path
+    paths: list[str] = []  #: each "SOURCE -> TARGET", by address
+    lost_paths: list[str] = []
     ranks: int = 1
     state_bytes: int = 0  #: of the ranks that moved or got a standby
     in_pause: bool = True  #: the state travelled during the pause
@@ -57,6 +60,10 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         )
         facts = [("transport", _name(self.transport, self.backend))]
         facts += [("fell back", why) for why in self.fallbacks]
+        if self.paths:
+            how = " and ".join("MPTCP" if name == "mptcp" else "parallel streams" for name in self.multipath)
+            facts.append(("paths", f"{len(self.paths)}, with {how}"))
+        facts += [("lost path", f"{path}: its traffic moved to the others") for path in self.lost_paths]
         for label, show, unit, measured, predicted in rows:
             text = f"{show(measured)}{unit}" if measured else "not measured"
             if measured or predicted:

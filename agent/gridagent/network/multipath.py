@@ -145,21 +145,21 @@ class Arrival:
     """The connections of one stream that have greeted the callee."""
 
     def __init__(self) -> None:
-        self.due_s = time.monotonic() + _GREETING_GRACE_S  #: when to `open` it
+        self.due_s = time.monotonic() + _GREETING_GRACE_S  #: when to `open` it without the rest
         self._connections: dict[int, tuple[str, socket.socket]] = {}
         self._bits = 0
 
-    def add(self, sock: socket.socket, greeting: bytes) -> None:
+    def add(self, sock: socket.socket, greeting: bytes) -> bool:
+        """Take a connection, and return whether it was the last."""
         index, self._bits = greeting[TAG_BYTES:]
         if index in self._connections:
             sock.close()
-            return
+            return False
         caller = "?"
         with suppress(OSError):  # reset since
             caller = sock.getpeername()[0]
         self._connections[index] = str(NetworkPath(caller, sock.getsockname()[0])), sock
-        if len(self._connections) >= self._bits.bit_count():
-            self.due_s = 0.0
+        return len(self._connections) >= self._bits.bit_count()
 
     def open(self) -> Multipath:
         connections = dict(self._connections[index] for index in sorted(self._connections))

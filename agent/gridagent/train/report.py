@@ -133,6 +133,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             replication=parts.snapshots.replication,
             trouble=parts.snapshots.last_error,
             given_up=parts.standbys.dropped_sessions,
+            lost_paths=parts.standbys.lost_paths,
             saving=parts.saver.report,
             resuming=runtime.resuming,
             tenant=runtime.tenant,

@@ -85,6 +85,7 @@ class Protection(Message):
     replication: Replication | None = None
     trouble: str = ""  #: why its last snapshot was not stored as configured
     given_up: list[str] = []  #: sessions of hot standbys that it has dropped
+    lost_paths: list[str] = []  #: to its hot standby, as in `Transferred`
     saving: Saving | None = None  #: its checkpoints
     resuming: bool = False  #: it waits for a checkpoint before it trains
     tenant: str = DEFAULT_TENANT

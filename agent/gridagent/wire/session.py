@@ -341,6 +341,8 @@ class MeetReply(Message):
     public_key: bytes
     host: str
     port: int
+    addresses: list[str] = []  #: further ones, with the same port
+    mptcp: bool = False
 
 
 class HandoverCut(Message):
@@ -362,6 +364,9 @@ class Transferred(Message):
     sent_bytes: int = 0
     sent_s: float = 0.0
     standby_step_s: float = 0.0  #: median time that a hot standby added to a step; 0: not measured
+    multipath: str = ""  #: "mptcp" or "streams"; "": there is one path
+    paths: list[str] = []  #: each "SOURCE -> TARGET", by address
+    lost_paths: list[str] = []  #: those that it had to do without at some time
 
 
 class CutReport(Message):

@@ -93,6 +93,8 @@ class Links(ExitStack):
 
     def use_mptcp(self, enabled: bool = True) -> None:
         """Set MPTCP up for the far nodes and the first near one, or make their kernels refuse it."""
+        if not (enabled or Path("/proc/sys/net/mptcp").exists()):
+            return
         for node in self._namespaces:
             self.sysctl(node, "mptcp/enabled", str(int(enabled)))
             self.run(node, "ip mptcp endpoint flush", "ip mptcp limits set subflows 2 add_addr_accepted 2")

@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
+from gridagent.network.paths import own_addresses
 from gridagent.train.agent_link import Link
-from gridagent.train.collectives.inner import node_address
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover import transfer_key
 from gridagent.train.handover.events import COORDINATOR
@@ -57,7 +57,8 @@ class Channels:
         """Start accepting peers that have exchanged keys. Idempotent."""
         with self._changed:
             if self._listener is None:
-                self._listener = Listener(node_address(), self._handover)
+                host, *further = own_addresses()
+                self._listener = Listener(host, self._handover, further)
                 threading.Thread(target=self._accept, name="gridagent-accept", daemon=True).start()
             return self._listener
 
@@ -70,7 +71,11 @@ class Channels:
         listener = self.listen()
         self._exchanged_keys[request.public_key] = f"{request.purpose} {party}"
         public = listener.meet(request.public_key, request.purpose, transfer_key.key_for(self._handover))
-        return wire.MeetReply(public_key=public, host=listener.host, port=listener.port)
+        # The star carries no state, and is of no use without the first address, where the job's groups are.
+        further = [] if request.purpose == "star" else listener.addresses
+        return wire.MeetReply(
+            public_key=public, host=listener.host, port=listener.port, addresses=further, mptcp=listener.mptcp
+        )
 
     def call(
         self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = COORDINATOR
@@ -91,7 +96,16 @@ class Channels:
         timeout_s = max(MEET_TIMEOUT_S, self._until_s - time.monotonic())  # the agent has a shorter deadline
         answer = link.request("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, timeout_s)
         reply = msgspec.convert(answer, wire.MeetReply)
-        channel = connect(reply.host, reply.port, pair, reply.public_key, self._handover, purpose)
+        channel = connect(
+            reply.host,
+            reply.port,
+            pair,
+            reply.public_key,
+            self._handover,
+            purpose,
+            reply.addresses,
+            try_mptcp=reply.mptcp,
+        )
         if purpose == "star" and self.keyed:
             channel.settimeout(MEET_TIMEOUT_S)
             self.store_secret = bytes(channel.receive())
@@ -169,6 +183,8 @@ class Channels:
         if purpose == "star":
             self._star.add(party, channel)
             return
+        if purpose == "shadow":
+            channel.use_lane("replication")
         if purpose == "state":
             transfer_key.forget(self._handover)
         with self._changed:

@@ -100,6 +100,9 @@ class Standbys:
             self.close()
             self.dropped_sessions.append(self._standby_session)
             self._runtime.send_hello()
+        elif (lost := self.leader.measured().lost_paths) != self.lost_paths:
+            self.lost_paths = lost
+            self._runtime.send_hello()
 
     def close(self) -> None:
         """Stop leading the standby, if there is one."""

@@ -29,8 +29,11 @@ from cryptography.hazmat.primitives.ciphers.modes import GCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from gridagent.errors import GridagentError
-from gridagent.open_files import BACKLOG
+from gridagent.lanes.marks import mark
+from gridagent.network import mptcp, multipath
+from gridagent.network.paths import listen, own_addresses, paths_between
 from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
+from gridagent.wire.lanes import Lane
 
 Buffer = bytes | bytearray | memoryview
 
@@ -41,6 +44,7 @@ _NONCE = struct.Struct(">7sIB")
 _PUBLIC_KEY_BYTES = 32
 #: Silent connections that a listener keeps, beyond those that it expects.
 _STRANGERS_MAX = 16
+_CONNECT_S = 10.0
 
 
 #: Smaller pieces are copied into one buffer: a call for each, which releases and reacquires the GIL,
@@ -153,16 +157,25 @@ def _parse_header(header: bytearray) -> tuple[int, bool]:
 
 
 class EncryptedSocket:
-    """Frames over a connected TCP socket. Any threads may send, while one receives."""
+    """Frames over a TCP connection, or over several paths. Any threads may send, while one receives."""
 
     def __init__(
-        self, sock: socket.socket, send_key: bytes, receive_key: bytes, handover: str, key_id: str = ""
+        self,
+        sock: socket.socket | multipath.Multipath,
+        send_key: bytes,
+        receive_key: bytes,
+        handover: str,
+        key_id: str = "",
     ) -> None:
         self.key_id = key_id
         self.timeout_s: float | None = None
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        LIVENESS_SOCKETS.add(sock)
-        self._sock = sock
+        self.multipath = None if isinstance(sock, socket.socket) else sock
+        self._sock = sock if isinstance(sock, socket.socket) else sock.sock
+        self._sockets = self.multipath.sockets if self.multipath else [self._sock]
+        with suppress(OSError):  # a bundle's is not TCP
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        LIVENESS_SOCKETS.update(self._sockets)
+        self.use_lane("urgent")
         self._out = _Direction(send_key, handover.encode())
         self._in = _Direction(receive_key, handover.encode())
         self._sending = threading.Lock()  #: guards the buffer, and the counter from which nonces are made
@@ -170,6 +183,16 @@ class EncryptedSocket:
         self._receive_buffer = bytearray()
         self._header = bytearray(5)
         self._unread = bytearray()  #: of `receive_ready`: the start of a frame
+
+    def use_lane(self, lane: Lane) -> None:
+        """Mark what this end sends from now on."""
+        self.lane = lane
+        for sock in self._sockets:
+            mark(sock, lane)
+
+    def lost_paths(self) -> list[str]:
+        """Return the paths that the channel has had to do without."""
+        return self.multipath.lost() if self.multipath else []
 
     def send(self, plain: Buffer, *, last: bool = False) -> int:
         """Encrypt and send one frame, and return its size on the wire. Raises `ChannelError`."""
@@ -191,6 +214,7 @@ class EncryptedSocket:
                 self._sock.sendall(frame)
             except OSError as error:
                 raise ChannelError(f"the peer is gone: {error}") from None
+        self.lost_paths()  # MPTCP keeps no record of a loss that has ended
         return size + 5
 
     def receive_frame(self) -> tuple[bytearray, bool]:
@@ -292,18 +316,23 @@ class EncryptedSocket:
 
 
 class Listener:
-    """Accepts the channels of one handover. Binds port 0 on the node's own address.
+    """Accepts the channels of one handover. Binds port 0 on the node's own addresses.
 
     A caller names its channel in clear, by its public key from the key exchange. A connection that names
     no expected channel is closed. An attacker who knows that public key still lacks the channel's keys.
     """
 
-    def __init__(self, host: str, handover: str) -> None:
+    def __init__(self, host: str, handover: str, addresses: Sequence[str] = ()) -> None:
         self._handover = handover
-        self._sock = socket.create_server((host, 0), backlog=BACKLOG)
-        self._sock.setblocking(False)
+        self.addresses = list(addresses)  #: further ones
+        self.mptcp = bool(addresses) and mptcp.is_set_up(1 + len(addresses))
+        self._socks = listen([host, *addresses], mptcp=self.mptcp)
+        for sock in self._socks:
+            sock.setblocking(False)
         self._greetings: dict[socket.socket, bytes] = {}  #: incomplete ones, oldest first
-        self.host, self.port = self._sock.getsockname()[:2]
+        self.host, self.port = self._socks[0].getsockname()[:2]
+        self._tagged: dict[bytes, bytes] = {}  #: the public keys, by the tags that stand for them
+        self._arrivals: dict[bytes, multipath.Arrival] = {}  #: by public key
         self._expected: dict[bytes, tuple[bytes, bytes, bytes]] = {}
 
     def meet(self, peer_public: bytes, purpose: str, pair: KeyPair | None = None) -> bytes:
@@ -311,6 +340,7 @@ class Listener:
         pair = pair or KeyPair()
         to_us, from_us = pair.derive(peer_public, self._handover, purpose)
         self._expected[peer_public] = (from_us, to_us, pair.public)
+        self._tagged[multipath.tag_of(peer_public)] = peer_public
         return pair.public
 
     def accept(self, timeout_s: float) -> tuple[bytes, EncryptedSocket]:
@@ -318,19 +348,24 @@ class Listener:
         deadline_s = time.monotonic() + timeout_s
         while (left_s := deadline_s - time.monotonic()) > 0:
             try:
-                for sock in _readable([*self._greetings, self._sock], left_s):
-                    if sock is self._sock:
-                        self._admit()
+                dues_s = [arrival.due_s - time.monotonic() for arrival in self._arrivals.values()]
+                ready = _readable([*self._greetings, *self._socks], max(0.0, min([left_s, *dues_s])))
+                for key, arrival in self._arrivals.items():
+                    if not ready and arrival.due_s <= time.monotonic():  # a path was lost before it greeted
+                        return self._channel(key, self._arrivals.pop(key).open())
+                for sock in ready:
+                    if sock in self._socks:
+                        self._admit(sock)
                     elif greeted := self._read_greeting(sock):
                         return greeted
             except (OSError, ValueError) as error:
                 raise ChannelError(f"the listener is closed: {error}") from None
         raise ChannelError("no peer connected in time")
 
-    def _admit(self) -> None:
+    def _admit(self, listener: socket.socket) -> None:
         with suppress(BlockingIOError, ConnectionError):
-            self._greetings[self._sock.accept()[0]] = b""
-        if len(self._greetings) > len(self._expected) + _STRANGERS_MAX:
+            self._greetings[listener.accept()[0]] = b""
+        if len(self._greetings) > len(self._expected) * len(self._socks) + _STRANGERS_MAX:
             del self._greetings[oldest := next(iter(self._greetings))]
             oldest.close()
 
@@ -340,19 +375,30 @@ class Listener:
         with suppress(OSError):
             data = sock.recv(_PUBLIC_KEY_BYTES - len(greeting))
         greeting += data
-        if keys := self._expected.pop(greeting, None):
-            sock.settimeout(None)
-            from_us, to_us, public = keys
-            return greeting, EncryptedSocket(sock, from_us, to_us, self._handover, key_id(greeting, public))
-        if data and len(greeting) < _PUBLIC_KEY_BYTES:
+        sock.settimeout(None)
+        if greeting in self._expected and greeting not in self._arrivals:
+            return self._channel(greeting, sock)
+        key = self._tagged.get(greeting[: multipath.TAG_BYTES], b"")
+        if key in self._expected and len(greeting) == _PUBLIC_KEY_BYTES:
+            if self._arrivals.setdefault(key, multipath.Arrival()).add(sock, greeting):
+                return self._channel(key, self._arrivals.pop(key).open())
+        elif data and len(greeting) < _PUBLIC_KEY_BYTES:
             self._greetings[sock] = greeting
         else:
             sock.close()
         return None
 
+    def _channel(
+        self, key: bytes, sock: socket.socket | multipath.Multipath
+    ) -> tuple[bytes, EncryptedSocket]:
+        from_us, to_us, public = self._expected.pop(key)
+        return key, EncryptedSocket(sock, from_us, to_us, self._handover, key_id(key, public))
+
     def close(self) -> None:
-        for sock in [self._sock, *self._greetings]:
+        for sock in [*self._socks, *self._greetings]:
             sock.close()
+        for arrival in list(self._arrivals.values()):
+            arrival.close()
 
 
 def _readable(socks: list[socket.socket], timeout_s: float) -> list[socket.socket]:
@@ -365,14 +411,32 @@ def _readable(socks: list[socket.socket], timeout_s: float) -> list[socket.socke
 
 
 def connect(
-    host: str, port: int, pair: KeyPair, peer_public: bytes, handover: str, purpose: str
+    host: str,
+    port: int,
+    pair: KeyPair,
+    peer_public: bytes,
+    handover: str,
+    purpose: str,
+    addresses: Sequence[str] = (),
+    *,
+    try_mptcp: bool = False,
+    lost: Sequence[str] = (),
 ) -> EncryptedSocket:
-    """Open the caller's end of a channel, after a key exchange."""
+    """Open the caller's end of a channel, after a key exchange.
+
+    It takes several paths if the listener has further `addresses`, and this node too: see `multipath.call`.
+    """
     to_peer, from_peer = pair.derive(peer_public, handover, purpose)
+    paths = paths_between(own_addresses(), [host, *addresses])
+    sock: socket.socket | multipath.Multipath
     try:
-        sock = socket.create_connection((host, port), timeout=10.0)
-        sock.sendall(pair.public)
-        sock.settimeout(None)
+        if len(paths) > 1:
+            tag = multipath.tag_of(pair.public)
+            sock = multipath.call(paths, port, tag, _CONNECT_S, try_mptcp=try_mptcp, lost=lost)
+        else:
+            sock = socket.create_connection((host, port), timeout=_CONNECT_S)
+            sock.sendall(pair.public)
+            sock.settimeout(None)
     except OSError as error:
         raise ChannelError(f"cannot reach the peer at {host}:{port}: {error}") from None
     return EncryptedSocket(sock, to_peer, from_peer, handover, key_id(pair.public, peer_public))

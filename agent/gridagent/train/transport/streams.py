@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from gridagent import wire
+from gridagent.network.paths import own_addresses
 from gridagent.train import device
-from gridagent.train.collectives.inner import node_address
 from gridagent.train.state.hashes import hasher
 from gridagent.train.state.inventory import Entry
 from gridagent.train.transport import frames
@@ -63,18 +63,30 @@ class Streams:
             pairs = [KeyPair() for _ in range(usable_streams() - 1)]
             channel.send_value([pair.public for pair in pairs])
             host, port, keys = channel.receive_value(tuple[str, int, list[bytes]])
+            further = channel.receive_value(list[str]) if channel.multipath else []
             for pair, key in zip(pairs, keys, strict=False):
-                self._streams.append(connect(host, port, pair, key, channel.key_id, "stream"))
+                last = self.describe()  # so that only one stream waits for a path that is lost
+                mptcp, lost = last.multipath == "mptcp", last.lost_paths
+                self._streams.append(
+                    connect(
+                        host, port, pair, key, channel.key_id, "stream", further, try_mptcp=mptcp, lost=lost
+                    )
+                )
             channel.send_value(None)
         else:
             keys = channel.receive_value(list[bytes])[: usable_streams() - 1]
-            with closing(Listener(node_address(), channel.key_id)) as listener:
+            host, *further = own_addresses()
+            with closing(Listener(host, channel.key_id, further)) as listener:
                 channel.send_value(
                     (listener.host, listener.port, [listener.meet(key, "stream") for key in keys])
                 )
+                if channel.multipath:  # an older source has none, and expects no addresses
+                    channel.send_value(further)
                 channel.receive_value(None)  # wait here, where the source's death shows at once
                 accepted = dict(listener.accept(_ACCEPT_S) for _ in keys)
             self._streams += [accepted[key] for key in keys]
+        for stream in self._streams:
+            stream.use_lane(channel.lane)
         frames.reserve_buffers(len(self._streams))
 
     def send(
@@ -114,7 +126,16 @@ class Streams:
         return hashes.results()
 
     def describe(self) -> wire.Transferred:
-        return wire.Transferred(transport="tcp", streams=len(self._streams), fallback=self.fallback)
+        lost = {path for stream in self._streams for path in stream.lost_paths()}
+        carriers = [stream.multipath for stream in self._streams if stream.multipath]
+        return wire.Transferred(
+            transport="tcp",
+            streams=len(self._streams),
+            fallback=self.fallback,
+            multipath=carriers[-1].mechanism if carriers else "",
+            paths=sorted({path for carrier in carriers for path in carrier.paths}),
+            lost_paths=sorted(lost),
+        )
 
     def close(self) -> None:
         for stream in self._streams:
