@@ -159,7 +159,7 @@ def test_its_checkpoint_restores_the_job_at_full_size(crashing: CrashFleet) -> N
         lose(it, 0)
         shrink(it)
         checkpoint = taken(it, "memory")
-        assert [shard.node for shard in checkpoint.shards] == ["n2", "n2", "n3"]
+        assert (checkpoint.state, checkpoint.world_size) == ("written", 3)
         assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
         requeue(it)
         (trial,) = do(it, "restore", *YES)
