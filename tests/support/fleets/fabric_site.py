@@ -188,7 +188,7 @@ def troubled_setup(site: Site) -> None:
 
     restart()
     at_last_filters("echo no u32 >&2; exit 2")
-    assert "no u32. What had been changed is undone" in site.fabric(apply, *YES, expect=Exit.ERROR)
+    assert "no u32. What had been changed is undone" in site.fabric(apply, *YES, expect=Exit.REFUSED)
     assert site.network(2) == before
     at_last_filters("kill -9 $PPID; exit")
     site.fabric(apply, *YES, expect=Exit.UNKNOWN)
