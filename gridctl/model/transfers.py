@@ -12,11 +12,13 @@ class Transfer(msgspec.Struct, frozen=True, kw_only=True):
     bytes_per_s: float  #: of all moving ranks together
     measured_runs: int = 0  #: the earlier runs that the bandwidth comes from; 0: it is assumed
     standby_step_s: float = 0.0  #: added to each step while a hot standby follows
+    probed: bool = False  #: the bandwidth comes from `gridctl fabric check`
 
     @property
     def bandwidth(self) -> str:
         """Return the bandwidth and its basis."""
-        return f"{_rate(self.bytes_per_s)} {'measured' if self.measured_runs else 'assumed'}"
+        basis = "probed" if self.probed else "measured" if self.measured_runs else "assumed"
+        return f"{_rate(self.bytes_per_s)} {basis}"
 
     def facts(self) -> list[tuple[str, str]]:
         """Return the plan's lines, as (label, text)."""

@@ -209,6 +209,11 @@ class Planner:
             ids=(_new_id("p"), f"h-{secrets.token_hex(6)}", incident),
             now_unix_s=time.time(),
             outcomes=self._fleet.state.transfer_outcomes(),
+            paths=[
+                path
+                for name in {end.node for move in selection.moves for end in (move.source, move.target)}
+                for path in self._fleet.paths.paths_of(name, nodes, self._fleet.policy, time.time())
+            ],
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
             warnings=[*self._monitor.warnings(job), *pod_notes, *doubts],
         )

@@ -27,6 +27,8 @@ def digest(plan: Plan) -> str:
         del fields["unverified"]  # plans that were journaled before this field existed keep their digests
     if plan.cost.transfer is None:
         del fields["cost"]["transfer"]
+    elif not plan.cost.transfer.probed:
+        del fields["cost"]["transfer"]["probed"]
     if plan.request and not plan.request.transport:
         del fields["request"]["transport"]
     return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()

@@ -23,7 +23,11 @@ def choose_transport(
     def option(transport: str) -> Transfer:
         bytes_per_s, runs = predictor.bandwidth(transport)
         return Transfer(
-            transport=transport, backend=predictor.backend, bytes_per_s=bytes_per_s, measured_runs=runs
+            transport=transport,
+            backend=predictor.backend,
+            bytes_per_s=bytes_per_s,
+            measured_runs=runs,
+            probed=bool(predictor.probed_bytes_per_s(transport)),
         )
 
     requested, obstacle = selection.request.transport, _obstacle(reports, policy)
