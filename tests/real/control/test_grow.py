@@ -5,6 +5,7 @@ import json
 import random
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,9 @@ from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
 from gridctl.model.plans import Gate
 from gridctl.model.runbooks import ROLLBACK
+from gridctl.model.runs import Run
 from support.fleets.command_line import data, gridctl
+from support.fleets.console_person import Person, sit
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, drill
 from support.fleets.fleet import Job
@@ -131,6 +134,32 @@ def test_ranks_come_back_singly_or_together_and_without_their_old_nodes(crashing
 
 
 @pytest.mark.matrix
+def test_the_last_process_gives_two_ranks_back_from_the_console(crashing: CrashFleet) -> None:
+    async def play(person: Person) -> None:
+        await person.presses("colon")
+        await person.types(f"grow {it.run.name}")
+        await person.presses("enter")
+        await person.sees("a plan", lambda: "To apply:" in person.page())
+        await person.presses("a", "a")
+        await person.question()  # to arm
+        await person.presses("tab", "enter")
+        await person.question()
+        await person.presses("tab")
+        await person.types(it.run.name)
+        await person.presses("enter")
+        await person.types("repaired")
+        await person.presses("enter", "tab", "enter")
+        await person.sees("the end", lambda: "Done, but not verified as bit-identical" in person.page())
+
+    with drill(crashing, JOB, spares=2, policy=f"{POLICY}shares_per_rank_max = 3\n") as it:
+        shrink(it, 1)
+        shrink(it, 0)
+        sit(SimpleNamespace(home=it.home, agents=crashing.agents), play)
+        it.ended(next(run.id for run in it.client.view("runs", Run) if run.grows))
+        assert check_exact(it) == [3, 2, 1, 3]
+
+
+@pytest.mark.matrix
 def test_a_grown_job_keeps_its_standby_and_snapshots_and_follows_an_undisturbed_one(
     crashing: CrashFleet,
 ) -> None:
@@ -150,5 +179,5 @@ def test_a_grown_job_keeps_its_standby_and_snapshots_and_follows_an_undisturbed_
         trace, control = it.traces()
         for rank in range(3):
             ours, theirs = (dict(map(str.split, item.losses[rank])) for item in (trace, control))
-            for step in map(str, range(grown, len(theirs))):
-                assert float.fromhex(ours[step]) == pytest.approx(float.fromhex(theirs[step]), rel=1e-2)
+            for step in map(str, range(grown, grown + 12)):
+                assert float.fromhex(ours[step]) == pytest.approx(float.fromhex(theirs[step]), rel=1e-3)

@@ -109,6 +109,18 @@ def test_a_job_shrinks(fleet):
         assert trace.digests[0]["parameters"] == trace.digests[2]["parameters"]
 
 
+@pytest.mark.matrix
+def test_a_job_grows_again(fleet):
+    with drill(fleet, DDP, "late:1") as it:
+        it.strike(1)
+        it.wait_stalled()
+        it.do(runbook="recover-rank", shrink=True)
+        it.do(runbook="grow")
+        trace, control = it.traces()
+        assert trace.digests[1]["parameters"] == trace.digests[0]["parameters"]
+        assert trace.digests[1]["rng"] == control.digests[1]["rng"]
+
+
 @pytest.mark.parametrize("per_node", [2, *in_full(8)])
 def test_a_whole_node_moves_to_a_whole_spare_node(fleet, monkeypatch, per_node):
     monkeypatch.setattr(fleet, "per_node", per_node)
