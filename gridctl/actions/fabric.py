@@ -90,7 +90,7 @@ def _setup_verb(name: str, key: str, text: str, command: str, *params: Param) ->
 
 
 _ONLY = Param("only", "only: queues or mptcp", "--only", choices=("queues", "mptcp"), required=False)
-_RATE = Param("rate_mbit", "Mbit/s, if not the device's", "--rate-mbit", required=False, parse=_rate_mbit)
+_RATE = Param("rate_mbit", "link rate in Mbit/s", "--rate-mbit", required=False, parse=_rate_mbit)
 VERBS: tuple[Verb[Any], ...] = (
     Verb(
         "probe",

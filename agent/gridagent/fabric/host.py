@@ -1,6 +1,7 @@
 """Read the host's network through iproute2."""
 
 import contextlib
+import ipaddress
 import json
 import os
 import re
@@ -53,6 +54,8 @@ def device_of(path: NetworkPath) -> str:
 def read_host(addresses: Sequence[str], sysroot: Path) -> Host:
     """Return the devices of these IP addresses, all queues, and MPTCP's settings. Raises `OpFailed`."""
     host = Host()
+    if all(ipaddress.ip_address(address).is_loopback for address in addresses):
+        return host
     for link in _rows("ip -j address show"):
         for entry in link.get("addr_info", ()):
             if entry.get("local") in addresses and "LOOPBACK" not in link["flags"]:

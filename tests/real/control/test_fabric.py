@@ -2,12 +2,15 @@
 
 import asyncio
 import socket
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from gridagent.fabric.prober import Prober
 from gridagent.fabric.sink import arrived_dscp
+from gridagent.home import AgentConfig
 from gridagent.wire.fabric import PathProbe, PathReading
 from gridctl.assess.path_log import PathLog
 from gridctl.cli.exits import Exit
@@ -45,6 +48,24 @@ def test_the_mark_that_arrives_is_reported(host: str, dscp: int) -> None:
         with server.accept()[0] as accepted:
             accepted.setsockopt(*option, 8 << 2)
             assert arrived_dscp(accepted) == dscp
+
+
+def test_congestion_counters_are_read_around_a_probe(tmp_path: Path) -> None:
+    counter = tmp_path / "sys/class/infiniband/mlx5_0/ports/1/hw_counters/np_cnp_sent"
+    counter.parent.mkdir(parents=True)
+    counter.write_text("7")
+
+    class Meanwhile(list[int]):
+        def __contains__(self, _: object) -> bool:
+            return bool(counter.write_text(str(10**12)))
+
+    with swap_fleet() as fleet:
+        config = AgentConfig(node="n1", listen="127.0.0.1:0", sysroot=str(tmp_path))
+        prober, probe = (
+            Prober(config, fleet.agent().trust),
+            PathProbe("n2", ["127.0.0.1"], 1, skip=Meanwhile()),
+        )
+        assert [asyncio.run(prober.probe(probe))[0].congestion[:4] for _ in range(2)] == ["CNPs", ""]
 
 
 def test_one_address_and_bad_input() -> None:

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from typing import Any
 
 import pytest
-from textual.widgets import Button, Input
+from textual.widgets import Input
 
 from gridagent.journal import read
 from gridagent.wire.fabric import Setup, SetupRequest
@@ -129,18 +129,19 @@ def congestion(site: Site) -> None:
 
 
 def planning(site: Site) -> None:
-    for number, mbit in ((2, 8), (3, 80)):
+    for number, mbit in ((2, 2), (3, 80)):
         queue = f"root tbf rate {mbit}mbit burst 64kb latency 20ms"
         for link in (0, 1):
             site.links.run(1, f"tc qdisc add dev port{link}-{number} {queue}")
-        site.park(f"n{number}")
+        site.park(f"n{number}", 2)
     site.train("n1", "n1")
-    wait_for("steps", lambda: len(site.steps(0)) > 5 and len(data(site.root, "spares")) == 2)
+    wait_for("steps", lambda: len(site.steps(0)) > 5 and len(data(site.root, "spares")) == 4)
     site.check("--to n1 --load", *YES)
     shown = gridctl(site.root, "swap", "plan", "n1").stdout
     print(shown)
     assert "MB/s probed" in shown
-    assert "2 working paths" in shown
+    moves = data(site.root, "swap", "plan", "n1")["moves"]
+    assert {move["target"]["node"] for move in moves} == {"n3"}, "by name it would be n2"
 
 
 def setup(site: Site) -> None:
@@ -211,7 +212,7 @@ def console(site: Site) -> None:
             for field, text in zip(question.query(Input), answers, strict=False):
                 field.value = text
             await person.pilot.pause()
-            next(button for button in question.query(Button) if button.id != "cancel").press()
+            await person.presses("shift+tab", "enter")
             await person.sees("the answer is taken", lambda asked=question: person.app.screen is not asked)
 
     async def play(person: Person) -> None:
