@@ -66,7 +66,7 @@ class Trial:
         steps_s = [self.step_s] * (REPLICAS - 1) + [self.step_s * options.slowdown]
         terms = {"seed": seed, "batches": self.batches, "samples": SAMPLES, "steps_s": steps_s}
         folder.mkdir()
-        (folder / "terms.json").write_text(json.dumps(terms))
+        (folder / "terms.json").write_text(json.dumps({**terms, "width": options.width}))
 
     def steps(self, replica: int) -> list[Step]:
         """Each step once, as the replica last wrote it."""
@@ -152,18 +152,22 @@ def main() -> None:
     parser.add_argument("--batches", type=int, default=400, help="to train, of all replicas together")
     parser.add_argument("--step-ms", type=float, default=100.0, help="of a replica that is not slow")
     parser.add_argument("--slowdown", type=float, default=2.0, help="the slow replica's step time over that")
+    parser.add_argument("--width", type=int, default=128, help="of the model's hidden layer")
     parser.add_argument("--install-torchft", action="store_true")
     parser.add_argument("--torchft-python", type=Path, help="of an environment that has torchft already")
+    parser.add_argument("--torchft-join-ms", type=int, default=1000, help="its wait for a slow replica")
     parser.add_argument("--only", nargs="+", default=[""], help="the systems with such a word in their name")
     options = parser.parse_args()
     print(f"quorum_steps: {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
     nodes = REPLICAS + len(KILL_SHARES)
     with tempfile.TemporaryDirectory(prefix="g") as temporary, closing(CrashFleet(nodes)) as fleet:
-        root, grace_ms = Path(temporary), round(options.step_ms / 10)
+        root = Path(temporary)
         systems = {"synchronous": partial(gridctl, fleet, "uneven_synchronous.py", ())}
+        for fate, staleness in (("applied", 2), ("dropped", 0)):
+            words = ("--quorum=majority", f"--quorum-staleness={staleness}", f"--quorum-record={root}")
+            systems[f"quorum, late gradients {fate}"] = partial(gridctl, fleet, "uneven_quorum.py", words)
         if python := torchft_environment(root / "ft") if options.install_torchft else options.torchft_python:
-            for join_ms in (1000, grace_ms):
-                systems[f"torchft, join timeout {join_ms} ms"] = partial(torchft, python, join_ms)
+            systems["torchft"] = partial(torchft, python, options.torchft_join_ms)
         else:
             print("torchft is left out; --install-torchft installs it for this run", flush=True)
         results = {name: [] for name in systems if any(word in name for word in options.only)}

@@ -31,9 +31,9 @@ class Training:
         self.model = nn.Sequential(
             nn.Embedding(VOCABULARY, 16),
             nn.Flatten(),
-            nn.Linear(16 * CONTEXT, 128),
+            nn.Linear(16 * CONTEXT, terms["width"]),
             nn.GELU(),
-            nn.Linear(128, VOCABULARY),
+            nn.Linear(terms["width"], VOCABULARY),
         )
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=PEAK_RATE, fused=True)
         text = Text(0).data

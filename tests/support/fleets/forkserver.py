@@ -2,7 +2,7 @@
 
 `ForkServer` is the test's end; run as a program this file is the server, which imports its arguments:
 
-stdin, one JSON object a line: {"program": "gridagent" or "gridctl", "argv": [...], "env": {...},
+stdin, one JSON object a line: {"program": "gridagent", "gridctl" or "python", "argv": [...], "env": {...},
 "cwd": ..., "streams": [paths that become stdin, stdout and stderr]}.
 stdout, one JSON object a line: {"started": pid} in the order of the requests, {"ended": pid, "status": n}.
 
@@ -230,6 +230,8 @@ def become(order: dict[str, Any]) -> int:
     os.execvpe = run_here  # type: ignore[assignment]
     sys.argv = [order["program"], *order["argv"]]
     try:
+        if order["program"] == "python":
+            run_here("", order["argv"], {})
         return importlib.import_module(f"{order['program']}.cli").main() or 0
     except SystemExit as end:
         if isinstance(end.code, str):
