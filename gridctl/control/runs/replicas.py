@@ -21,6 +21,7 @@ from gridctl.detect.job.replicas import Absence, absences, outcome, why_not_dead
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.findings import Finding
+from gridctl.model.fleet import spares
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runbooks import REJOIN
@@ -161,17 +162,19 @@ class ReplicaKeeper:
                 yield "aborted", f"run {run.id} was {run.text}"
 
     async def _plan(self, absence: Absence) -> Plan:
-        """Prefer spares on nodes where no earlier try has failed."""
+        """Use no spare on a faulty node, and prefer nodes where no earlier try has failed."""
         state, job = self._fleet.state, absence.job.name
         rank = absence.ranks[0].rank
         request = Request(runbook="recover-rank", job=job, rank=rank, who=PROPOSER)
         runs = (run for i in state.incidents.open() if i.job == job for run in map(state.run, i.runs))
+        with_spares = {spare.node for spare in spares(self._fleet.nodes.values())}
+        faulty = {node for node in with_spares if self._monitor.verdict(node) == "faulty"}
         if failed := {node for run in runs if run.state != "done" for node in run.targets}:
             try:
-                return await self._planner.plan(request, without=failed)
+                return await self._planner.plan(request, without=failed | faulty)
             except Refused:
                 pass  # there is no other
-        return await self._planner.plan(request)
+        return await self._planner.plan(request, without=faulty)
 
 
 def _key(incident: Incident) -> tuple[str, str] | None:

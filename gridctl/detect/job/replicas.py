@@ -67,13 +67,13 @@ class Absence(msgspec.Struct, frozen=True):
 
 
 def absences(job: Job) -> Iterator[Absence]:
-    """Yield nothing for a synchronous job, a replay, or a job that is ending."""
+    """Yield nothing for a synchronous job, a replay, or a job that has ended."""
     quorum, states = job.quorum, {rank.state for rank in job.ranks}
-    if quorum is None or quorum.replaying or "finished" in states or states.isdisjoint(ACTIVE_STATES):
+    if quorum is None or quorum.replaying or states.isdisjoint(ACTIVE_STATES):
         return
     if quorum.stalled:
         yield Absence(QUORUM_LOST, job, quorum, quorum.left_out)
-    for replica in quorum.left_out:
+    for replica in () if "finished" in states else quorum.left_out:
         yield Absence(LEFT_OUT, job, quorum, [replica])
 
 

@@ -99,7 +99,9 @@ def select(
     blockers = [*tenant_domain.job_blockers(job), *launcher_blockers(request, job, status_of(source))]
     for name in sorted({rank.node for rank in (*staying, *leaving) if rank.state != "unknown"}):
         blockers += preflight.node_blockers(nodes[name], job.name, policy)
-    chosen = choose_spares(request, job, leaving, nodes, policy, claims, known or {})
+    # Only a stalled job may take a node that its scheduler holds, as a dead rank otherwise does.
+    wanted = leaving if quorum.stalled else [replace(rank, state="training") for rank in leaving]
+    chosen = choose_spares(request, job, wanted, nodes, policy, claims, known or {})
     refuse_if_fatal(blockers := [*blockers, *chosen.blockers])
     donor = min(staying, key=lambda rank: (quorum.replica_of(rank.rank) in quorum.late, rank.rank))
     moves = [

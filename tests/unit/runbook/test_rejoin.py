@@ -7,11 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import RUNBOOKS
+from gridctl.model.topology import Place
 from gridctl.runbook.engine.checks import Context
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.quorum.checks import CHECKS, settled
@@ -86,6 +88,15 @@ def test_another_tenants_spare_is_not_used():
     with pytest.raises(Refused) as refusal:
         plan_for(nodes)
     assert refusal.value.code == "other-tenant"
+
+
+def test_only_a_stalled_job_takes_a_node_that_the_scheduler_holds():
+    request = Request(runbook="recover-rank", job="lm")
+    known = {"n0": Candidate(place=Place(node="n0", barred="n0 is drained"))}
+    stalled, training = replicas("aaxx"), replicas("aaax")
+    assert select(request, quorum_job(request, stalled), stalled, Policy(), known=known).moves
+    with pytest.raises(Refused, match="n0 is drained"):
+        select(request, quorum_job(request, training), training, Policy(), known=known)
 
 
 def test_an_unreachable_node_gets_no_call():
