@@ -168,10 +168,12 @@ def _seconds(seconds: float | None, fallback: str) -> str:
 def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
     times, cost = report.times, report.cost
     done = any(run.state == "done" for run in report.runs)
+    undecided = report.runs and report.evidence and not report.decisions
+    no_run = "no decision" if undecided else "no run started"
     for what, seconds, took_place, fallback in (
         ("first symptom to detection", times.detect_s, report.evidence, "no findings"),
         ("detection to first decision", times.decide_s, report.decisions, "no decision"),
-        ("first decision to first run", times.act_s, report.runs, "no run started"),
+        ("first decision to first run", times.act_s, report.runs and not undecided, no_run),
         ("first symptom to end of last run", times.resolve_s, done, "no run completed"),
     ):
         unmeasured = CLOCK_CHANGED if report.evidence else "not applicable: no findings"
