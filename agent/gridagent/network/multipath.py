@@ -65,6 +65,7 @@ class Subflows:
 
 
 def tag_of(name: bytes) -> bytes:
+    """Return what stands for a stream's name in its greetings."""
     return hashlib.sha256(name).digest()[:TAG_BYTES]
 
 

@@ -1,4 +1,4 @@
-"""A real job whose spare is behind two links, one of which is lost. argv: a case, mptcp or streams, a link."""
+"""A real job whose spare is behind two links, and one is lost. argv: a case, mptcp or streams, a link."""
 
 import signal
 import sys

@@ -55,6 +55,7 @@ class Damage:
     def hold(self, party: str, phase: str) -> None:
         """Stop this process with SIGSTOP if a hold was requested for this party and phase."""
         if self._holds == f"{party}@{phase}":
+            self._holds = ""  # once, so that a test can let it continue
             # Signal this thread: a signal to the process would let it run on for a moment.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
