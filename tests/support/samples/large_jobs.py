@@ -40,6 +40,7 @@ def as_before(plan: Plan) -> Plan:
     ]
     fields = msgspec.to_builtins(replace(plan, steps=steps, digest=""), order="deterministic")
     del fields["request"]["transport"]
+    (fields["cost"]["transfer"] or {}).pop("probed", None)
     if not plan.unverified:
         del fields["unverified"]
     return replace(plan, steps=steps, digest=hashlib.sha256(msgspec.json.encode(fields)).hexdigest())
