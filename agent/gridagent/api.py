@@ -19,7 +19,6 @@ from gridagent.fabric.setup import HostSetup
 from gridagent.fabric.sink import absorb
 from gridagent.home import Home
 from gridagent.lanes.marks import LANE_HEADER, end_on_silence, mark
-from gridagent.lanes.uploads import Part
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_name_error
 from gridagent.nesting import shallow
@@ -55,6 +54,7 @@ from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
 from gridagent.wire.batches import CONTENT_TYPE
 from gridagent.wire.exposure import Inquiry
 from gridagent.wire.fabric import PathProbe, SetupRequest
+from gridagent.wire.lanes import Part
 
 T = TypeVar("T")
 

@@ -15,25 +15,12 @@ import msgspec
 from gridagent.errors import OpFailed, Refused
 from gridagent.lanes.client import PeerClient, Request
 from gridagent.wire import Snapshot, plain
-from gridagent.wire.message import Count, Message
+from gridagent.wire.lanes import Part, Receipt
 
 #: A part costs a TLS handshake, and is what a lost path makes us send again.
 PART_BYTES_MIN, PART_BYTES_MAX = 1 << 20, 32 << 20
 _PARTS_PER_PATH, _STREAMS_PER_PATH, _PIECE_BYTES = 8, 2, 1 << 20
 _EXPIRY_S = 120.0
-
-
-class Part(Message):
-    """Where a request's body belongs."""
-
-    upload: Count  #: a later upload has a higher number
-    offset: Count
-
-
-class Receipt(Message):
-    """The response to a part."""
-
-    stored: bool = False  #: the whole snapshot is
 
 
 def upload(client: PeerClient, target: str, snapshot: Snapshot, file: int, stop: threading.Event) -> None:

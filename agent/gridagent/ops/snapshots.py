@@ -17,13 +17,14 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.lanes.client import PeerClient
 from gridagent.lanes.pacing import Flow
 from gridagent.lanes.routes import Routes
-from gridagent.lanes.uploads import Assembly, Part, Receipt, upload
+from gridagent.lanes.uploads import Assembly, upload
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, Holder, OpRequest, Series, Snapshot, plain
+from gridagent.wire.lanes import Part, Receipt
 
 _PIECE_BYTES = 1 << 20
 #: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.

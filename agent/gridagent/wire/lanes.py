@@ -2,7 +2,7 @@
 
 from typing import Literal, NamedTuple
 
-from gridagent.wire.message import Message
+from gridagent.wire.message import Count, Message
 
 Lane = Literal["urgent", "replication", "background"]
 
@@ -38,6 +38,19 @@ class Pacing(Message):
             if counts:
                 parts.append(f"{label}: " + ", ".join(f"{why} ({count})" for why, count in counts.items()))
         return "; ".join(parts)
+
+
+class Part(Message):
+    """Where a request's body belongs in a snapshot."""
+
+    upload: Count  #: a later upload has a higher number
+    offset: Count
+
+
+class Receipt(Message):
+    """The response to a part."""
+
+    stored: bool = False  #: the whole snapshot is
 
 
 class PathChange(Message):

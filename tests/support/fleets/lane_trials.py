@@ -100,6 +100,10 @@ def emergency(fleet: LaneFleet) -> None:
     fleet.op(fleet.sender, "node.cordon", reason="its GPU is failing")
     Saved(fleet, 24).commit().wait()
     wait_for("both are reported", lambda: {"last checkpoint", "node cordoned"} <= {*fleet.pacing().promoted})
+    client = fleet.controller()
+    wait_for(
+        "the console gets them", lambda: any("cordoned" in row.pacing for row in next(client.live()).nodes)
+    )
 
 
 if __name__ == "__main__":
