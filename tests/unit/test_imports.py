@@ -111,11 +111,12 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.script", "gridagent.reserve", "gridagent.exits", "torch", "msgspec", "cryptography",
         "gridagent.launcher.detect", "gridagent.launcher.notices", "gridagent.open_files",
         "gridagent.users", "gridagent.checkpoint.keys", "gridagent.checkpoint.snapshot_file",
+        "gridagent.network", "gridagent.lanes.marks",
     )  # fmt: skip
     unexpected = {
         n
         for n in foreign
-        - {"gridagent.launcher", "gridagent.launcher.pod", "gridagent.launcher.pod.reports"}
+        - {"gridagent.lanes", "gridagent.launcher", "gridagent.launcher.pod", "gridagent.launcher.pod.reports"}
         - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.rpc", "gridagent.memfd"}
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
