@@ -14,11 +14,9 @@ import argparse
 import itertools
 import json
 import os
-import signal
 import statistics
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -62,7 +60,6 @@ class Trial:
 
     def __init__(self, folder: Path, seed: int, options: argparse.Namespace) -> None:
         self.folder, self.batches, self.step_s = folder, options.batches, options.step_ms / 1000
-        self.kill_delay_s = self.step_s * (seed % 3) / 3  # so that kills hit different parts of a step
         steps_s = [self.step_s] * (REPLICAS - 1) + [self.step_s * options.slowdown]
         terms = {"seed": seed, "batches": self.batches, "samples": SAMPLES, "steps_s": steps_s}
         folder.mkdir()
@@ -80,17 +77,15 @@ class Trial:
     def disturb(self, until: Callable[[str, Callable[[], bool]], object]) -> None:
         """Kill the replica twice, each time once it trains, and wait for the end."""
 
-        def reached(batches: float, after_unix_s: float) -> bool:
-            last = self.steps(KILLED)[-1:]
-            return any(step.entered >= batches and step.ended_unix_s > after_unix_s for step in last)
+        def reached(batches: float, killed_pid: int) -> bool:
+            return any(step.entered >= batches and step.pid != killed_pid for step in self.steps(KILLED)[-1:])
 
-        killed_unix_s = 0.0
+        pid = 0
         for share in KILL_SHARES:
-            until("the replica trains", partial(reached, share * self.batches, killed_unix_s))
-            time.sleep(self.kill_delay_s)
-            os.kill(self.steps(KILLED)[-1].pid, signal.SIGKILL)
-            killed_unix_s = time.time()
-        until("the second replacement trains", partial(reached, 0, killed_unix_s))
+            until("the replica trains", partial(reached, share * self.batches, pid))
+            pid = self.steps(KILLED)[-1].pid
+            (self.folder / f"kill-{pid}").touch()
+        until("the second replacement trains", partial(reached, 0, pid))
         until("the job ends", lambda: len(self.losses()) >= REPLICAS - 1)
 
     def losses(self) -> list[float]:

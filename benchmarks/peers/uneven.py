@@ -6,6 +6,7 @@ So the model is small, and its forward pass is padded with sleep to the replica'
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -43,6 +44,9 @@ class Training:
         """Compute this replica's gradient through `model`, the system's wrapper. Return the loss."""
         until_s = time.monotonic() + self.step_s
         loss = _loss(model, self._text, self.samples, (self.seed * 100_000 + step) * 10 + self.replica)
+        if (self.folder / f"kill-{os.getpid()}").exists():
+            time.sleep(self.step_s / 2)  # after a death between steps, synchronous recovery asks a person
+            signal.raise_signal(signal.SIGKILL)
         time.sleep(max(0.0, until_s - time.monotonic()))
         loss.backward()
         return loss
