@@ -133,9 +133,13 @@ def planning(site: Site) -> None:
         queue = f"root tbf rate {mbit}mbit burst 64kb latency 20ms"
         for link in (0, 1):
             site.links.run(1, f"tc qdisc add dev port{link}-{number} {queue}")
-        site.park(f"n{number}", 2)
-    site.train("n1", "n1")
-    wait_for("steps", lambda: len(site.steps(0)) > 5 and len(data(site.root, "spares")) == 4)
+        site.park(f"n{number}")
+
+    site.links.run(1, f"ip address add {addresses(4)[0]}/24 dev link0")
+    site.agents["n4"] = Agent(site, "n4", addresses(4)[0], 'serial = "SN4"').start()
+    site.write_fleet_file()
+    site.train("n4", "n1")
+    wait_for("steps", lambda: len(site.steps(0)) > 5 and len(data(site.root, "spares")) == 2)
     site.check("--to n1 --load", *YES)
     shown = gridctl(site.root, "swap", "plan", "n1").stdout
     print(shown)
