@@ -53,6 +53,7 @@ class Result(NamedTuple):
     loss: float
     steps: int
     longest_step_s: float
+    absent_s: float  #: from a killed process's last step to its replacement's first
 
 
 class Trial:
@@ -101,7 +102,9 @@ class Trial:
         steps = self.steps(WITNESS)[WARM_STEPS - 1 :]
         calm = [step for step in steps if step.entered <= KILL_SHARES[0] * self.batches]
         longest_s = max(b.ended_unix_s - a.ended_unix_s for a, b in itertools.pairwise(steps))
-        return Result(rate(steps), rate(calm), self.losses()[0], steps[-1].number + 1, longest_s)
+        pairs = itertools.pairwise(self.steps(KILLED))
+        absent_s = statistics.mean(b.ended_unix_s - a.ended_unix_s for a, b in pairs if a.pid != b.pid)
+        return Result(rate(steps), rate(calm), self.losses()[0], steps[-1].number + 1, longest_s, absent_s)
 
 
 def gridctl(fleet: CrashFleet, script: str, options: tuple[str, ...], trial: Trial) -> None:
@@ -124,10 +127,8 @@ def span(values: list[float], digits: int) -> str:
 
 def report(results: dict[str, list[Result]]) -> None:
     print("\nMean (range) over the seeds. Ratios are to the first row, seed by seed.\n")
-    print(
-        "| system | samples/s | ratio | ratio before the kills | validation loss | steps | longest step, s |"
-    )
-    print("|---" * 7 + "|")
+    print("| system | samples/s | ratio | before the kills | loss | steps | longest step | replaced in |")
+    print("|---" * 8 + "|")
     for name, rows in results.items():
         pairs = list(zip(rows, next(iter(results.values())), strict=True))
         cells = (
@@ -136,7 +137,8 @@ def report(results: dict[str, list[Result]]) -> None:
             span([row.calm_samples_per_s / base.calm_samples_per_s for row, base in pairs], 2),
             span([row.loss for row in rows], 3),
             f"{statistics.mean(row.steps for row in rows):.0f}",
-            span([row.longest_step_s for row in rows], 2),
+            f"{statistics.mean(row.longest_step_s for row in rows):.2f} s",
+            f"{statistics.mean(row.absent_s for row in rows):.1f} s",
         )
         print("|", " | ".join((name, *cells)), "|")
 
@@ -144,7 +146,7 @@ def report(results: dict[str, list[Result]]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--batches", type=int, default=400, help="to train, of all replicas together")
+    parser.add_argument("--batches", type=int, default=600, help="to train, of all replicas together")
     parser.add_argument("--step-ms", type=float, default=100.0, help="of a replica that is not slow")
     parser.add_argument("--slowdown", type=float, default=2.0, help="the slow replica's step time over that")
     parser.add_argument("--width", type=int, default=128, help="of the model's hidden layer")
