@@ -13,6 +13,7 @@ from torch.distributed import TCPStore
 
 from gridagent.train.quorum import record
 from gridagent.train.quorum.messages import Part
+from support.accelerator import build
 
 SCRIPT = Path(__file__).parents[2] / "support/jobs/gated.py"
 STEPS = 24
@@ -138,6 +139,11 @@ def test_a_disturbed_run_is_replayed(launch, options):
     replay = launch(3, *options.split(), GRIDAGENT_QUORUM_REPLAY=str(job.folder))
     assert replay.finish() == ends
     assert "replayed 24 of 24 recorded steps" in replay.output()
+
+
+@pytest.mark.matrix
+def test_replicas_on_simulated_gpus_end_equal(launch):
+    disturbed(launch(3, "gpu", **build.environment()))
 
 
 @pytest.mark.matrix

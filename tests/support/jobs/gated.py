@@ -1,10 +1,11 @@
 """An ordinary script over epochs, whose ranks wait in each step from the number in FOLDER/gate-RANK on.
 
-usage: gated.py FOLDER [hsdp] [scaler] [unused] [compiled] [drifts]
+usage: gated.py FOLDER [hsdp] [scaler] [unused] [compiled] [drifts] [gpu]
 """
 
 import contextlib
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -17,15 +18,19 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from gridagent.train import Session
 
 folder, options = Path(sys.argv[1]), sys.argv[2:]
-dist.init_process_group("gloo")
+device = torch.device("cpu")
+if "gpu" in options:
+    torch.accelerator.set_device_index(index := int(os.environ["RANK"]))
+    device = torch.device(torch.accelerator.current_accelerator().type, index)
+dist.init_process_group("nccl" if "gpu" in options else "gloo")
 rank = dist.get_rank()
-seed = torch.tensor(7 if rank == 0 else 0)
+seed = torch.tensor(7 if rank == 0 else 0, device=device)
 dist.broadcast(seed, 0)
 torch.manual_seed(int(seed))
 data = TensorDataset(torch.randn(30 * dist.get_world_size(), 8))  # 4 steps an epoch, the last one short
 sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=4, sampler=sampler)
-model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.2), nn.Linear(16, 8))
+model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.2), nn.Linear(16, 8)).to(device)
 if "unused" in options:
     model.idle = nn.Parameter(torch.ones(3))
 if "hsdp" in options:
@@ -61,7 +66,7 @@ for epoch in session.epochs(6):
         while session.step >= int((folder / f"gate-{rank}").read_text() or 0):
             time.sleep(0.005)
         with synchronised(session.micro == 1):
-            loss = (forward(x) - x).square().mean()
+            loss = (forward(x.to(device)) - x.to(device)).square().mean()
             scaler.scale(loss / 2).backward()
         if session.micro == 1:
             scaler.unscale_(optimizer)
@@ -77,7 +82,7 @@ for epoch in session.epochs(6):
             session.end_step(loss=loss)
     schedule.step()
     with torch.no_grad():
-        model.eval()(data[:4][0])
+        model.eval()(data[:4][0].to(device))
         model.train()
 
 digests = session.close()

@@ -33,6 +33,8 @@ _QUEUED_MAX = 64
 #: A replica ends when a link inside it breaks, so those get more time.
 _SIBLING_TIMEOUT_S = 60.0
 _STRANGERS_MAX = 16
+#: After this long a caller is left to its timeout, and asks another rank: this one's device may hang.
+_ANSWER_S = 60.0
 
 
 class _Table(msgspec.Struct, tag=True):
@@ -265,11 +267,11 @@ class Mesh:
         return peer, channel
 
     def _answer(self, channel: EncryptedSocket, call: _Call) -> None:
-        ready = threading.Event()
+        ready, deadline_s = threading.Event(), time.monotonic() + _ANSWER_S
 
         def keep_alive() -> None:  # copying a large state takes longer than the caller's timeout
             with contextlib.suppress(ChannelError):
-                while not ready.wait(self._beat_s):
+                while not ready.wait(self._beat_s) and time.monotonic() < deadline_s:
                     channel.send(b"")
 
         beating = _spawn(keep_alive)

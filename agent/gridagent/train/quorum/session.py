@@ -120,10 +120,10 @@ class QuorumSession:
         return member.briefing.supervisors
 
     def _connect(self, supervisors: list[str]) -> None:
-        runtime, pid = self.runtime, os.getpid()
+        runtime = self.runtime
         runtime.link = CONTEXT.connect()
-        if runtime.link is None:  # slower replicas need the final state; Python sets last_value on a crash
-            atexit.register(lambda: pid != os.getpid() or hasattr(sys, "last_value") or self._close_if_idle())
+        if runtime.link is None:
+            atexit.register(self._close_if_clean, os.getpid())
             return
         runtime.link.handlers |= self._reporting.handlers
         if runtime.is_owner:
@@ -132,8 +132,9 @@ class QuorumSession:
         keep_reporting(lambda: Report([self.rank] * runtime.is_owner, 0, True, CONTEXT.session_id))
         close_at_exit(self.close)
 
-    def _close_if_idle(self) -> None:
-        if not self._stepping.has_begun:
+    def _close_if_clean(self, pid: int) -> None:
+        """Slower replicas need the final state. Python sets `last_value` for an uncaught exception."""
+        if pid == os.getpid() and not hasattr(sys, "last_value"):
             self.close()
 
     def hello(self) -> wire.Hello:

@@ -3,6 +3,7 @@
 import time
 
 from gridagent.train.errors import SessionError
+from gridagent.train.exit import print_notice
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.gradients import Gradients
 from gridagent.train.quorum.messages import Decision
@@ -61,7 +62,8 @@ class Stepping:
         self.decision, shard = mean
         if shard.fingerprint != own.fingerprint:
             raise SessionError(
-                f"at step {step}, the parameters of rank {self._runtime.rank} differ from other replicas'."
+                f"at step {step}, the parameters of rank {self._runtime.rank} differ from another replica's."
+                " Either may have drifted."
                 " Pass Session all that the update depends on, count with session.step, and base no update"
                 " on a replica's own loss or random numbers"
             )
@@ -92,6 +94,10 @@ class Stepping:
         self.has_begun, self._is_reduced, self.counted, self.stated = False, False, [], None
         step = self._runtime.step
         self.catch_up(required=self.is_adrift)
+        if self._copy and not (self._runtime.rank or self._watch.skipped_steps):
+            print_notice(
+                "rank 0 is behind and skips steps: log and save if `0 in session.ranks`, not if `rank == 0`"
+            )
         self._watch.skipped_steps += self._runtime.step - step
 
     def catch_up(self, *, required: bool) -> None:
@@ -100,7 +106,7 @@ class Stepping:
             self._copy = self._replica.newer_state(self._runtime.step, required=required)
         if self._copy:
             self._load(self._copy)
-            self.is_adrift = False
+            self.is_adrift, self.decision = False, None
 
     def _load(self, copy: Copy) -> None:
         self.shared.load(copy)
