@@ -27,7 +27,7 @@ class Seeds:
         for generator in (torch.default_generator, *generators.values()):
             states.append((generator.manual_seed, generator.initial_seed()))
         if device.current():
-            states.append((device.module().manual_seed, device.module().get_rng_state().tolist()))
+            states.append((device.module().manual_seed_all, device.module().get_rng_state().tolist()))
         if (numpy := sys.modules.get("numpy")) is not None:
             states.append((lambda seed: numpy.random.seed(seed >> 32), numpy.random.bytes(16)))
         self._seeders = [(seed, hashlib.sha256(repr(state).encode()).digest()) for seed, state in states]
