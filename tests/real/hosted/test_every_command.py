@@ -113,7 +113,7 @@ REFUSED = """
     slurm shrink n1 !; slurm down n1 !; slurm reserve n1 --minutes 5 !; slurm unreserve none !
     attest verify none; attest baseline none; fabric check none; fabric setup none
     fabric undo none --dry-run
-    keys lock none !; keys merge none !
+    keys lock none !
     deploy firewall none
     cordon none !; swap now none !; tenant show none
     slurm signal 1 USR1 !; deny approval-9 !; checkpoint export none out !; ha status; kube nodes; kube jobs
@@ -146,7 +146,7 @@ OTHERWISE = {
     "notify test": "see `no_secret_leaves`",
     **dict.fromkeys(("tenant add", "tenant change", "tenant remove"), "see tests/real/cli/test_tenant.py"),
     "attest forget": "only calls the API, as an admin: see tests/real/trust/test_attest_commands.py",
-    **dict.fromkeys(("keys split", "keys unlock"), "see tests/real/trust/test_keys.py"),
+    **dict.fromkeys(("keys split", "keys unlock", "keys merge"), "see tests/real/trust/test_keys.py"),
     "backup verify": "reads only the file that it is given",
     "demo": "runs a fleet of its own, whatever the context",
     **dict.fromkeys(("context add", "context use", "context remove"), "manages the laptop's own files"),
