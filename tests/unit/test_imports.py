@@ -116,7 +116,12 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     unexpected = {
         n
         for n in foreign
-        - {"gridagent.lanes", "gridagent.launcher", "gridagent.launcher.pod", "gridagent.launcher.pod.reports"}
+        - {
+            "gridagent.lanes",
+            "gridagent.launcher",
+            "gridagent.launcher.pod",
+            "gridagent.launcher.pod.reports",
+        }
         - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.rpc", "gridagent.memfd"}
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
