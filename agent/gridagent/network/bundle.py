@@ -119,7 +119,7 @@ class Bundle:
 
     def _run(self) -> None:
         try:
-            while self._inbox.peek() != b"" and self._check():
+            while not self._inbox.has_ended and self._check():
                 self._move()
             for connection in self._open:
                 connection.close()

@@ -56,6 +56,10 @@ class Inbox:
         self._cells: dict[int, Cell] = {}
         self._read_bytes = self._held_bytes = 0
 
+    @property
+    def has_ended(self) -> bool:
+        return self.offset in self._cells and not self._cells[self.offset]
+
     def add(self, offset: int, cell: Cell) -> None:
         """Raises `ValueError` if the sender ignores the window."""
         if offset < self.offset or offset in self._cells:
