@@ -121,7 +121,7 @@ class Session:
         self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
-        self.sharing = Shares(runtime, self.attempts.buddy_exchange)
+        self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(
             runtime,
@@ -274,7 +274,7 @@ class Session:
 
         The batches of an aborted step are yielded again.
         """
-        feed = self.feeds.open(loader)
+        feed = self.attempts.open(loader)
         try:
             while True:
                 try:
@@ -285,7 +285,7 @@ class Session:
                     self.runtime.micro, self._batches_taken = self._batches_taken, self._batches_taken + 1
                 yield batch
         finally:
-            self.feeds.close(feed)
+            self.attempts.passes.close(feed)
 
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
         """Let a DDP job continue without a dead rank when no spare is left.
@@ -323,6 +323,7 @@ class Session:
         """
         if self.attempts.used:
             self.attempts.end_step()
+            self.sharing.check_step()
         now_s = time.perf_counter()
         step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
         self.runtime.step += 1

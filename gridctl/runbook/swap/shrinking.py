@@ -26,7 +26,7 @@ def blockers(job: Job, staying: Sequence[Rank], policy: Policy) -> Iterator[Bloc
         yield fatal(
             "not-possible",
             f"{job.name} cannot shrink: that requires DDP, one loader, one process group, no collectives but"
-            " all_reduce, broadcast and barrier, and a script that calls session.shares()",
+            " all_reduce, broadcast and barrier, and a script that calls session.shares() for each batch",
         )
     elif 0 < len(staying) < floor(job, policy):
         yield fatal(

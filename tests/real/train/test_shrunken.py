@@ -8,7 +8,7 @@ import pytest
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
 from gridctl.errors import Refused
-from gridctl.model.plans import Plan
+from gridctl.model.plans import Gate, Plan
 from gridctl.model.runbooks import ROLLBACK
 from support.fleets.agents import DEADLINE_S
 from support.fleets.checkpoint_commands import do, requeue, taken, wait_resumed
@@ -19,7 +19,7 @@ from support.fleets.fleet import Job
 from support.fleets.standbys import EVERY, MOMENTS, YES, chosen
 from support.fleets.swap_fleet import wait_for
 
-MICROS = 2
+MICROS, STEPS_PER_EPOCH = 2, 3
 POLICY = "watch_steps = 2\n"
 
 
@@ -82,6 +82,53 @@ def test_a_spare_replaces_an_adopter_that_dies_at_any_moment(crashing: CrashFlee
         it.wait_stalled()
         assert chosen(it.do(runbook="recover-rank")) == ["replica"]
         ends_exactly(it, unwritten=step)
+
+
+def lose_as_an_epoch_begins(it: Drill, rank: int) -> None:
+    lose(it, rank, more=STEPS_PER_EPOCH - it.hold() % STEPS_PER_EPOCH)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("args", ["break", "continue", "break torchdata"])
+def test_epochs_that_are_not_read_to_their_end(crashing: CrashFleet, args: str) -> None:
+    with drill(crashing, job_of(3, *args.split()), spares=2, policy=POLICY) as it:
+        lose_as_an_epoch_begins(it, 1)
+        it.do(runbook="recover-rank")
+        lose_as_an_epoch_begins(it, 0)
+        shrink(it)
+        it.hold(2 * STEPS_PER_EPOCH)
+        it.release()
+        it.do(runbook="grow")
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
+def test_a_job_that_shares_only_some_batches_does_not_shrink(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(2, "bypass"), spares=0, policy=POLICY) as it:
+        lose(it, 0)
+        with pytest.raises(Refused, match="for each batch"):
+            shrink(it)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("rank", "spares"), [(1, 0), (1, 1), (3, 0), (3, 1)])
+def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: int, spares: int) -> None:
+    """Rank 1 adopts rank 0, which was the buddy of rank 3."""
+    with drill(crashing, job_of(4), spares=spares, policy=POLICY) as it:
+        lose(it, 0)
+        it.run.limit(0)
+        waits = [it.run.folder / f"waits-{left}-{it.step(left)}" for left in it.run.ranks]
+        for path in waits:
+            path.unlink()
+        plan = it.plan(runbook="recover-rank", shrink=True)
+        run = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", typed=plan.name))
+        wait_for("the step is repeated", lambda: all(path.exists() for path in waits))
+        it.kill(rank)
+        it.release()
+        it.wait_stalled()
+        it.ended(run.id)
+        assert chosen(it.do(runbook="recover-rank", shrink=not spares)) == ["replica"]
+        ends_exactly(it)
 
 
 @pytest.mark.matrix

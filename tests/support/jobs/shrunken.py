@@ -3,6 +3,9 @@
 For each share of an applied step, its process appends "STEP MICRO RANK DRAW LOSS_HEX ERROR" to
 FOLDER/shares.txt. DRAW is the next number of that rank's `random`. ERROR compares the step's gradient with
 that of the batches that all ranks of an undisturbed job would have, computed without DDP.
+
+With `break` or `continue`, an epoch has one more, short batch, which the script leaves out that way.
+With `bypass`, the second batch of a step does not go through `session.shares`.
 """
 
 import copy
@@ -19,11 +22,12 @@ from torch.utils.data import DataLoader, DistributedSampler
 from gridagent.train import Session
 
 STEPS_PER_EPOCH, MICROS, BATCH = 3, 2, 2
+LEFT_OUT = int("break" in record.MORE or "continue" in record.MORE)
 
 dist.init_process_group("grid")
 WORLD = dist.get_world_size()
 torch.manual_seed(7)
-SAMPLES = torch.randn(WORLD * STEPS_PER_EPOCH * MICROS * BATCH, 4, dtype=torch.float64)
+SAMPLES = torch.randn(WORLD * (STEPS_PER_EPOCH * MICROS * BATCH + LEFT_OUT), 4, dtype=torch.float64)
 layers = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1)).double()
 layers.register_buffer("broadcast_in_forward", torch.ones(1))
 twin = copy.deepcopy(layers)
@@ -58,12 +62,16 @@ def gradient_error(step: int) -> float:
 def train() -> None:
     for epoch in session.epochs(record.STEPS):
         loader.sampler.set_epoch(epoch)
-        for batch in session.batches(loader):
+        batches = session.batches(loader)  # outlives a `break`, as it does in a progress bar
+        for batch in batches:
+            if len(batch[0]) < BATCH:
+                continue
             with session.attempt():
                 if session.micro == 0:
                     record.before_step(session)
                     lines = []
-                for ranks, samples in session.shares(batch, loader_of):
+                bypass = "bypass" in record.MORE and session.micro
+                for ranks, samples in [batch] if bypass else session.shares(batch, loader_of):
                     loss = loss_of(model, samples)
                     loss.backward()
                     lines.append(f"{session.micro} {int(ranks[0])} {random.random()} {loss.item().hex()}")
@@ -79,6 +87,8 @@ def train() -> None:
                 session.end_step(loss=loss)
             if record.over(session):
                 return
+            if "break" in record.MORE and session.step % STEPS_PER_EPOCH == 0:
+                break
 
 
 loader = loader_of(dist.get_rank())

@@ -34,6 +34,8 @@ class Loops:
         self._steps: _Loop | None = None
         self._loaded: dict[str, int] | None = None
         self._aborted = False
+        self._boundary: tuple[_Loop, int] | None = None  #: the epoch in which the last step ended
+        self._ahead: int | None = None  #: that of the aborted step, after `step_back`
 
     @property
     def counts_steps(self) -> bool:
@@ -78,6 +80,22 @@ class Loops:
             _assign(self._epochs, loaded["epoch"])
         if self._steps:
             _assign(self._steps, step - 1)
+
+    def at_boundary(self) -> None:
+        """Note the epoch in which a step has ended."""
+        self._boundary = (self._epochs, self._epochs.value) if self._epochs else None
+
+    def step_back(self) -> None:
+        """Return to that epoch until `step_forward`. Call both beneath the script's frames."""
+        if self._boundary and (loop := self._boundary[0]) is self._epochs:
+            self._ahead = loop.value
+            _assign(loop, self._boundary[1])
+
+    def step_forward(self) -> None:
+        """Be in the aborted step's epoch again, whether or not the script has counted up to it."""
+        ahead, self._ahead = self._ahead, None
+        if self._epochs and ahead is not None:
+            _assign(self._epochs, ahead)
 
     def state_dict(self) -> dict[str, int]:
         loop = self._epochs

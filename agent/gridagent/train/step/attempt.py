@@ -20,6 +20,7 @@ from gridagent.train.collectives.failures import CollectiveError, FailureHandler
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
+from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import hold_s, print_notice, requeue
 from gridagent.train.output_guard import OUTPUTS
@@ -53,6 +54,7 @@ class Attempts:
         self.used = False  #: the script calls `attempt`
         self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
         self.buddy_exchange = BuddyExchange(runtime, lambda: feeds.fetched)
+        self.passes = Passes(runtime.state, feeds, loops, functools.partial(requeue, runtime))
         self._runtime = runtime
         self._window: Window | None = None
         self._failures: FailureHandler | None = None
@@ -154,6 +156,7 @@ class Attempts:
             raise SessionError("session.attempt() inside session.attempt(): use one per batch")
         self.used = self._inside = True
         self._runtime.micro = self._micros
+        self.passes.trail.attempted()
         if self._active():
             assert self._failures is not None
             self._fed_now = self._batches.use()
@@ -181,13 +184,19 @@ class Attempts:
             if failures is not None:
                 failures.armed = False
 
+    def open(self, loader: Any) -> Feed:
+        """Begin a pass over `loader`. End it with `passes.close`."""
+        return self.passes.open(loader, between_steps=not (self._micros or self.restarts))
+
     def next(self, feed: Feed) -> Any:
         """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
+        if feed in self.passes.detours:
+            return self._feeds.next(feed)
         active = self.used and self._active()
         if active:
             self._on_first_batch()
         again = self._batches.pop_repeat(feed.loader)
-        batch = again.value if again else self._feeds.next(feed)
+        batch = again.value if again else self.passes.next(feed, in_attempt=self._inside)
         if active:
             self._begin(again.rng if again else None)
             self._batches.add(feed.loader, batch, in_attempt=self._inside and self._open)
@@ -233,6 +242,7 @@ class Attempts:
 
     def between_steps(self) -> None:
         """Start recording what the script does from this boundary until its next batch."""
+        self.passes.at_boundary()
         if self.used and self._active():
             assert self._between is not None
             self._between.begin()
@@ -347,7 +357,7 @@ class Attempts:
             self._rngs = [*self._rngs, rng][:2]
             return
         # The step may use random numbers that the script has drawn since the abort.
-        if not any(map(rng.same, self._rngs)):
+        if not any(map(rng.same, [*self._rngs, *self.passes.release()])):
             requeue(
                 self._runtime, "the script draws different random numbers each time before it fetches a batch"
             )
@@ -428,6 +438,8 @@ class Attempts:
         if (ended := self.buddy_exchange.ended) and self._ended and not self.restarts:
             self.window.rewind_further(ended.buffers)
         self._loops.resume(self._runtime.step, restored=False)
+        self.passes.trail.rewind()
+        self.passes.keep()
         self._rngs = self._rngs or [Rng.read(self._runtime.state.generators)]
         self._rngs[0].put_back()
         return True

@@ -13,7 +13,7 @@ import logging
 import os
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import msgspec
@@ -31,7 +31,7 @@ from gridagent.train.state.fingerprint import BEGUN, MarkFile, fingerprint
 from gridagent.train.state.inventory import Entry, RankState, StateError, tree_entries
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
-from gridagent.train.state.shares import SHARES, pack_shares
+from gridagent.train.state.shares import SHARES, Share, pack_shares
 from gridagent.train.step.fsdp import replica_shift
 from gridagent.train.step.ring import Neighbours, neighbours, shift
 from gridagent.train.step.undo import (
@@ -159,6 +159,14 @@ class Boundary:
     loaders: dict[str, Packed]
     attributes: dict[str, dict[str, Any]]
 
+    def with_shares(self, shares: dict[int, Share]) -> "Boundary":
+        """Return this boundary for a rank that has adopted more shares at it."""
+        return replace(self, loaders=self.loaders | _as_loader(shares))
+
+    def as_sent(self, *, drawn: bool) -> _Own:
+        """Return it as the final state of the step before."""
+        return _Own(self.step - 1, self.rng, self.buffers, self.extra, self.trees, self.loaders, drawn)
+
 
 class Buddy:
     """Encodes the buddy states of one `RankState` and stores those of its peer. Does no I/O."""
@@ -202,8 +210,24 @@ class Buddy:
         own, now = self._own, self.ended
         assert own is not None
         assert now is not None
-        self._own = _Own(own.step, now.rng, now.buffers, now.extra, now.trees, now.loaders, own.drawn)
+        self._own = now.as_sent(drawn=own.drawn)
         return self._encode_state(self._own, final=True)
+
+    def write_boundary(self, step: int, shares: dict[int, Share]) -> bytes:
+        """Encode our whole state at the start of `step` with these shares; nothing if it was not kept."""
+        if self._own is None or self.ended is None or self.ended.step != step:
+            return b""
+        self.forget_sent()
+        return self._encode_state(self.ended.with_shares(shares).as_sent(drawn=self._own.drawn), final=True)
+
+    def take_boundary(self, data: bytes) -> None:
+        """Add the shares to our last boundary, and store the peer's `write_boundary` if we lack its state."""
+        if self._own is None or self.ended is None:
+            return
+        self.ended = self.ended.with_shares(self._state.shares.ended)
+        if data and not self.peer_states:
+            self._own = self.ended.as_sent(drawn=self._own.drawn)
+            self.take(self._own.step, data)
 
     def _encode_state(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
@@ -328,8 +352,7 @@ class Buddy:
         return _Own(step, rng, self.buffers.copy(), extra, trees, loaders | self._shares(), drawn)
 
     def _shares(self) -> dict[str, Packed]:
-        """Return the adopted shares, which travel and are checked like one more loader's position."""
-        return {SHARES: Packed(pack_shares(shares))} if (shares := self._state.shares.now) else {}
+        return _as_loader(self._state.shares.now)
 
     def _read_extra(self) -> list[SavedObject]:
         return [SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra]
@@ -347,6 +370,11 @@ class Buddy:
         `objects` holds extra states, registered objects, loaders, and the modules' changed plain values.
         """
         return fingerprint(self._layout, rng, copy.flats, [*map(digest_of, copy.large), *objects])
+
+
+def _as_loader(shares: dict[int, Share]) -> dict[str, Packed]:
+    """Return adopted shares, which travel and are checked like one more loader's position."""
+    return {SHARES: Packed(pack_shares(shares))} if shares else {}
 
 
 def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
@@ -437,6 +465,20 @@ class BuddyExchange:
         if self.store is None:
             return
         self.store.check_tail(loaders=loaders)
+        self._write_mark()
+
+    def restate_boundary(self, peer_state: bytes, peer_recording: bytes) -> None:
+        """After a shrink: keep what the new peer has sent, and mark our own state with its new shares."""
+        CONTEXT.registry.recording.peers[self.ring.peer] = peer_recording
+        if self.store and self.ended and self.ended.step == self._runtime.step:
+            self.store.take_boundary(peer_state)
+            had_begun = self._mark is None
+            self._write_mark()
+            if had_begun:
+                self.begun()
+
+    def _write_mark(self) -> None:
+        assert self.store is not None
         if self._marks is None:
             self._marks = MarkFile(os.environ.get("GRIDAGENT_SOCKET", ""), CONTEXT.session_id)
         if self.store.ended is not None:

@@ -21,12 +21,15 @@ from gridagent.train.collectives.group import COLLECTIVES, GroupError
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loaders import ReplayedLoader, copy_epochs
+from gridagent.train.data.trail import Move, Trail
+from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, rng_entries_of, tree_entries
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
-from gridagent.train.step.buddy import BuddyExchange, Packed, read_loaders
+from gridagent.train.step.buddy import BuddyExchange, Packed, read_loaders, world_call
+from gridagent.train.step.ring import Neighbours, neighbours
 
 _log = logging.getLogger("gridagent.train")
 #: Collectives that need no slot for every rank.
@@ -76,6 +79,7 @@ class _Reader:
         feeds = Feeds(RankState({"loader": loader}))
         self._feed: Feed = feeds.open(loader)
         self._at = b""  #: its position, if known
+        self._batch: Any = None
         if not isinstance(self._feed.loader, ReplayedLoader):
             with suppress(StopIteration):
                 self._feed.next()
@@ -90,14 +94,23 @@ class _Reader:
             if isinstance(loader, ReplayedLoader) and loader.differs:
                 _log.warning("the loader of an absent rank: %s", loader.differs)
 
-    def next(self, own_loader: Any) -> Any:
-        self._at, feed = b"", self._feed
-        try:
-            return feed.next()
-        except StopIteration:
-            copy_epochs(own_loader, feed.loader)  # the script calls set_epoch only on its own
-            feed.reopen()
-            return feed.next()
+    def follow(self, moves: Sequence[Move], own_loader: Any) -> Any:
+        """Do what the script did with its own loader, and return the last batch."""
+        self._at = b""
+        for move in moves:
+            if move == "restart":
+                self._restart(own_loader)
+                continue
+            try:
+                self._batch = self._feed.next()
+            except StopIteration:
+                self._restart(own_loader)
+                self._batch = self._feed.next()
+        return self._batch
+
+    def _restart(self, own_loader: Any) -> None:
+        copy_epochs(own_loader, self._feed.loader)  # the script calls set_epoch only on its own
+        self._feed.reopen()
 
     def tell(self) -> bytes:
         self._at = msgspec.msgpack.encode(read_loaders({"loader": self._feed.loader})["loader"])
@@ -107,10 +120,12 @@ class _Reader:
 class Shares:
     """The batches that this process computes: its own, and those of the absent ranks that it adopted."""
 
-    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange) -> None:
+    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange, trail: Trail) -> None:
         self.loader_of: Callable[[int], Any] | None = None
         self._runtime, self._buddy_exchange = runtime, buddy_exchange
-        self._held = runtime.state.shares
+        self._held, self._trail = runtime.state.shares, trail
+        self._bypassed = False  #: in some step, only part of the batches went through `batches`
+        self._peer_state = b""  #: of the next generation's peer, at the boundary
         self._prepared: dict[int, Share] = {}
         self._readers: dict[int, _Reader] = {}
         self._adopters: dict[int, int] = {}
@@ -120,7 +135,7 @@ class Shares:
     def possible(self) -> bool:
         """Whether this rank could continue in a shrunk job, judging by its script so far."""
         state, registry = self._runtime.state, CONTEXT.registry
-        if self.loader_of is None or not state.replicas:
+        if self.loader_of is None or self._bypassed or not state.replicas:
             return False
         return len(state.loaders) == registry.created == 1 and registry.methods <= _ALLOWED_COLLECTIVES
 
@@ -159,6 +174,9 @@ class Shares:
             if lacking := wanted - found.keys():
                 raise _unknown_position(min(lacking), boundary)
             self._prepared = {rank: found[rank] for rank in wanted}
+            self._peer_state = b""
+            if any(m.adopts >= 0 for m in members) and any(m.shares for m in members):
+                self._peer_state = self._meet_new_ring(sorted(adopters), boundary, timeout_s)
             for rank in wanted - self._readers.keys():
                 with self._as_rank(rank, found[rank]):
                     pass  # an error of the script's loader must show before the commit
@@ -177,6 +195,19 @@ class Shares:
         self._readers = {rank: reader for rank, reader in self._readers.items() if rank in self._prepared}
         if exchange.store and (exchange.ring.peer != peer or peer in changed):
             exchange.store.peer_states = {}
+        if self._peer_state:
+            exchange.restate_boundary(*msgspec.msgpack.decode(self._peer_state, type=tuple[bytes, bytes]))
+
+    def _meet_new_ring(self, absent: Sequence[int], boundary: int, timeout_s: float) -> bytes:
+        """Exchange buddy states and start-up recordings now, since a rank may die before the next vote."""
+        runtime, exchange = self._runtime, self._buddy_exchange
+        ring = neighbours(runtime.rank, runtime.world_size, exchange.shift, tuple(absent))
+        own = exchange.store.write_boundary(boundary, self._prepared) if exchange.store else b""
+        data = msgspec.msgpack.encode((own, CONTEXT.registry.recording.dump()))
+        if ring.buddy == runtime.rank:
+            return data
+        size = int.from_bytes(_pass_on(len(data).to_bytes(8), 8, ring, timeout_s))
+        return _pass_on(data, size, ring, timeout_s)
 
     def _left_by(self, rank: int, epoch: int, boundary: int) -> dict[int, Share]:
         """Return the dead peer's own share at `boundary`, and those that it had adopted."""
@@ -207,6 +238,18 @@ class Shares:
             raise
         own.put_back()
 
+    def check_step(self) -> None:
+        """At the end of a step: refuse to go on, or to shrink later, if absent ranks would lose batches."""
+        if self.loader_of is None or not self._trail.has_batch:
+            return
+        self._bypassed = True
+        if self._held.ended:
+            requeue(
+                self._runtime,
+                f"a batch of step {self._runtime.step} did not go through session.shares(), so that of rank"
+                f" {self.ranks[0]} is missing: call it for each batch, or skip the batch before the attempt",
+            )
+
     def batches(self, batch: Any) -> Iterator[Any]:
         """See `Session.shares`."""
         state, shares = self._runtime.state, self._held.now
@@ -215,11 +258,12 @@ class Shares:
             for parameter in (param for module in state.replicas for param in module.parameters()):
                 if parameter.grad is not None:
                     parameter.grad.mul_(1 + len(shares))
+        moves = self._trail.follow()
         for rank, share in sorted(shares.items()):
             with self._as_rank(rank, share) as reader, ExitStack() as unreduced:
                 for module in state.replicas:
                     unreduced.enter_context(module.no_sync())
-                yield reader.next(*state.loaders.values())
+                yield reader.follow(moves, *state.loaders.values())
                 rng = Rng.read(state.generators).pack()  # first: reading a position may draw
                 self._held.advanced[rank] = Share(reader.tell(), rng, share.since_epoch)
         yield batch
@@ -228,6 +272,18 @@ class Shares:
 
 def _unknown_position(rank: int, boundary: int) -> StateError:
     return StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
+
+
+def _pass_on(data: bytes, size_bytes: int, ring: Neighbours, timeout_s: float) -> bytes:
+    """Send `data` to the buddy, and return `size_bytes` from the peer."""
+    out = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+    received = torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
+    for work in (
+        world_call("recv", [received], ring.peer_index, 0),
+        world_call("send", [out], ring.buddy_index, 0),
+    ):
+        work.wait(timedelta(seconds=timeout_s))
+    return bytes(memory_of(received))
 
 
 def _broadcast(data: bytes, root: int, timeout_s: float) -> bytes:
