@@ -111,10 +111,14 @@ def test_a_job_that_shares_only_some_batches_does_not_shrink(crashing: CrashFlee
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize(("rank", "spares"), [(1, 0), (1, 1), (3, 0), (3, 1)])
-def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: int, spares: int) -> None:
+@pytest.mark.parametrize(
+    ("rank", "way"), [(1, "shrink"), (1, "spare"), (1, "standby"), (3, "shrink"), (3, "spare")]
+)
+def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: int, way: str) -> None:
     """Rank 1 adopts rank 0, which was the buddy of rank 3."""
-    with drill(crashing, job_of(4), spares=spares, policy=POLICY) as it:
+    with drill(crashing, job_of(4), spares=int(way != "shrink"), policy=POLICY) as it:
+        if way == "standby":
+            it.do(runbook="standby-add", rank=rank)
         lose(it, 0)
         it.run.limit(0)
         waits = [it.run.folder / f"waits-{left}-{it.step(left)}" for left in it.run.ranks]
@@ -125,9 +129,12 @@ def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: in
         wait_for("the step is repeated", lambda: all(path.exists() for path in waits))
         it.kill(rank)
         it.release()
-        it.wait_stalled()
         it.ended(run.id)
-        assert chosen(it.do(runbook="recover-rank", shrink=not spares)) == ["replica"]
+        if way == "standby":
+            assert chosen(it.wait_recovered(epoch=2)) == ["standby"]
+        else:
+            it.wait_stalled()
+            assert chosen(it.do(runbook="recover-rank", shrink=way == "shrink")) == ["replica"]
         ends_exactly(it)
 
 

@@ -20,7 +20,9 @@ from gridagent.train.replication.reconstruct import own_state, rebuild_peer_stat
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.shrink import adopters_in
 from gridagent.train.transport import partial
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.interface import Transport
@@ -39,6 +41,7 @@ class StateSource:
         runtime = parts.runtime
         self._parts, self._runtime, self._damage = parts, runtime, damage
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
+        self._adopted = {rank for rank, by in adopters_in(order.members).items() if by == runtime.rank}
         self._stalled, self._planned_transport, self._ttl_s = order.standing, order.transport, order.ttl_s
         self.found = wire.Joined()  #: what a target has compared with its source
         _check_between(runtime, parts.attempts, order)
@@ -167,7 +170,9 @@ class StateSource:
             raise StateError("this spare has not followed any rank")
         follower.stop()
         channel, carried = transport.channel, follower.transport.describe()
-        if follower.has_state_at(boundary):
+        # A standby gets newly adopted shares only at the end of the next step. Until then the buddy has them.
+        shares = unpack_shares(follower.parts[SHARES].data if SHARES in follower.parts else None)
+        if follower.has_state_at(boundary) and self._adopted <= shares.keys():
             partial.send(channel, Head("whole", digests=follower.last_header.digests))
             proof = partial.digests_from_sums(follower.parts.values(), follower.sums)
             return follower.parts, TransferReport(proof, 0, key_id=channel.key_id, transferred=carried)
