@@ -103,6 +103,17 @@ def test_epochs_that_are_not_read_to_their_end(crashing: CrashFleet, args: str) 
 
 
 @pytest.mark.matrix
+def test_a_loader_for_the_wrong_rank_stops_the_shrink_but_not_a_spare(crashing: CrashFleet) -> None:
+    with drill(crashing, job_of(3, "own-rank"), policy=POLICY) as it:
+        lose(it, 0)
+        run = it.apply(it.plan(runbook="recover-rank", shrink=True))
+        assert "for rank 0 reads the samples of rank 1" in run.text
+        it.wait_stalled()
+        it.do(runbook="recover-rank")
+        ends_exactly(it)
+
+
+@pytest.mark.matrix
 def test_a_job_that_shares_only_some_batches_does_not_shrink(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(2, "bypass"), spares=0, policy=POLICY) as it:
         lose(it, 0)
@@ -130,11 +141,9 @@ def test_a_death_in_the_first_step_after_a_shrink(crashing: CrashFleet, rank: in
         it.kill(rank)
         it.release()
         it.ended(run.id)
-        if way == "standby":
-            assert chosen(it.wait_recovered(epoch=2)) == ["standby"]
-        else:
-            it.wait_stalled()
-            assert chosen(it.do(runbook="recover-rank", shrink=way == "shrink")) == ["replica"]
+        it.wait_stalled()  # a second death in one step is left to a person, even with a standby
+        plan = it.do(runbook="recover-rank", shrink=way == "shrink")
+        assert chosen(plan) == [way if way == "standby" else "replica"]
         ends_exactly(it)
 
 

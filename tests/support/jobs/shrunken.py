@@ -6,6 +6,7 @@ that of the batches that all ranks of an undisturbed job would have, computed wi
 
 With `break` or `continue`, an epoch has one more, short batch, which the script leaves out that way.
 With `bypass`, the second batch of a step does not go through `session.shares`.
+With `own-rank`, `loader_of` ignores its argument.
 """
 
 import copy
@@ -36,7 +37,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.5)
 
 
 def loader_of(rank: int) -> DataLoader:
-    kind = DataLoader
+    kind, rank = DataLoader, dist.get_rank() if "own-rank" in record.MORE else rank
     if "torchdata" in record.MORE:
         from torchdata.stateful_dataloader import StatefulDataLoader as kind
     return kind(

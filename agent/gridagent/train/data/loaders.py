@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from gridagent.train.data.batch import Sample
 from gridagent.train.state.packing import memory_of
@@ -86,6 +86,20 @@ def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
 def copy_epochs(source: Any, loader: Any) -> None:
     """Call `set_epoch` on the parts of `loader` as it was last called on those of `source`."""
     _set_epochs([unwrapped(loader)], _epochs([unwrapped(source)]))
+
+
+def reads_same_shard(own: Any, other: Any, world_size: int) -> bool:
+    """Return whether two loaders are one, or their samplers pick the same rank's part."""
+    own, other = unwrapped(own), unwrapped(other)
+    ours, theirs = (
+        {
+            p.rank
+            for _, p in _parts([root])
+            if isinstance(p, DistributedSampler) and p.num_replicas == world_size
+        }
+        for root in (own, other)
+    )
+    return own is other or bool(ours & theirs)
 
 
 def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:

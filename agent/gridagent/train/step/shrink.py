@@ -20,7 +20,7 @@ from gridagent import wire
 from gridagent.train.collectives.group import COLLECTIVES, GroupError
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
-from gridagent.train.data.loaders import ReplayedLoader, copy_epochs
+from gridagent.train.data.loaders import ReplayedLoader, copy_epochs, reads_same_shard
 from gridagent.train.data.trail import Move, Trail
 from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime
@@ -221,6 +221,16 @@ class Shares:
         shares[rank] = Share(msgspec.msgpack.encode(position), peer.buddy_state.rng)
         return {absent: Share(share.position, share.rng, epoch) for absent, share in shares.items()}
 
+    def _new_reader(self, rank: int, loader: Any) -> _Reader:
+        runtime = self._runtime
+        if any(reads_same_shard(own, loader, runtime.world_size) for own in runtime.state.loaders.values()):
+            raise StateError(
+                f"the loader that session.shares() made for rank {rank} reads the samples of rank"
+                f" {runtime.rank}. Recover with a spare; in the script, make a new loader and pass the rank"
+                " to its sampler"
+            )
+        return _Reader(loader)
+
     @contextmanager
     def _as_rank(self, rank: int, share: Share) -> Iterator[_Reader]:
         """Temporarily take on an absent rank's random states, and yield its loader at its position."""
@@ -228,7 +238,7 @@ class Shares:
             raise StateError("the script has not called session.shares()")
         own = Rng.read(self._runtime.state.generators)
         try:
-            reader = self._readers.get(rank) or _Reader(self.loader_of(rank))
+            reader = self._readers.get(rank) or self._new_reader(rank, self.loader_of(rank))
             reader.seek(share)
             self._readers[rank] = reader
             replace(Rng.unpack(share.rng), generators=own.generators).put_back()
