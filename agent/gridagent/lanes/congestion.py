@@ -4,10 +4,15 @@ import math
 import socket
 import statistics
 import struct
+import threading
 from collections.abc import Mapping, Sequence
 
 #: A round trip that exceeds the path's shortest by this much has waited in a queue.
 QUEUED_US = 5000
+#: A queue that empties sooner was a burst, most likely the copy's own.
+STANDING_S = 0.05
+QUEUE_SIGN = "round trips"
+_QUEUE_EXPIRY_S = 0.1
 #: Some marks are normal on a busy RoCE network.
 MARKS_PER_S = 1000.0
 SLOWDOWN = 1.2
@@ -20,35 +25,46 @@ _COUNTER_EXPIRY_S = 30.0
 _TCP_INFO = struct.Struct("=24xI40xI76xI44xI")
 
 
+class Queues:
+    """Finds standing queues by the peer's address: a connection may begin and end within one. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._shortest_us: dict[str, int] = {}
+        self._queued_s: dict[str, tuple[float, float]] = {}  #: when a queue was first and last seen
+        self._lock = threading.Lock()
+
+    def add(self, address: str, rtt_us: int, shortest_us: int, unacked: int, now_s: float) -> None:
+        """Take one connection's figures."""
+        with self._lock:
+            self._shortest_us[address] = min(shortest_us, self._shortest_us.get(address, shortest_us))
+            if rtt_us - self._shortest_us[address] <= QUEUED_US:
+                self._queued_s.pop(address, None)
+            elif unacked > _DELAYED_SEGMENTS:  # the kernel's average alone lags behind a queue that is gone
+                self._queued_s[address] = (self._queued_s.get(address, (now_s,))[0], now_s)
+
+    def read(self, address: str, now_s: float) -> str:
+        """Return the sign if a queue stands on the way to this address now, or ""."""
+        first_s, last_s = self._queued_s.get(address, (now_s, now_s))
+        return QUEUE_SIGN * (last_s - first_s >= STANDING_S and now_s - last_s < _QUEUE_EXPIRY_S)
+
+
 class ConnectionSigns:
-    """Watches one TCP connection.
+    """Watches one TCP connection for marks, and gives its round trips to `queues`."""
 
-    `shortest_us`, by address, is shared with other connections: one that begins in a queue sees none.
-    """
+    def __init__(self, sock: socket.socket, queues: Queues) -> None:
+        self._sock, self._queues, self.address = sock, queues, sock.getpeername()[0]
+        self._marked = 0
 
-    def __init__(self, sock: socket.socket, shortest_us: dict[str, int]) -> None:
-        self._sock, self._shortest_us, self._address = sock, shortest_us, sock.getpeername()[0]
-        self._marked = self._rtt_us = 0
-
-    def read(self) -> str:
-        """Return the sign seen since the last call; "" if there is none, or the kernel does not say."""
+    def read(self, now_s: float) -> str:
+        """Return the sign of marks since the last call; "" if there are none, or the kernel does not say."""
         try:
             info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             unacked, rtt_us, shortest_us, marked = _TCP_INFO.unpack(info)
         except (OSError, struct.error):
             return ""
-        shortest_us = min(shortest_us, self._shortest_us.get(self._address, shortest_us))
-        self._shortest_us[self._address] = shortest_us
+        self._queues.add(self.address, rtt_us, shortest_us, unacked, now_s)
         before, self._marked = self._marked, marked
-        # The kernel's average lags: while it falls, the queue may be long gone.
-        rising, self._rtt_us = rtt_us > self._rtt_us, rtt_us
-        if marked != before:
-            return "ECN marks"
-        return (
-            "round trips"
-            if rising and unacked > _DELAYED_SEGMENTS and rtt_us - shortest_us > QUEUED_US
-            else ""
-        )
+        return "ECN marks" if marked != before else ""
 
 
 class CounterSigns:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.fleets.links import run_apart
+from support.fleets.links import run_apart, run_apart_as_root
 
 TRIALS = "support.fleets.lane_trials"
 
@@ -20,3 +20,8 @@ def test_transfers_survive_a_silently_lost_link_and_the_journal_says_so(trial: s
 @pytest.mark.matrix
 def test_copies_back_off_on_each_sign_except_in_an_emergency() -> None:
     run_apart(TRIALS, "1", "slow_steps", "congested", "starved", "emergency")
+
+
+@pytest.mark.matrix
+def test_copies_back_off_when_their_packets_get_ecn_marks() -> None:
+    run_apart_as_root(TRIALS, "1", "ecn")

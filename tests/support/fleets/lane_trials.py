@@ -76,8 +76,22 @@ def starved(fleet: LaneFleet) -> None:
 
 def congested(fleet: LaneFleet) -> None:
     fleet.links.limit(50)
-    Saved(fleet, 8).commit().wait()
-    wait_for("the queue is noticed", lambda: "round trips" in fleet.pacing().backoffs)
+    wait_for(
+        "the queue is noticed",
+        lambda: Saved(fleet, 8).commit().wait() and "round trips" in fleet.pacing().backoffs,
+    )
+
+
+def ecn(fleet: LaneFleet) -> None:
+    fleet.links.limit(50)
+    for node in (1, 2):
+        fleet.links.sysctl(node, "ipv4/tcp_ecn", "1")
+    Saved(fleet, 4).commit().wait()
+    assert "ECN marks" not in fleet.pacing().backoffs
+    with rule(fleet, 1, "ip ecn ect0 numgen inc mod 10 0 counter ip ecn set ce", "postrouting") as marked:
+        Saved(fleet, 8).commit().wait().restore()
+        assert marked()
+    wait_for("the marks are noticed", lambda: "ECN marks" in fleet.pacing().backoffs)
 
 
 def slow_steps(fleet: LaneFleet) -> None:

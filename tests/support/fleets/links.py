@@ -5,6 +5,7 @@ devices link0 and link1. The module's own namespace holds the switches and the `
 """
 
 import ctypes
+import secrets
 import shutil
 import subprocess
 import sys
@@ -23,7 +24,23 @@ def run_apart(module: str, *arguments: str) -> str:
     tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
     if not tools or subprocess.run([*APART, "true"], capture_output=True).returncode:
         pytest.skip("needs iproute2, nftables, and the right to make network namespaces")
-    command = [*APART, sys.executable, "-m", module, *arguments]
+    return _run_within(APART, module, arguments)
+
+
+def run_apart_as_root(module: str, *arguments: str) -> str:
+    """Like `run_apart`, but without a user namespace, in which nftables may not rewrite packets."""
+    name = f"gridctl-{secrets.token_hex(4)}"
+    tools = all(map(shutil.which, ("ip", "tc", "nft", "unshare")))
+    if not tools or subprocess.run(["ip", "netns", "add", name], capture_output=True).returncode:
+        pytest.skip("needs iproute2, nftables, and the right to run `ip netns add`")
+    try:
+        return _run_within(["ip", "netns", "exec", name], module, arguments)
+    finally:
+        subprocess.run(["ip", "netns", "delete", name], check=True)
+
+
+def _run_within(within: list[str], module: str, arguments: Sequence[str]) -> str:
+    command = [*within, sys.executable, "-m", module, *arguments]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gridagent.lanes import pacing
-from gridagent.lanes.congestion import ConnectionSigns, CounterSigns, steps_have_slowed
+from gridagent.lanes.congestion import ConnectionSigns, CounterSigns, Queues, steps_have_slowed
 from gridagent.lanes.pacing import BackgroundFlow, Pacer
 from gridagent.lanes.rate import FLOOR_BYTES_PER_S, RateLimit, budget_s
 from gridagent.wire import Schedule
@@ -73,12 +73,13 @@ def test_the_limit_falls_to_its_floor_and_is_lifted_again() -> None:
         assert limit.bytes_per_s == expected
 
 
-def test_a_pause_of_the_sender_does_not_collapse_the_limit() -> None:
+@pytest.mark.parametrize(("sign", "least_bytes_per_s"), [("CNPs", 20e6), ("round trips", 14e6)])
+def test_a_pause_of_the_sender_does_not_collapse_the_limit(sign: str, least_bytes_per_s: float) -> None:
     limit = RateLimit()
     for tick in range(500):
         limit.sent(30_000, "", tick / 1000)
-    limit.sent(30_000, "round trips", 3.0)
-    assert 20e6 < limit.bytes_per_s < 30e6
+    limit.sent(30_000, sign, 3.0)
+    assert least_bytes_per_s < limit.bytes_per_s < 30e6
 
 
 def test_the_budget_is_half_the_time_to_the_next_copy() -> None:
@@ -90,22 +91,52 @@ def test_the_budget_is_half_the_time_to_the_next_copy() -> None:
         assert budget_s(Schedule(10), "memory", unknown, math.inf) == 0
 
 
-def test_a_connection_shows_new_marks_and_a_queue_that_it_began_in() -> None:
-    info = bytearray(200)
+def test_a_connection_shows_new_marks_and_a_standing_queue_that_it_began_in() -> None:
+    info, queues = bytearray(200), Queues()
     sock: Any = SimpleNamespace(getpeername=lambda: ("peer", 1), getsockopt=lambda *_: info)
-    struct.pack_into("I", info, 24, 10)  # segments in flight
-    signs = ConnectionSigns(sock, {"peer": 100})
-    for *values, sign in (
-        (9000, 8000, 0, "round trips"),
-        (8500, 150, 0, ""),
-        (200, 150, 3, "ECN marks"),
-        (3000, 150, 3, ""),
+    queues.add("peer", 100, 100, 0, 0.0)
+    signs = ConnectionSigns(sock, queues)
+    for now_s, *values, sign in (
+        (1.0, 10, 9000, 8000, 0, ""),
+        (1.1, 10, 9000, 8000, 0, "round trips"),
+        (1.3, 0, 8500, 150, 0, ""),
+        (1.4, 10, 200, 150, 3, "ECN marks"),
+        (1.5, 10, 9000, 150, 3, ""),
+        (1.6, 10, 3000, 150, 3, ""),
     ):
-        for offset, value in zip((68, 148, 196), values, strict=True):  # as in linux/tcp.h
+        for offset, value in zip((24, 68, 148, 196), values, strict=True):  # as in linux/tcp.h
             struct.pack_into("I", info, offset, value)
-        assert signs.read() == sign
+        assert signs.read(now_s) + queues.read("peer", now_s) == sign
     del info[104:]  # an old kernel
-    assert signs.read() == ""
+    assert signs.read(2.0) == ""
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_copy_fills_an_idle_link_yields_it_and_soon_fills_it_again(clock: Clock, seed: int) -> None:
+    chance, pacer = random.Random(seed), Pacer()
+    link_bytes_per_s, buffer_s = 10 ** chance.uniform(7.3, 8.7), chance.uniform(0.008, 0.03)
+    empty_at_s = clock.now_s
+
+    def share(time_s: float, others_queue_s: float = 0.0) -> float:
+        nonlocal empty_at_s
+        until_s, busy_s = clock.now_s + time_s, 0.0
+        while clock.now_s < until_s:
+            size_bytes = pacer.slice_bytes("peer")
+            while wait_s := pacer.admit(size_bytes, "", math.inf, "peer"):
+                clock.sleep(wait_s)
+            queue_s = max(0.0, empty_at_s - clock.now_s)
+            pacer.queues.add("peer", int(100 + (queue_s + others_queue_s) * 1e6), 100, 10, clock.now_s)
+            busy_s += size_bytes / link_bytes_per_s
+            empty_at_s = clock.now_s + queue_s + size_bytes / link_bytes_per_s
+            clock.sleep(max(0.0, empty_at_s - clock.now_s - buffer_s))
+        return busy_s / time_s
+
+    assert share(3) > 0.9
+    share(1, 0.02)
+    assert share(1, 0.02) < 0.1
+    assert not any(pacer.admit(1 << 20, "", math.inf, "another peer") for _ in range(3))
+    share(1)
+    assert share(2) > 0.9
 
 
 def test_counters_count_by_their_rate_until_they_are_stale() -> None:
