@@ -25,7 +25,7 @@ from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.http_log import server_log
 from gridagent.journal import JournalError
 from gridagent.launcher.spec import Launches
-from gridagent.network.paths import new_socket
+from gridagent.network.paths import address_warnings, new_socket
 from gridagent.open_files import BACKLOG, make_room
 from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
@@ -219,7 +219,7 @@ class Daemon:
             sources=sources,
             unmonitored=coverage.unmonitored(sources),
             disk=self._disk.status,
-            config_warnings=self.home.config_warnings[:5],
+            config_warnings=[*self.home.config_warnings, *address_warnings(config.addresses)][:5],
             cordoned=bool(cordon.owner),
             cordon_reason=cordon.reason,
             cordon_owner=cordon.owner,
@@ -286,6 +286,8 @@ class Daemon:
         tasks = [asyncio.ensure_future(part) for part in (stop.wait(), *parts)]
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         with contextlib.suppress(OSError):  # the log may be on a full disk
+            for warning in address_warnings(self._config.addresses):
+                print(f"gridagent: warning: {warning}", file=sys.stderr)
             print(
                 f"gridagent: node {self._config.node} listening on {self._url}", file=sys.stderr, flush=True
             )

@@ -11,7 +11,7 @@ import msgspec
 
 from gridagent import toml_file
 from gridagent.errors import ConfigError
-from gridagent.network.paths import why_unusable
+from gridagent.network.paths import spelled, why_unusable
 from gridagent.toml_hints import usable
 
 DEFAULT_HOME = "/var/lib/gridagent"
@@ -61,7 +61,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def all_addresses(self) -> list[str]:
-        return list(dict.fromkeys([self.host, *self.addresses]))
+        _, *further = dict.fromkeys(map(spelled, [self.host, *self.addresses]))
+        return [self.host, *further]
 
     @property
     def port(self) -> int:

@@ -1,6 +1,6 @@
 """Judge the paths between nodes from their probes. What was not measured is unknown."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import groupby
 from statistics import median
 from typing import NamedTuple
@@ -30,7 +30,8 @@ def judge(path: FabricPath, reading: PathReading, now_unix_s: float) -> FabricPa
     """Fill an unmeasured path in."""
     path, trips = replace(path, t_unix_s=now_unix_s, device=reading.device), reading.round_trips_us
     if reading.outcome != "answered" or not trips:
-        return replace(path, state="down" if reading.outcome == "silent" else "unknown", why=reading.why)
+        state = "down" if reading.outcome == "silent" else "unknown"
+        return replace(path, state=state, why=reading.why, local_fault=reading.local_fault)
     shortest_us, median_us = min(trips), median(trips)
     signs = [reading.congestion] * bool(reading.congestion)
     signs += [f"{plural(reading.lost, 'probe')} lost"] * bool(reading.lost)
@@ -57,9 +58,21 @@ def judge(path: FabricPath, reading: PathReading, now_unix_s: float) -> FabricPa
     )
 
 
-def redundancy(node: str, addresses: list[str], paths: Sequence[FabricPath]) -> FabricNode:
-    """Judge a node from the paths that begin or end at it."""
-    links = _links(paths)
+def broken_ends(paths: Iterable[FabricPath]) -> set[tuple[str, int]]:
+    """Return the node and the path's number wherever a node has found its own link broken."""
+    return {(path.node, path.number) for path in paths if path.local_fault}
+
+
+def redundancy(
+    node: str, addresses: list[str], paths: Sequence[FabricPath], broken: Container[tuple[str, int]] = ()
+) -> FabricNode:
+    """Judge a node from the paths that begin or end at it. A peer's `broken` end is not held against it."""
+
+    def is_excused(path: FabricPath) -> bool:
+        other = path.peer if path.node == node else path.node
+        return path.state == "down" and (other, path.number) in broken and (node, path.number) not in broken
+
+    links = _links(replace(path, state="unknown") if is_excused(path) else path for path in paths)
     working = [link for link in links.values() if link.works]
     down = [
         link.local if link.node == node else link.remote for link in links.values() if link.state == "down"

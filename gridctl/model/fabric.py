@@ -38,6 +38,7 @@ class FabricPath(msgspec.Struct, frozen=True, kw_only=True):
     t_unix_s: float | None = None
     bytes_per_s: float | None = None
     bandwidth_unix_s: float | None = None
+    local_fault: bool = False  #: it is down at `node`, which says nothing about the link of `peer`
 
     @property
     def works(self) -> bool:

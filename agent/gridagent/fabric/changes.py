@@ -67,7 +67,10 @@ def needed(host: Host, addresses: Sequence[str], request: SetupRequest) -> Itera
     if request.only != "mptcp":
         yield from _queues(host, request.rate_mbit)
     if request.only != "queues" and (further := [one for one in addresses[1:] if one in host.devices]):
-        yield from _mptcp(host, further)
+        if len({":" in address for address in addresses}) > 1:
+            yield "MPTCP is not used across IPv4 and IPv6: transfers use parallel streams instead"
+        else:
+            yield from _mptcp(host, further)
 
 
 def _queues(host: Host, rate_mbit: int) -> Iterator[Change | str]:

@@ -51,6 +51,15 @@ def device_of(path: NetworkPath) -> str:
     return ""
 
 
+def link_is_down(address: str) -> bool:
+    """Return whether the device with this address is known to be off, or without a carrier."""
+    with contextlib.suppress(OpFailed, LookupError):
+        for link in _rows("ip -j address show"):
+            if any(entry.get("local") == address for entry in link.get("addr_info", ())):
+                return "LOWER_UP" not in link["flags"]
+    return False
+
+
 def read_host(addresses: Sequence[str], sysroot: Path) -> Host:
     """Return the devices of these IP addresses, all queues, and MPTCP's settings. Raises `OpFailed`."""
     host = Host()

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gridagent import identity
 from gridagent.errors import OpFailed, Refused
-from gridagent.fabric.host import device_of, resolved
+from gridagent.fabric.host import device_of, link_is_down, resolved
 from gridagent.home import AgentConfig
 from gridagent.lanes.congestion import CounterSigns
 from gridagent.lanes.marks import mark
@@ -33,7 +33,6 @@ _GAP_S, _ANSWER_S, _LOST_MAX = 0.005, 10.0, 2
 _PIECE_BYTES = 1 << 16
 #: Of Linux's `tcp_info`: rtt, which has no delay of either interpreter, and total_retrans.
 _TCP_INFO = struct.Struct("=68xI28xI")
-_NO_WAY = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
 _FAILURES = (OSError, OpFailed, identity.IdentityError, http.client.HTTPException, msgspec.MsgspecError)
 
 
@@ -64,11 +63,8 @@ class Prober:
             try:
                 meter = _Meter(NetworkPath(*map(resolved, path)), request, tls, self._trust, end_s)
                 readings.append(meter.bandwidth() if request.load else meter.quality())
-            except ConnectionRefusedError:
-                readings.append(PathReading("unknown", f"no agent listens at {path.remote}: restart it"))
             except _FAILURES as error:
-                no_way = isinstance(error, OSError) and error.errno in _NO_WAY
-                readings.append(PathReading("silent" if no_way else "unknown", str(error)[:200]))
+                readings.append(_failed(self._config.node, path, error))
         sign = signs.read(self._counters(), time.monotonic())
         return [replace(one, congestion=sign and f"{sign} at the node's RDMA adapters") for one in readings]
 
@@ -78,6 +74,28 @@ class Prober:
             port.v["device"]: {name: value for name, value in port.v["v"].items() if value is not None}
             for port in ports
         }
+
+
+def _failed(node: str, path: NetworkPath, error: Exception) -> PathReading:
+    """Return what a probe's error shows of its path."""
+    if isinstance(error, socket.gaierror):  # names are resolved by now
+        why = f"{path} mixes IPv4 and IPv6: list addresses in the same order in each agent.toml"
+        return PathReading("unknown", why)
+    match error.errno if isinstance(error, OSError) else None:
+        case errno.EADDRNOTAVAIL:
+            why = f"no device of {node} has {path.local}: check its link, and addresses in agent.toml"
+            return PathReading("silent", why, local_fault=True)
+        case errno.ENETUNREACH | errno.ENETDOWN:
+            why = f"{node} has no route to {path.remote}: check its link, and both nodes' addresses"
+            # If the link is up, the peer's address may be the wrong one.
+            return PathReading("silent", why, local_fault=link_is_down(path.local))
+        case errno.EHOSTUNREACH | errno.EHOSTDOWN:
+            return PathReading("silent", "no answer", local_fault=link_is_down(path.local))
+        case errno.ECONNREFUSED:
+            why = f"no agent listens at {path.remote}: check addresses in its agent.toml, and restart it"
+            return PathReading("unknown", why)
+    # A probe's addresses come from the peer's own file.
+    return PathReading("unknown", str(error).replace("in fleet.toml", "in its agent.toml")[:200])
 
 
 class _Meter:
@@ -107,7 +125,7 @@ class _Meter:
             time.sleep(random.uniform(0, 2 * _GAP_S))  # out of step with periodic traffic
         if not round_trips_us:
             return (
-                PathReading("silent", "no answer", device)
+                PathReading("silent", "no answer", device, local_fault=link_is_down(self._path.local))
                 if lost
                 else PathReading("unknown", "the kernel timed nothing")
             )

@@ -4,8 +4,9 @@ import errno
 import ipaddress
 import os
 import socket
+from collections import Counter
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 from gridagent.open_files import BACKLOG
@@ -47,9 +48,32 @@ def why_unusable(addresses: Sequence[str]) -> str:
             address = ipaddress.ip_address(text)
         except ValueError:
             return f'{text!r} is not an IP address; write it without port or prefix, like "10.1.0.7"'
-        if address.is_unspecified or address.is_multicast or "%" in text:
+        needs_device = address.version == 6 and (address.is_link_local or "%" in text)
+        if address.is_unspecified or address.is_multicast or needs_device:
             return f"peers cannot connect to {text!r}; use the node's own address on that network"
     return ""
+
+
+def spelled(text: str) -> str:
+    """Return an IP address in its shortest form, and any other text as it is."""
+    with suppress(ValueError):
+        return str(ipaddress.ip_address(text))
+    return text
+
+
+def address_warnings(further: Sequence[str]) -> list[str]:
+    """Return why some of a node's further addresses give it no path at present."""
+    warnings = []
+    for address, count in Counter(map(spelled, further)).items():
+        if count > 1:
+            warnings.append(f"agent.toml lists {address} more than once in addresses: it counts as one path")
+        try:
+            with new_socket(address) as sock:
+                sock.bind((address, 0))
+        except OSError as error:
+            if error.errno == errno.EADDRNOTAVAIL:
+                warnings.append(f"no device has {address}: check its link, and addresses in agent.toml")
+    return warnings
 
 
 def new_socket(address: str, *, mptcp: bool = False) -> socket.socket:

@@ -40,6 +40,7 @@ class PathReading(Message):
     congestion: str = ""  #: a sign of it other than the round trips
     dscp: dict[str, int | None] = {}  #: by lane, as it arrived
     bytes_per_s: float | None = None
+    local_fault: bool = False  #: nothing could leave the node
 
 
 class SetupRequest(Message):

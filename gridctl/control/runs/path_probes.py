@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from gridagent.wire.fabric import PathProbe, PathReading
 from gridctl.assess import topology
-from gridctl.assess.fabric import FRESH_S, redundancy
+from gridctl.assess.fabric import FRESH_S, broken_ends, redundancy
 from gridctl.assess.path_log import Pair, addresses_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
@@ -71,8 +71,9 @@ class PathProbes:
         for path in paths:
             by_node[path.node].append(path)
             by_node[path.peer].append(path)
+        broken = broken_ends(paths)
         nodes = [
-            redundancy(name, addresses_of(node) if node.status else [], by_node[name])
+            redundancy(name, addresses_of(node) if node.status else [], by_node[name], broken)
             for name in names
             if (node := fleet.nodes.get(name))
         ]

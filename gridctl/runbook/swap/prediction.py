@@ -40,12 +40,13 @@ class Predictor:
         return (probed, 0) if probed else self._from_runs(transport)
 
     def probed_bytes_per_s(self, transport: str) -> float | None:
-        """Return the probes' bandwidth if there are no runs, or these paths are too slow to match them."""
+        """Return the probes' bandwidth if no run is telling, or these paths are too slow to match them."""
         if transport != "tcp" or not (self.way and self.way.bytes_per_s):
             return None
         bytes_per_s, runs = self._from_runs(transport)
         slower = self.way.is_limit and self.way.bytes_per_s < bytes_per_s
-        return self.way.bytes_per_s if slower or not runs else None
+        disturbed = self.way.is_limit and all(run.lost_paths for run in self._telling(transport))
+        return self.way.bytes_per_s if slower or disturbed or not runs else None
 
     def _from_runs(self, transport: str) -> tuple[float, int]:
         runs = self._nearest(run for run in self._telling(transport) if run.measured.bytes_per_s)
@@ -90,13 +91,15 @@ class Predictor:
         return min(1.0, self.ranks / run.ranks)
 
     def _telling(self, transport: str) -> list[Outcome]:
-        return [
+        runs = [
             run
             for run in self.outcomes
             if run.transport == transport
             and (transport == "tcp" or run.backend == self.backend)
             and run.state_bytes > min(_TELLING_BYTES, self.state_bytes / 4)
         ]
+        # A lost path says nothing about the next run, unless such runs are all there is.
+        return [run for run in runs if not run.lost_paths] or runs
 
     def _nearest(self, runs: Iterable[Outcome]) -> list[Outcome]:
         """Return the newest runs among those most like this one: in size, then in kind, then of this job."""

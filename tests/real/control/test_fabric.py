@@ -19,11 +19,11 @@ from gridctl.model.policy import Policy
 from gridctl.ports.agents import AgentRefused
 from support.fleets.agents import Refused
 from support.fleets.command_line import data, gridctl
-from support.fleets.links import run_apart
+from support.fleets.links import run_apart, run_apart_as_root
 from support.fleets.swap_fleet import swap_fleet
 from support.samples.runbook_world import node, rank, status
 
-SLOW = ("losses", "congestion", "planning", "troubled_setup", "console")
+SLOW = ("losses", "own_faults", "congestion", "planning", "troubled_setup", "console")
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,11 @@ SLOW = ("losses", "congestion", "planning", "troubled_setup", "console")
 )
 def test_on_two_links(names: str) -> None:
     print(run_apart("support.fleets.fabric_site", *names.split()))
+
+
+@pytest.mark.matrix
+def test_a_mark_that_is_rewritten_on_the_way_degrades_its_path() -> None:
+    run_apart_as_root("support.fleets.fabric_site", "rewritten_marks")
 
 
 @pytest.mark.parametrize("dscp", [0, 36, 63])

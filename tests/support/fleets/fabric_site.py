@@ -106,6 +106,29 @@ def losses(site: Site) -> None:
     site.on_arrival(3, "accept")
 
 
+def rewritten_marks(site: Site) -> None:
+    site.links.limit(40)
+    site.on_arrival(1, "iifname link1 ip dscp 36 ip dscp set 0")
+    found = site.check("n2 --to n1")
+    assert [found[key]["marks"] for key in ("n2>n1/1", "n2>n1/2", "n1>n2/2")] == ["kept", "changed", "kept"]
+    assert found["n2>n1/2"]["state"] == "degraded"
+    assert found["n2>n1/2"]["why"].endswith("urgent DSCP 36 arrives as 0")
+
+
+def own_faults(site: Site) -> None:
+    site.links.limit(40)
+    for node, command, why in (
+        (1, "ip link set port1-3 down", "no answer"),
+        (3, "ip link set link1 down", "n3 has no route"),
+        (3, "ip address flush dev link1", "no device of n3 has"),
+    ):
+        site.links.run(node, command)
+        found = site.check("n[2-3] --to n3")
+        assert why in found["n3>n2/2"]["why"], found
+        assert (found["n2"]["state"], found["n3"]["state"]) == ("unknown", "single"), found
+    assert f"no device has {addresses(3)[1]}" in run(["doctor"], environment(site.root), "").stdout
+
+
 def congestion(site: Site) -> None:
     site.links.limit(10)
     site.home.policy_file.write_text("")

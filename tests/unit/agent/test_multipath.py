@@ -14,6 +14,7 @@ from gridagent.errors import ConfigError
 from gridagent.home import Home
 from gridagent.network import cells, multipath
 from gridagent.network.bundle import Bundle
+from gridagent.network.paths import address_warnings
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
 
 DEADLINE_S = 120
@@ -130,6 +131,7 @@ def test_a_path_is_lost_before_it_greets() -> None:
     [
         (["10.1.0.7/24"], "not an IP address"),
         ([""], "not an IP address"),
+        (["fe80::1"], "peers cannot connect"),
         (["::"], "peers cannot connect"),
         ([f"10.{net}.0.7" for net in range(1, 9)], "remove 1"),
     ],
@@ -138,3 +140,10 @@ def test_unusable_addresses_are_refused(tmp_path: Path, addresses: list[str], wh
     (tmp_path / "agent.toml").write_text(f'node = "n"\nlisten = "10.0.0.7:0"\naddresses = {addresses}\n')
     with pytest.raises(ConfigError, match=f"agent.toml: addresses: .*{why}"):
         Home(tmp_path).config()
+
+
+def test_an_address_counts_once_however_it_is_spelled(tmp_path: Path) -> None:
+    further = ["2001:db8::1", "2001:DB8:0::2", "2001:db8::2"]
+    (tmp_path / "agent.toml").write_text(f'node = "n"\nlisten = "[2001:DB8::1]:0"\naddresses = {further}\n')
+    assert Home(tmp_path).config().all_addresses == ["2001:DB8::1", "2001:db8::2"]
+    assert ["more than once" in text for text in address_warnings(["127.0.1.1"] * 2)] == [True]

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridagent.wire.fabric import PathReading
-from gridctl.assess.fabric import FRESH_S, Reach, reach, redundancy
+from gridctl.assess.fabric import FRESH_S, Reach, broken_ends, reach, redundancy
 from gridctl.assess.path_log import PathLog
 from gridctl.assess.spares import Candidate, rank
 from gridctl.model.fabric import STATES, FabricPath
@@ -71,6 +71,12 @@ def test_two_addresses_on_one_device_are_one_path(device: str, state: str, rate:
     assert reach("b", "a", paths).bytes_per_s == reach("a", "b", paths).bytes_per_s == rate
 
 
+def test_a_node_is_not_blamed_for_a_link_that_its_peer_found_broken() -> None:
+    paths = [path("ab"), path("ab", 2, "down"), replace(path("ba", 2, "down"), local_fault=True)]
+    states = [redundancy(name, ["x", "y"], paths, broken_ends(paths)).state for name in "ab"]
+    assert states == ["unknown", "single"]
+
+
 PATHS = st.builds(
     path,
     st.sampled_from(["ab", "ba", "ac", "cb", "bc"]),
@@ -114,3 +120,5 @@ def test_probes_overrule_earlier_runs_only_where_the_network_limited_them() -> N
 
     slow, fast = Reach("up", 1, 1e7, is_limit=True), Reach("up", 1, 3e8)
     assert [rate(slow, run), rate(fast, run), rate(fast), rate(Reach())] == [1e7, 2e9, 3e8, 0.5e9]
+    lost = replace(run, lost_paths=["x -> y"], measured=Figures(bytes_per_s=4e6))
+    assert [rate(slow, lost), rate(Reach(), run, lost), rate(Reach(), lost)] == [1e7, 2e9, 4e6]
