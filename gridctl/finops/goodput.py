@@ -23,6 +23,7 @@ from gridctl.finops.ledger import Ledger
 from gridctl.finops.scenario import Scenario, assumptions, figure_table
 from gridctl.history.report import charts
 from gridctl.history.report.document import Block, Section, Table, Text
+from gridctl.model.fleet import join_names
 
 _PRICING = (USD_PER_GPU_H, GPUS_PER_NODE, NODE_KW, IDLE_NODE_KW, RESTART_H)
 #: Used only without a record.
@@ -71,6 +72,7 @@ class Goodput(msgspec.Struct, frozen=True, kw_only=True):
     restarts: Restarts
     jobs: dict[str, dict[str, float]]  #: job -> use -> GPU-hours
     inputs: dict[str, Figure]
+    overstated_jobs: list[str] = []  #: they take quorum steps
 
 
 def compute(scenario: Scenario, ledger: Ledger) -> Goodput:
@@ -91,6 +93,7 @@ def compute(scenario: Scenario, ledger: Ledger) -> Goodput:
         restarts=restarts,
         jobs={job: {use: own.gpu_h.get(use, 0.0) for use in USES} for job, own in ledger.jobs.items()},
         inputs=scenario.used(_PRICING if recorded else INPUTS),
+        overstated_jobs=ledger.quorum_jobs,
     )
 
 
@@ -226,6 +229,11 @@ def summary(result: Goodput) -> list[str]:
     if result.recorded:
         whose = f"Job {result.job}" if result.job else "The fleet"
         lines = [f"{whose} used {whole}. Of that, {result.goodput} advanced training."]
+        if result.overstated_jobs:
+            lines[0] += (
+                f" This overstates goodput: with quorum steps ({join_names(result.overstated_jobs)}),"
+                " the time of a slow or absent replica counts as productive."
+            )
     else:
         lines = [f"Of {whole} in {_MODEL_DAYS} days, expect at most {result.goodput} to advance training."]
     if _no_spares(result.inputs.get(SPARES.name)):
@@ -305,7 +313,10 @@ def _by_job(result: Goodput) -> list[Section]:
     for job, uses in sorted(result.jobs.items(), key=lambda item: -sum(item[1].values()))[:_JOBS_SHOWN]:
         total, worst = sum(uses.values()), max(USES[1:], key=uses.__getitem__)
         loss = f"{_label(worst)}: {amount(uses[worst], GPU_H)}" if uses[worst] else ""
-        rows.append([job, amount(total), amount(uses["productive"] / total, FRACTION), loss])
+        share = amount(uses["productive"] / total, FRACTION) + ", overstated" * (
+            job in result.overstated_jobs
+        )
+        rows.append([job, amount(total), share, loss])
     title = "Goodput by job" if len(rows) == len(result.jobs) else f"Goodput of the {len(rows)} largest jobs"
     return [Section(title, [Table(["job", GPU_H, "goodput", "largest loss"], rows)])]
 

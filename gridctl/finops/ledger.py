@@ -69,6 +69,7 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     job: str = ""  #: "": the fleet
     jobs: dict[str, Account] = {}
     spare_gpu_h: float = 0.0
+    quorum_jobs: list[str] = []  #: of `jobs`: their ranks do not move in step, as the accounts assume
 
 
 def account(

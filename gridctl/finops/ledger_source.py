@@ -79,6 +79,11 @@ UNION SELECT job, kind, t_unix_s, coalesce(until_unix_s, 'inf'), NULL FROM found
 UNION SELECT job, 'saved', t_unix_s, t_unix_s, step FROM checkpoints WHERE state = 'told'
 """
 
+_QUORUM_JOBS = """
+SELECT DISTINCT unnest(TRY_CAST(data -> '$.quorum_jobs' AS VARCHAR[]))
+FROM events WHERE kind = 'facts' AND t_unix_s <= {end!r}::DOUBLE
+"""
+
 _SPARES = """
 SELECT sum(greatest(0, least(until_unix_s, {end!r}::DOUBLE) - greatest(from_unix_s, {begin!r}::DOUBLE))
     * greatest(0, coalesce(nullif(gpus, 0), 1)
@@ -104,10 +109,14 @@ def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: f
         for name, own in groupby(rows, itemgetter(0)):
             jobs[name] = account([Step(*row[1:]) for row in own], events[name], placements[name], period)
     spare_gpu_h = 0.0 if job else history.query(_SPARES.format(begin=begin, end=end))[1][0][0]
+    jobs = {name: one for name, one in sorted(jobs.items()) if one.gpu_h}
     return Ledger(
         from_unix_s=begin,
         until_unix_s=end,
         job=job,
-        jobs={name: one for name, one in sorted(jobs.items()) if one.gpu_h},
+        jobs=jobs,
         spare_gpu_h=spare_gpu_h or 0.0,
+        quorum_jobs=sorted(
+            name for (name,) in history.query(_QUORUM_JOBS.format(end=end))[1] if name in jobs
+        ),
     )

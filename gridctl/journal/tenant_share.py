@@ -95,7 +95,9 @@ class TenantShare:
         for job, tenant in now.items() - before.items():
             self._arrive(job, tenant, node, t_unix_s)
         own = {job: ranks for job, ranks in data.get("jobs", {}).items() if now[job] == self.tenant}
-        shown = {key: value for key, value in data.items() if key != "job_tenants"}
+        shown = {key: value for key, value in data.items() if key not in ("job_tenants", "quorum_jobs")}
+        if quorum_jobs := [job for job in data.get("quorum_jobs", ()) if job in own]:
+            shown["quorum_jobs"] = quorum_jobs
         return self._unlabelled(shown) | {"jobs": own} if was_seen or self._sees_node(node) else None
 
     def _arrive(self, job: str, tenant: str, node: str, t_unix_s: float) -> None:

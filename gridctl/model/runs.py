@@ -25,7 +25,7 @@ Data of the journal's records, by kind (all carry `incident` where there is one)
               sent|failed|given-up, "text"}: a notification and its receiver (`gridctl.notify.schedule`)
     facts     {"node", "rack", "node_class", "nvlink_domain", "cooling_zone", "driver", "gpu_model", "gpus",
               "serial", "boot_id", "version", "spare", "jobs": {job: [rank]}, "devices": {device: {"uuid",
-              "serial", "pci", "name"}}}: a node's inventory, written once and on every change
+              "serial", "pci", "name"}}, "quorum_jobs"}: a node's inventory, written on every change
     note      {"incident", "run", "node", "phase", "handover", "detail"}: a phase that an agent reported
 
 States of a run: running, held (stopped, needs a person); final: done, aborted, rolled-back, failed.

@@ -41,6 +41,7 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
             tenant = rank.protection.tenant
             if rank.protection.tenant_by and tenants.setdefault(rank.job, tenant) != tenant:
                 tenants[rank.job] = UNKNOWN
+    quorum_jobs = sorted({r.job for r in status.ranks if r.protection.quorum and r.state in _ACTIVE_STATES})
     return {
         "node": node.name,
         "rack": node.rack,
@@ -56,5 +57,6 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
         "spare": any(spare.state != "taken" for spare in status.spares),
         "jobs": {job: sorted(jobs[job]) for job in sorted(jobs)},
         "devices": devices,
+        **({"quorum_jobs": quorum_jobs} if quorum_jobs else {}),
         **({"tenant": node.tenant, "job_tenants": tenants} if node.tenant or tenants else {}),
     }

@@ -10,6 +10,8 @@ from gridagent.wire import StreamRecord
 from gridctl.control.hosted.caller import Caller
 from gridctl.control.hosted.goodput import ledger
 from gridctl.errors import UsageError
+from gridctl.finops import goodput
+from gridctl.finops.scenario import Scenario
 from gridctl.history.storage import tables
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
@@ -84,3 +86,15 @@ def test_older_progress_merges_with_newer(home: Home, monkeypatch: pytest.Monkey
     second_launch(home)
     compact(place, Retention())
     assert seconds(home)["start_up"] == pytest.approx(100)
+
+
+def test_the_goodput_of_a_quorum_job_is_called_overstated(home: Home) -> None:
+    def headline() -> str:
+        return goodput.summary(goodput.compute(Scenario(), ledger(home)))[0]
+
+    first_launch(home)
+    assert "overstates" not in headline()
+    journal = Journal(home.journal, lambda: T0 + 9001)
+    journal.append("facts", "test", facts(9001, "n1", "r", jobs={"lm": [0]}, quorum_jobs=["lm"])[2])
+    journal.close()
+    assert "overstates goodput: with quorum steps (lm)" in headline()

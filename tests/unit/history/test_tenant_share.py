@@ -115,3 +115,8 @@ def test_telemetry_follows_the_owner_and_damage_closes_the_history(tmp_path: Pat
     segment.write_text(segment.read_text().replace('"llm":"b"', '"llm":"a"'))
     with pytest.raises(HistoryError, match="damaged"):
         query("FROM jobs")
+
+
+def test_only_its_own_quorum_jobs_are_named() -> None:
+    data = facts("shared", llm="a", vit="b") | {"quorum_jobs": ["llm", "vit"]}
+    assert (shown(TenantShare("a", TENANTS), "facts", data) or {})["quorum_jobs"] == ["llm"]
