@@ -33,7 +33,8 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
     replicas: int
     needed: int
     ranks_per_replica: int = 1
-    left_out: list[int] = []  #: replicas that the others do not hear
+    left_out: list[int] = []  #: replicas that the others do not hear, or that are hung
+    hung: list[int] = []  #: of those: they vote, but their script has stopped
     late: list[int] = []  #: replicas that have missed most of the recent steps
     stalled: bool = False  #: no quorum is known to be training
     staleness_steps: int = 0
@@ -55,6 +56,8 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
         yield "quorum", f"{self.present} of {self.replicas} replicas, {self.needed} needed"
         if self.left_out:
             yield "left out", name_replicas(self.left_out)
+        if self.hung:
+            yield "hung", f"{name_replicas(self.hung)}: connected, but the script makes no progress"
         if self.late:
             bound = f"applied if at most {plural(self.staleness_steps, 'step')} old"
             fate = bound if self.staleness_steps else "dropped"
@@ -98,12 +101,17 @@ def quorum_of(voices: Sequence[Voice]) -> Quorum:
     else:
         view = max(training or voices, key=lambda voice: (voice.step, len(voice.status.left_out))).status
     finished = {voice.status.replica for voice in voices if voice.state == "finished"}
+    # Of a replica's ranks, only the first knows who is late or hung.
+    siblings = [voice.status for voice in voices if voice.status.replica == view.replica]
+    hung = {n for status in siblings for n in status.hung}
+    left_out = {n for n in (*view.left_out, *hung) if 0 <= n < view.replicas} - finished
     return Quorum(
         replicas=view.replicas,
         needed=view.needed,
         ranks_per_replica=max(1, view.ranks_per_replica),
-        left_out=sorted({n for n in view.left_out if 0 <= n < view.replicas} - finished),
-        late=sorted(set(view.late) - set(view.left_out)),
+        left_out=sorted(left_out),
+        hung=sorted(hung & left_out),
+        late=sorted({n for status in siblings for n in status.late} - {*view.left_out, *hung}),
         stalled=bool(waiting) and not training,
         staleness_steps=view.staleness_steps,
         record=view.record,

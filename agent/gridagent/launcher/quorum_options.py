@@ -25,6 +25,11 @@ _OPTIONS = {
         "SECONDS",
         f"leave out a replica after this silence (default: {_USUAL.timeout_s:g})",
     ),
+    "--quorum-hang": (
+        f"{QUORUM}_HANG_S",
+        "SECONDS",
+        f"or once its script has stood still behind the others for so long (default: {_USUAL.hang_s:g})",
+    ),
     "--quorum-record": (f"{QUORUM}_RECORD", "FOLDER", "record who took part (default: quorum-record/JOB)"),
     "--quorum-replay": (f"{QUORUM}_REPLAY", "FOLDER", "repeat a recorded run, and verify every step"),
 }

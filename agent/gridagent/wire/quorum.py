@@ -24,6 +24,7 @@ class QuorumSettings(Message):
     timeout_s: float = 5.0  #: the silence after which a replica is left out
     record: str = ""  #: the record's folder; "": quorum-record/JOB
     replay: str = ""  #: the folder of a record to replay
+    hang_s: float = 60.0  #: how long a script may stand still behind the others before it counts as hung
 
     @classmethod
     def from_environment(cls, env: Mapping[str, str]) -> "QuorumSettings | None":
@@ -38,6 +39,7 @@ class QuorumSettings(Message):
             grace_s=_number(env, "GRACE_S", usual.grace_s, 0, 3600),
             staleness_steps=int(_number(env, "STALENESS", usual.staleness_steps, 0, 100)),
             timeout_s=_number(env, "TIMEOUT_S", usual.timeout_s, 0.1, 3600),
+            hang_s=_number(env, "HANG_S", usual.hang_s, 0.1, 86_400),
             record=env.get(f"{QUORUM}_RECORD", ""),
             replay=env.get(f"{QUORUM}_REPLAY", ""),
         )
@@ -77,14 +79,15 @@ class QuorumStatus(Message):
     replicas: int
     needed: int
     ranks_per_replica: int = 1
-    left_out: list[int] = []  #: replicas that it does not hear
+    left_out: list[int] = []  #: replicas that it does not hear, or that are hung
     late: list[int] = []  #: other replicas that have missed most of the recent steps
-    stalled: bool = False  #: it hears fewer replicas than are needed
+    stalled: bool = False  #: fewer replicas take part than are needed
     late_applied: int = 0  #: late gradients in the steps that this process has seen
     skipped_steps: int = 0  #: steps for which this process has computed no gradient
     staleness_steps: int = 0
     record: str = ""
     replaying: bool = False
+    hung: list[int] = []  #: of `left_out`: they vote, but their script has stopped
 
 
 class Peer(Message):

@@ -41,12 +41,13 @@ class Absence(msgspec.Struct, frozen=True):
         """With an `obstacle` to its replacement, it is a warning."""
         job, quorum, lost = self.job, self.quorum, self.kind == QUORUM_LOST
         why = [f"step {job.step}: {quorum.present} of {quorum.replicas} replicas, {quorum.needed} needed"]
-        why += [
-            f"rank {rank.rank} on {rank.node} {_FATES.get(rank.state, 'is alive, but cut off or frozen')}"
-            for rank in self.ranks[:8]
-        ]
+        for rank in self.ranks[:8]:
+            how = "its script hangs" if quorum.replica_of(rank.rank) in quorum.hung else "cut off or frozen"
+            why.append(f"rank {rank.rank} on {rank.node} {_FATES.get(rank.state, f'is alive, but {how}')}")
         if lost:
-            why.append("the others wait for GRIDAGENT_HOLD_S (default 600 s), then exit")
+            hear_enough = quorum.present + len(quorum.hung) >= quorum.needed
+            limit = "the process group's timeout" if hear_enough else "GRIDAGENT_HOLD_S (default 600 s)"
+            why.append(f"the others wait for {limit}, then exit")
             if len({quorum.replica_of(r.rank) for r in self.ranks if r.state == "unknown"}) >= quorum.needed:
                 why.append("the replicas that do not answer may be training on by themselves")
         why += [f"not replaced: {obstacle}"] * bool(obstacle)

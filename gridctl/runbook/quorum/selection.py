@@ -148,7 +148,8 @@ def _replicas(request: Request, job: Job, quorum: Quorum) -> set[int]:
         and (not recovers or quorum.leaves_out(rank.rank))
     }
     if not request.node:
-        found = set((sorted(found) or quorum.left_out)[:1])
+        # A hung one last: the rejoin of a dead one may need its vote.
+        found = set(sorted(found or quorum.left_out, key=lambda n: (n in quorum.hung, n))[:1])
     if found:
         return found
     where = f" on {' of '.join([*request.devices, request.node])}" if request.node else ""
@@ -173,10 +174,11 @@ def _quorum_blockers(
         yield fatal("node-unreachable", f"{text}: check the agent (`gridctl doctor`)")
     if taking_part and (why := why_needed(job, replicas)):
         yield fatal("not-now", why)
-    if not staying or 2 * quorum.present < quorum.replicas:
+    voters = quorum.present + len(set(quorum.hung) - replicas)
+    if not staying or 2 * voters < quorum.replicas:
         yield fatal(
             "state-lost",
-            f"only {quorum.present} of the {quorum.replicas} replicas of {job.name} hear each other, and a"
+            f"only {voters} of the {quorum.replicas} replicas of {job.name} hear each other, and a"
             " rejoin needs half of them: restore their network, or restart the job from its checkpoint",
         )
 

@@ -112,7 +112,7 @@ def disturbed(job):
     job.run_to(9, 0)  # too late
     job.kill(0)
     job.run_to(14, 1, 2)
-    job.start(0, GRIDAGENT_QUORUM_REJOIN="1")
+    job.start(0, GRIDAGENT_QUORUM_REJOIN="1", FIRST_EPOCH="2")  # as from the newest checkpoint
     job.run_to(14, 0)
     job.kill(1)
     ends = job.finish()
@@ -187,3 +187,41 @@ def test_a_replica_that_drifts_and_a_replay_that_differs_are_stopped(launch):
     replay.allow(STEPS, 0, 1, 2)
     assert all(process.wait(300) for process in replay.processes.values())
     assert "the replay differs from the record at step 1" in replay.output()
+
+
+@pytest.mark.matrix
+def test_hung_scripts_are_left_out_come_back_and_do_not_outlive_the_job(launch):
+    job = launch(3, GRIDAGENT_QUORUM_HANG_S="1", GRIDAGENT_HOLD_S="1")
+    job.run_to(3, 0, 1, 2)
+    job.run_to(8, 1, 2)
+    job.allow(STEPS, 2)
+    job.until(lambda: "rank 2, step 8: 1 of 3 replicas take part (left out: 0 hung, 1 hung)" in job.output())
+    hung = job.processes.pop(0)
+    try:
+        job.finish()
+        assert hung.wait(300) == 75
+    finally:
+        hung.kill()
+    assert "the job has finished without it" in job.output()
+
+
+@pytest.mark.matrix
+def test_neither_a_script_nor_a_replay_that_ends_early_counts_as_finished(launch):
+    job = launch(3)
+    job.run_to(2, 0, 1, 2)
+    job.kill(0)
+    job.start(0, GRIDAGENT_QUORUM_REJOIN="1", EPOCHS="1")
+    job.run_to(3, 0, 1)
+    job.allow(STEPS, 0)
+    job.run_to(4, 1)
+    job.until((job.folder / "closing-0").exists)
+    job.allow(6, 1, 2)
+    assert job.processes[0].wait(300) == 75
+    del job.processes[0]
+    assert "other replicas have taken more steps" in job.output()
+    job.until(lambda: "(left out: 0)" in (job.folder / "out-1").read_text().splitlines()[-1])
+    job.finish()
+    replay = launch(3, GRIDAGENT_QUORUM_REPLAY=str(job.folder), EPOCHS="1")
+    replay.allow(STEPS, 0, 1, 2)
+    replay.until(lambda: "INCOMPLETE: it has verified only 4 of 24" in replay.output())
+    assert "bit-identical" not in replay.output()

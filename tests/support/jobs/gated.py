@@ -59,7 +59,9 @@ def synchronised(wanted):
     return contextlib.nullcontext() if wanted or "hsdp" in options else model.no_sync()
 
 
-for epoch in session.epochs(6):
+for epoch in session.epochs(
+    int(os.environ.get("EPOCHS", "6")), start=int(os.environ.get("FIRST_EPOCH", "0"))
+):
     sampler.set_epoch(epoch)
     for (x,) in session.batches(loader):
         (folder / f"at-{rank}-{session.step}").touch()
@@ -85,6 +87,7 @@ for epoch in session.epochs(6):
         model.eval()(data[:4][0].to(device))
         model.train()
 
+(folder / f"closing-{rank}").touch()
 digests = session.close()
 (folder / f"end-{rank}").write_text(json.dumps({**digests, "step": session.step, "samples": session.samples}))
 dist.barrier()

@@ -1,13 +1,15 @@
 """Starting a quorum job, and when its launcher may see a rank end."""
 
+import argparse
 import os
 
 import pytest
 
 from gridagent.cli import main
-from gridagent.environment import EXIT_REQUEUE
+from gridagent.environment import EXIT_REQUEUE, JOB_VARIABLES
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import Outcome
+from gridagent.launcher.quorum_options import add_options
 
 
 @pytest.mark.parametrize("command", ["exec", "pod"])
@@ -41,3 +43,8 @@ def test_a_dead_replica_ends_as_its_job_does(own, others):
         assert outcome.status(now_s) is None
     outcome.apply_notice(Ended(others), 100)
     assert outcome.status(103) == (others and own)
+
+
+def test_every_option_reaches_a_spare():
+    add_options(parser := argparse.ArgumentParser())
+    assert set(vars(parser.parse_args([]))) < set(JOB_VARIABLES)

@@ -26,6 +26,8 @@ from support.services.notices import NotifierHarness, config, served
         ("aaaa aaaz aaaz", 0, ["replica_left_out open"], ["replica_left_out"]),
         ("aaaa aax? aax?", 0, ["quorum_lost open", *["replica_left_out open"] * 2], ["quorum_lost"]),
         ("aaaa aabb aaaa", 0, ["quorum_lost closed", *["replica_left_out closed"] * 2], ["quorum_lost"]),
+        ("aaa aah aah", 0, ["replica_left_out open"], ["replica_left_out"]),
+        ("aaa ahh ahh", 0, ["quorum_lost open", *["replica_left_out open"] * 2], ["quorum_lost"]),
         ("aaa aax AA?", 600, ["replica_left_out open"], []),
     ],
 )

@@ -124,3 +124,11 @@ def test_the_outcome_of_a_rejoin_whose_reply_was_lost(target, codes):
     plan = plan_for(nodes := replicas("aax"))
     context = Context(plan, plan.steps[-2], [], nodes | {"n0": target})
     assert [(found := settled(context, final=final)) and found.code for final in (False, True)] == codes
+
+
+def test_a_hung_replica_counts_towards_the_half_that_a_rejoin_needs():
+    (move,) = plan_for(replicas("ahh")).moves
+    assert (move.rank, move.source.node, bool(move.holder)) == (1, "n1", True)
+    with pytest.raises(Refused, match="needs half of them"):
+        plan_for(replicas("ahx"), rank=1)
+    assert [move.rank for move in plan_for(replicas("ahx")).moves] == [2]

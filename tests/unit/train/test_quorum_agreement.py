@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from gridagent.train.quorum.agreement import Agreement
+from gridagent.train.quorum.agreement import Agreement, Rules
 from support.marks import in_full
-from support.protocol.replicas import Replicas
+from support.protocol.replicas import Replicas, combine
 
 
 def disturbed(seed, kind=Agreement):
@@ -88,3 +88,26 @@ def test_a_quorum_that_hears_each_other_trains_whatever_the_other_links_do(seeds
         others = [link for link in world.links if not set(link) <= set(quorum)]
         world.silent = {link for link in others if world.random.random() < 0.4}
         world.run_until(lambda world=world: len(world.steps) > 15)
+
+
+@pytest.mark.parametrize(
+    ("moving", "pace_s", "hung"),
+    [((0, 1, 2), 1, []), ((), 1, []), ((1, 2), 1, [0]), ((1,), 1, [0, 2]), ((1, 2), 30, [])],
+)
+def test_only_a_script_that_stands_still_behind_another_is_hung(moving, pace_s, hung):
+    replicas = [Agreement(replica, 0, Rules(3, 2, 0, 2, 5, hang_s=60), combine) for replica in range(3)]
+
+    def hung_after(times_s):
+        for now_s in times_s:
+            for sender in replicas:
+                for receiver, message in sender.advance(now_s):
+                    replicas[receiver].receive(sender.replica, message, now_s)
+        return [one.hung() for one in replicas]
+
+    for replica in moving:
+        replicas[replica].contribute(0, 1, b"g", pace_s)
+    assert hung_after(range(55)) == [[]] * 3
+    assert hung_after(range(55, 90)) == [hung] * 3
+    for replica in hung:
+        replicas[replica].contribute(0, 1, b"g", 90)
+    assert hung_after(range(90, 95)) == [[]] * 3

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from gridagent.train import GroupError, SessionError
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
@@ -133,3 +133,16 @@ def test_only_an_admitted_key_gets_the_state_and_only_a_dead_replica_is_replaced
         admit(live, request)
         assert new.call(0, "state") == state
         assert not old.call(0, "state")
+
+
+def test_a_replacement_must_begin_with_the_jobs_epoch():
+    job, new = Reading(Seeds({})), Reading(Seeds({}))
+    loader = DataLoader(range(8), sampler=DistributedSampler(range(8), 2, 0))
+    loader.sampler.set_epoch(job.first_epoch(3))
+    next(job.batches("loader", loader))
+    job.step_ended()
+    new.positions = job.positions
+    assert [new.first_epoch(7), new.first_epoch(9)] == [3, 9]
+    loader.sampler.set_epoch(7)
+    with pytest.raises(SessionError, match="the job began with epoch 3"):
+        next(new.batches("loader", loader))

@@ -31,6 +31,8 @@ from gridagent.train.quorum.messages import (
 
 #: Returns the payload of the mean, and its digest. The first contribution is on time.
 Combine = Callable[[list[Contribution]], tuple[bytes, str]]
+#: A script is not hung before the fastest replica could have computed this many gradients.
+_HANG_STEPS = 10
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,7 @@ class Rules:
     grace_s: float
     staleness_steps: int
     timeout_s: float
+    hang_s: float = math.inf
 
     @property
     def majority(self) -> int:
@@ -74,7 +77,8 @@ class Agreement:
         self._sent_slot: dict[int, Slot] = {}
         self._sent_step: dict[int, int] = {}
         self._opened_s = 0.0  #: when the last step was committed
-        self._quorum_s = self._leaderless_s = math.inf  #: since when
+        self._quorum_s = self._leaderless_s = self._behind_s = math.inf  #: since when
+        self._reached_step, self._is_hung = -1, False
 
     # ------------------------------------------------------------------------------------------ events
 
@@ -82,6 +86,11 @@ class Agreement:
         """Offer this replica's gradient, computed with the parameters of `step`."""
         self._offers[self.replica, step] = Contribution(Part(self.replica, step, samples), payload)
         self.pace_s = pace_s
+        self.reach(step)
+
+    def reach(self, step: int) -> None:
+        """Note that the script is alive, and owes no gradient up to `step`."""
+        self._reached_step, self._behind_s = max(self._reached_step, step), math.inf
 
     def receive(self, sender: int, message: Message, now_s: float) -> None:
         """Take a message from another replica."""
@@ -127,6 +136,7 @@ class Agreement:
         if self.leader == self.replica:
             self._lead(now_s)
         self._learn()
+        self._watch_script(now_s)
         status = self._status()
         peers = (peer for peer in range(self.rules.replicas) if peer != self.replica)
         return [(peer, message) for peer in peers for message in self._owed(peer, status, now_s)]
@@ -157,6 +167,10 @@ class Agreement:
         """Return the other voting replicas that this one hears and is heard by."""
         heard = ((peer, self._statuses[peer]) for peer in sorted(self._heard_s))
         return [peer for peer, status in heard if status.voting and self.replica in status.hears]
+
+    def hung(self) -> list[int]:
+        """Return the replicas that still vote, but whose script has stopped."""
+        return sorted([self.replica] * self._is_hung + [p for p in self.voters() if self._statuses[p].hung])
 
     def _absorbed(self) -> list[Status]:
         """Return the statuses of the voters that know of this process and hold no higher proposal."""
@@ -199,6 +213,15 @@ class Agreement:
             if held and held.decision.step == step > self._learned_step and held.slot >= self.committed:
                 self.learned.append(held)
                 self._learned_step, self._previous = step, None
+
+    def _watch_script(self, now_s: float) -> None:
+        """Only time behind another replica counts: a pause that all take, such as an evaluation, does not."""
+        others = [self._statuses[peer] for peer in self.voters()]
+        front = max([self.committed[0], *(status.reached_step for status in others)])
+        self._behind_s = min(self._behind_s, now_s) if self._reached_step < front else math.inf
+        paces_s = (self.pace_s, *(status.pace_s for status in others))
+        fastest_s = min((pace_s for pace_s in paces_s if 0 < pace_s < math.inf), default=0.0)
+        self._is_hung = now_s - self._behind_s > max(self.rules.hang_s, _HANG_STEPS * fastest_s)
 
     def _campaign(self, now_s: float) -> None:
         """Open a ballot if a majority has no leader. The replicas take turns, so that one usually does."""
@@ -262,6 +285,8 @@ class Agreement:
             self.slot,
             self.committed,
             self.pace_s,
+            self._reached_step,
+            self._is_hung,
         )
 
     def _owed(self, peer: int, status: Status, now_s: float) -> Iterator[Message]:
@@ -275,7 +300,13 @@ class Agreement:
                 yield self.accepted
         last, sent_s = self._sent_status.get(peer, (None, -math.inf))
         if last and not is_close:
-            last = replace(last, accepted=status.accepted, committed=status.committed, pace_s=status.pace_s)
+            last = replace(
+                last,
+                accepted=status.accepted,
+                committed=status.committed,
+                pace_s=status.pace_s,
+                reached_step=status.reached_step,
+            )
         if last != status or now_s - sent_s >= self.rules.heartbeat_s:
             self._sent_status[peer] = (status, now_s)
             yield status

@@ -119,7 +119,7 @@ def rejoin(mesh: Mesh, settings: QuorumSettings) -> None:
         if briefing.rules != _rules(settings):
             raise SessionError(f"this process differs from the job in {QUORUM}*: give it the same settings")
     except SessionError:
-        mesh.close(0.0)
+        mesh.hang_up()
         raise
     CONTEXT.registry.recording.load(briefing.recording)
     rejoined = Membership(mesh, briefing)

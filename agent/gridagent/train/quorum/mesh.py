@@ -43,6 +43,7 @@ class _Table(msgspec.Struct, tag=True):
 
 class _Ping(msgspec.Struct, tag=True):
     finished: bool
+    steps_done: int = 0
 
 
 class _Letter(msgspec.Struct, tag=True):
@@ -87,6 +88,8 @@ class Mesh:
         self._incoming: dict[int, EncryptedSocket] = {}
         self._outgoing: dict[int, tuple[EncryptedSocket, queue.SimpleQueue[Any]]] = {}
         self._letters: dict[int, queue.SimpleQueue[bytes | None]] = {}
+        self.steps_done = self.steps_offered = 0  #: of the job's, by this rank; the training thread sets them
+        self._steps_done_by: dict[int, int] = {}
         self._finished: set[int] = set()
         self._closed = threading.Event()
 
@@ -123,7 +126,14 @@ class Mesh:
         return rank in self._incoming
 
     def has_finished(self, replica: int) -> bool:
-        return self.counterparts[replica] in self._finished
+        """Whether its script has ended, and not before a step that another has reached."""
+        rank = self.counterparts[replica]
+        front = max(self.steps_done, self.steps_offered, *self._steps_done_by.values())
+        return rank in self._finished and self._steps_done_by.get(rank, 0) >= front
+
+    def is_outrun(self) -> bool:
+        """Whether another rank has done more steps."""
+        return max([0, *self._steps_done_by.values()]) > self.steps_done
 
     def wait_for(self, condition: Callable[[], object], timeout_s: float) -> bool:
         """Wait for a condition on the table or the links."""
@@ -163,8 +173,12 @@ class Mesh:
         """Wait until the connected peers have finished too, since they may need this one. Then hang up."""
         self._finished.add(self.rank)
         for rank in self._letters:
-            self.send(rank, _Ping(True))
-        self.wait_for(lambda: self._finished.issuperset(self._incoming), linger_s)
+            self.send(rank, _Ping(True, self.steps_done))
+        self.wait_for(lambda: self._finished.issuperset(self._incoming) or self.is_outrun(), linger_s)
+        self.hang_up()
+
+    def hang_up(self) -> None:
+        """Close all links. Without `close`, the peers take this rank for dead."""
         self._closed.set()
         with contextlib.suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)
@@ -220,7 +234,7 @@ class Mesh:
         ping_s = 0.0
         while self.ticket.peers[peer.rank] == peer and not self._closed.is_set():
             if time.monotonic() >= ping_s:
-                queued.put(_Ping(self.rank in self._finished))
+                queued.put(_Ping(self.rank in self._finished, self.steps_done))
                 ping_s = time.monotonic() + self._beat_s
             with contextlib.suppress(queue.Empty):
                 _write(channel, msgspec.msgpack.encode(queued.get(timeout=self._beat_s)))
@@ -315,10 +329,11 @@ class Mesh:
             self._letters[rank].put(message.content)
         elif isinstance(message, _Ping):
             self._tell("heard", rank)
-            if message.finished:
-                with self._changed:
+            with self._changed:
+                self._steps_done_by[rank] = max(message.steps_done, self._steps_done_by.get(rank, 0))
+                if message.finished:
                     self._finished.add(rank)
-                    self._changed.notify_all()
+                self._changed.notify_all()
         else:
             self._tell("received", rank, message)
 

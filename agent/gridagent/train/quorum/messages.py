@@ -62,6 +62,8 @@ class Status(msgspec.Struct, frozen=True, tag=True):
     accepted: Slot
     committed: Slot
     pace_s: float  #: how long its last gradient took
+    reached_step: int = -1  #: the newest that its script has computed or is skipping
+    hung: bool = False  #: its script has long been behind without moving
 
 
 Message = Contribution | Proposal | Status

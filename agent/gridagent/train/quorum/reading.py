@@ -14,8 +14,9 @@ from torch.utils.data import IterableDataset
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 from gridagent.train import device
+from gridagent.train.errors import SessionError
 
-#: By loader: how often each pass over it was asked for a batch.
+#: By loader: how often each pass over it was asked for a batch. Keys with a space: where epochs began.
 Positions = dict[str, list[int]]
 
 
@@ -51,10 +52,27 @@ class Reading:
             name: max(list(counts), self.positions.get(name, [])) for name, counts in self._own.items()
         }
 
+    def first_epoch(self, own: int, loop: str = "session") -> int:
+        """Return where the job began this loop. A replacement may have loaded a later checkpoint."""
+        firsts = self._own.setdefault(key := f"{loop} epochs", [])
+        known = self.positions.get(key, [])
+        firsts.append(known[len(firsts)] if len(firsts) < len(known) else own)
+        return firsts[-1]
+
+    def _check_sampler(self, name: str, loader: Any) -> None:
+        own = getattr(getattr(loader, "sampler", None), "epoch", None)
+        if isinstance(own, int) and (first := self.first_epoch(own, f"{name} sampler")) != own:
+            raise SessionError(
+                f"this process begins `{name}` with epoch {own}, but the job began with epoch {first}:"
+                " loop over session.epochs(n, start=...), or load the checkpoint that the job began with"
+            )
+
     def batches(self, name: str, loader: Any) -> Iterator[Any]:
-        """Make one pass. It ends early if the job has left it."""
+        """Make one pass. It ends early if the job has left it. Raises `SessionError`."""
         counts = self._own.setdefault(name, [])
         number = len(counts)
+        if not number:
+            self._check_sampler(name, loader)
         counts.append(0)
         self._seeds.set(name, number)
         iterator = iter(loader)

@@ -35,7 +35,10 @@ class Replica:
             mean = self._speaker.reduce(Contribution(part, payload), pace_s)
             return [(mean[0], shard) for shard in shards_of(mean[1])] if mean else [None] * len(pieces)
 
-        return self._together((samples, own), tuple[int, Shard], speak, Mean)
+        self._mesh.steps_offered = step + 1
+        mean = self._together((samples, own), tuple[int, Shard], speak, Mean)
+        self._mesh.steps_done = step + 1
+        return mean
 
     def newer_state(self, step: int, *, required: bool) -> Copy | None:
         """Fetch the job's state if it is past `step`, or if `required`. Waits until a replica gives it."""
@@ -48,6 +51,7 @@ class Replica:
                 data = self._mesh.call(donor, "state", max(front, step))
                 copy = msgspec.msgpack.decode(data, type=Copy) if data else None
                 if self._together(copy.step if copy else -1, int, _all_equal, bool) and copy:
+                    self._mesh.steps_done = copy.step
                     return copy
             time.sleep(_RETRY_S)
         return None

@@ -5,6 +5,7 @@ import contextlib
 import os
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -13,12 +14,11 @@ import torch
 
 from gridagent import wire
 from gridagent.launcher.pod.reports import Report, keep_reporting
-from gridagent.plural import plural
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, note_end, print_notice
+from gridagent.train.exit import close_at_exit, note_end, print_notice, requeue
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import eligibility, membership, record, without_agent
 from gridagent.train.quorum.agreement import Rules
@@ -95,7 +95,14 @@ class QuorumSession:
             without_agent.publish(mesh, folder)
         self._voter, self._replay = None, Replay(mesh, decisions) if decisions and not mesh.shard else None
         if not (decisions or mesh.shard):
-            rules = Rules(replicas, needed, settings.grace_s, settings.staleness_steps, settings.timeout_s)
+            rules = Rules(
+                replicas,
+                needed,
+                settings.grace_s,
+                settings.staleness_steps,
+                settings.timeout_s,
+                settings.hang_s,
+            )
             with OUTPUTS.suspended():
                 recorder = record.Recorder(folder, mesh.replica, mesh.own.incarnation)
             mesh.listener = self._voter = Voter(mesh, rules, recorder)
@@ -197,7 +204,7 @@ class QuorumSession:
             self.end_step()
 
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
-        return iter(range(start, stop))
+        return iter(range(self._stepping.reading.first_epoch(start), stop))
 
     def steps(self, stop: int) -> Iterator[int]:
         for step in Loops().steps(lambda: self.step, stop):
@@ -258,6 +265,10 @@ class QuorumSession:
         self._final_digests = digests(self._stepping.shared.entries())
         del self._final_digests["rng"]
         self._mesh.close(_LINGER_S + _LINGER_STEPS * max(self._reporting.step_times_s, default=0.0))
+        if self._mesh.is_outrun():  # it must neither count as finished nor save its state as the final one
+            if sys.exc_info()[1]:
+                traceback.print_exc()
+            requeue(self.runtime, "the script has ended, but other replicas have taken more steps")
         self._stepping.shared.withdraw()
         self._isolation.close()
         for hook in self._hooks:
@@ -265,10 +276,7 @@ class QuorumSession:
         if self._voter:
             self._voter.close()
         if self._replay and not self.rank:
-            recorded = plural(self._replay.recorded_steps, "recorded step")
-            print_notice(
-                f"replayed {self._replay.verified_steps} of {recorded}, with bit-identical gradients"
-            )
+            print_notice(self._replay.verdict())
         if self.runtime.link is not None:
             note_end("finished")
             self.runtime.link.wait_for_commands(2.0)

@@ -49,6 +49,7 @@ class Voter:
         """Return the job's step, and the replicas to ask for its state, the likeliest first."""
         with self._lock:
             agreement = self._agreement
+            agreement.reach(agreement.open_step - 1)  # the caller skips to there
             on_time = agreement.accepted.decision.on_time if agreement.accepted else []
             donors = agreement.voters() if agreement.voting else []
             return agreement.open_step, sorted(
@@ -59,6 +60,11 @@ class Voter:
         """Return the replicas that can vote with this one."""
         with self._lock:
             return [self._mesh.replica, *self._agreement.voters()]
+
+    def hung(self) -> list[int]:
+        """Return those of them whose script has stopped."""
+        with self._lock:
+            return self._agreement.hung()
 
     def late(self) -> list[int]:
         """Return the replicas that have missed most of the recent steps."""
