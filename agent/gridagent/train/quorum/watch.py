@@ -65,7 +65,8 @@ class Watch:
         while not self._stopped.wait(_POLL_S):
             now_s = time.monotonic()
             status = self.status = self._read(now_s)
-            if is_news := (status.left_out, status.hung) != (told.left_out, told.hung):
+            is_news = (status.left_out, status.hung) != (told.left_out, told.hung)
+            if is_news and not status.replaying:  # a replay waits for nobody: it ends with an error
                 print_notice(f"rank {self._runtime.rank}, step {self._runtime.step}: {_summary(status)}")
             if is_news or (status != told and now_s - told_s > _COUNTERS_S):
                 told, told_s = status, now_s
