@@ -66,7 +66,7 @@ def endings(nodes: Iterable[Node]) -> list[Ending]:
 def outcome(ending: Ending) -> str:
     """Return finished, stopped (on purpose), requeued (by gridagent, with no rank lost) or died."""
     left = [ended for ended in ending.exits if ended.of.how != "finished"]
-    stops = [ended for ended in left if ended.of.how == "stopped"]
+    stops = [ended for ended in left if _stops_job(ended.of)]
     if not left:
         return "finished"
     if all(ended.of.how == "requeued" for ended in left) and not ending.unseen:
@@ -157,6 +157,11 @@ def _may_live(node: Node, rank: RankStatus, exits: Sequence[Exit], held: dict[in
         return True
     waits = rank.state == "standing" and rank.rank not in held
     return waits and all(ended.of.how == "failed" for ended in exits)  # none has given up waiting
+
+
+def _stops_job(ended: RankExit) -> bool:
+    """gridctl stops a replica of a quorum job to replace it, never to end the job."""
+    return ended.how == "stopped" and not (ended.quorum and ended.detail and not ended.signal)
 
 
 def _explains(stop: Exit, failure: Exit) -> bool:

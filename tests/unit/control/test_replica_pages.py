@@ -65,3 +65,14 @@ def test_a_replica_that_died_long_ago_does_not_decide_how_the_job_ended(how, out
 
     exits = [ended(0, 10, "failed"), ended(1, 900, how), ended(2, 900, how)]
     assert [dead_jobs.outcome(e) for e in dead_jobs.endings([node(status("n1", exits=exits))])] == [outcome]
+
+
+def test_stopping_a_replica_for_its_replacement_does_not_hide_the_jobs_death():
+    def ended(rank: int, t_s: int, **how) -> RankExit:
+        return RankExit("lm", rank, 3, f"s{rank}", 1, t_s, step=9, t_step_unix_s=9, quorum=True, **how)
+
+    exits = [
+        ended(0, 20, how="stopped", detail="fenced by ann"),
+        *(ended(r, 50, how="failed") for r in (1, 2)),
+    ]
+    assert [dead_jobs.outcome(e) for e in dead_jobs.endings([node(status("n1", exits=exits))])] == ["died"]
