@@ -404,7 +404,8 @@ def _json(value: Any, status: int = 200) -> web.Response:
 
 async def _body(request: web.Request, kind: type[T]) -> T:
     try:
-        return msgspec.json.decode(shallow(await request.read()), type=kind)
+        # As text: msgspec does not check the encoding of the fields that it skips.
+        return msgspec.json.decode(shallow(await request.read()).decode(), type=kind)
     except (msgspec.MsgspecError, ValueError, web.RequestPayloadError) as error:
         raise Refused("bad-request", f"{request.method} {request.path}: {error}") from None
 

@@ -55,7 +55,7 @@ class FabricRoutes:
         return json_response(await self._probes.check(names, query.to, load=bool(query.load)))
 
     async def _preview(self, request: web.Request) -> web.StreamResponse:
-        node, wanted = self._node(request.match_info["name"]), await read_body(request, SetupRequest)
+        wanted, node = await read_body(request, SetupRequest), self._node(request.match_info["name"])
         try:
             setup = await self._fleet.agents.fabric(node.url, "setup", wanted, Setup)
         except AgentError as error:
@@ -66,8 +66,8 @@ class FabricRoutes:
         return json_response(setup)
 
     async def _change(self, request: web.Request) -> web.StreamResponse:
-        fleet, node, verb = self._fleet, self._node(request.match_info["name"]), request.match_info["verb"]
         order, user = await read_body(request, SetupOrder), f"u-{secrets.token_hex(4)}"
+        fleet, node, verb = self._fleet, self._node(request.match_info["name"]), request.match_info["verb"]
         gates.check_confirmed(node.name, order.gate)
         for job in ("", *jobs_on(node)):
             fleet.check_may_start(job)

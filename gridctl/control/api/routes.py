@@ -54,7 +54,8 @@ def caller(request: web.Request) -> Caller:
 async def read_body(request: web.Request, kind: type[T]) -> T:
     """Decode the body, with the caller's name as `who` in it and its nested structs. Raises `Refused`."""
     try:
-        body = msgspec.json.decode(shallow(await request.read()), type=kind)
+        # As text: msgspec does not check the encoding of the fields that it skips.
+        body = msgspec.json.decode(shallow(await request.read()).decode(), type=kind)
     except (msgspec.MsgspecError, ValueError, web.RequestPayloadError) as error:
         raise Refused("bad-request", f"{request.method} {request.path}: {error}") from None
     return _signed(body, request[ADMISSION]) if request[ADMISSION].who else body
