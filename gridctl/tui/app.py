@@ -174,7 +174,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         (help_key, _), *keys = hints({**self._stage.keys, **self.seat.keys}, first, view.hints)
         if self._editing and not self._line.display:
             help_key = f"{key_word(self.seat.keys.get('console.back', 'escape'))} {help_key}"
-        self._footer.show(Status(self._message, crumbs, view.notes(), view.cli_command(), keys, help_key))
+        self._footer.show(Status(self._message, crumbs, view.notes(), view.cli_label(), keys, help_key))
 
     def say(self, text: str) -> None:
         """Show a message in the footer until another view is opened."""

@@ -58,7 +58,7 @@ class Stage(Container):
         frame = self._frames[view]
         if framed := not frame.has_class("bare"):
             # A low screen's footer seldom has room for the command.
-            command = view.cli_command() if self.app.size.height < TALL_LINES else ""
+            command = view.cli_label() if self.app.size.height < TALL_LINES else ""
             frame.label(
                 short(f"{view.name.capitalize()} {about}", _LABEL_CELLS), short(command, _LABEL_CELLS)
             )

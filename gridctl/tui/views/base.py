@@ -125,6 +125,10 @@ class View(Vertical):
         """Return the CLI command that prints what is shown."""
         raise NotImplementedError
 
+    def cli_label(self) -> str:
+        """Return that command on one line, for display. A copy keeps a query's line breaks."""
+        return " ".join(line.strip() for line in self.cli_command().splitlines())
+
     def subject(self) -> Subject | None:
         """Return the subject under the cursor."""
         return None

@@ -198,6 +198,8 @@ def test_every_question_and_odd_results_are_shown(tmp_path: Path, monkeypatch: p
         await user.sees("0 of 3 rows", after="ssssscccizz/nothing\n")
         await pilot.press("f8")
         assert user.view.editor.text == "DROP VIEW runs;"
+        await user.sees("gridctl sql 'SELECT 1;'", after="\x0eSELECT\n1;\n")
+        assert user.view.cli_command() == "gridctl sql 'SELECT\n1;'"
         await user.sees("first 10,000", after="\x0eFROM range(1000000000000);\n")
         await user.sees("exporting", after="x\n")
         await user.waits(lambda: list(Path().iterdir()))
