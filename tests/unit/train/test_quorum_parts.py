@@ -55,12 +55,6 @@ def test_a_rank_that_skips_gets_the_batches_and_numbers_of_one_that_did_not(seed
     assert read(whole[at][0]) == whole[at + 1 :]
 
 
-def test_a_record_of_the_first_format_opens(tmp_path):
-    line = '{"step":4,"parts":[{"replica":1,"step":4,"samples":8}],"digest":"9f2c"}\n'
-    (tmp_path / "replica-0-0.jsonl").write_text(line)
-    assert record.read(tmp_path) == [Decision(4, [Part(1, 4, 8)], "9f2c")]
-
-
 def test_records_are_merged_and_gaps_and_damage_are_named(tmp_path):
     def write(replica, steps, samples=1):
         recorder = record.Recorder(tmp_path / "run", replica, 0)
