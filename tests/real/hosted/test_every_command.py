@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import typer
+from keyring.backends import SecretService
 
 from gridctl import contexts
 from gridctl.cli import complete
@@ -235,6 +236,8 @@ def site(
 ) -> Iterator[Site]:
     with secret_service() as keyring, swap_fleet() as fleet:
         monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", keyring["DBUS_SESSION_BUS_ADDRESS"])
+        # keyring remembers that an earlier test of this process found no service.
+        monkeypatch.setattr("keyring.core._keyring_backend", SecretService.Keyring())
         fleet.nodes("n1", "n2", "n3", "n4", config='reboot = ["true"]')
         fleet.home.policy_file.write_text(
             '[slo]\nrack_latency_us = 1e7\n[xid.48]\nreason = "our-own-rule"\nseverity = "warning"\n'
