@@ -21,7 +21,7 @@ from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal, Trial
-from gridctl.model.fleet import jobs
+from gridctl.model.fleet import jobs, join_names
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
@@ -102,8 +102,10 @@ class CheckpointManager:
             for rank in node.status.ranks if node.status else []:
                 if (protection := rank.protection).saving:
                     progress[rank.job].add((rank.session, protection.saving.step + protection.saving.missed))
-                elif protection.resuming:
+                elif protection.resuming and node.reachable and rank.connected:  # a return counts as news
                     progress[rank.job].add((rank.session, -1))
+        for job in self._last_progress.keys() - progress.keys():
+            del self._last_progress[job]
         for job, latest in progress.items():
             if (
                 latest != self._last_progress.get(job)
@@ -140,30 +142,51 @@ class CheckpointManager:
         job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
         if (
             not (fleet.policy.auto and job and job.state == "resuming")
-            or job.ranks[0].session in marks.restore_sessions
+            or (session := job.ranks[0].session) in marks.restore_sessions
         ):
             return
-        complete = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
+        found = named(catalog, name) if catalog.checkpoints else []
+        complete = [c for c in found if not c.abandoned and (c.id in marks.seen or c.tiers)]
         if not complete or reason_unusable(complete[0], name):
+            if catalog.blind:
+                self._postpone(name, session, join_names(catalog.blind))
             return
         if why := fleet.state.rollout.why_not_armed(fleet.policy, name, {rank.node for rank in job.ranks}):
-            self._request_operator(name, job.ranks[0].session, why)
+            self._request_operator(name, session, why)
         elif why := Escrow(fleet.home.trust, complete[0].tenant).why_locked(
             complete[0].shards[0].order.escrow
         ):
-            self._request_operator(name, job.ranks[0].session, why, "It is then restored")
+            self._request_operator(name, session, why, "It is then restored")
         else:
-            await self._restore(
-                CheckpointRequest(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
-            )
+            await self._begin_restore(name, session, complete[0].id)
+
+    async def _begin_restore(self, job: str, session: str, checkpoint: str) -> None:
+        gate = Gate(who=POLICY, reason="auto", yes=True)
+        try:
+            await self._restore(CheckpointRequest(name=checkpoint, gate=gate))
+        except GridctlError as error:
+            if session in self._fleet.state.marks.restore_sessions:
+                raise
+            # Whoever froze the job may want another checkpoint, and must thaw it to restore that.
+            if isinstance(error, Refused) and error.code == "frozen":
+                self._request_operator(job, session, error.text)
+            else:
+                self._postpone(job, session, str(error))
+
+    def _postpone(self, job: str, session: str, why: str) -> None:
+        """Look again after the pause. That ends when the ranks stop waiting, after GRIDAGENT_HOLD_S."""
+        self._last_progress.pop(job, None)
+        self._note_once("postponed", job, session, f"{job} is not restored yet: {why}")
 
     def _request_operator(self, job: str, session: str, why: str, then: str = "") -> None:
+        then = then or f"Run `gridctl checkpoint restore {job}`"
+        self._note_once("unarmed", job, session, f"operator needed: {job} is not restored: {why}. {then}")
+
+    def _note_once(self, kind: str, job: str, session: str, text: str) -> None:
         """Journal once for each start of a job what holds its restore back."""
-        state, key = self._fleet.state, ["unarmed", job, session]
+        state, key = self._fleet.state, [kind, job, session]
         if tuple(key) not in state.journaled_keys:
             incident = next((i.id for i in reversed(state.incidents.open()) if i.job == job), "")
-            then = then or f"Run `gridctl checkpoint restore {job}`"
-            text = f"operator needed: {job} is not restored: {why}. {then}"
             state.append("note", {"incident": incident, "job": job, "text": text, "key": key})
 
     async def _find(self, name: str) -> Checkpoint:

@@ -92,10 +92,26 @@ KINDS = [
 @pytest.mark.parametrize("job", [Job("fsdp"), *in_full(*KINDS)], ids=lambda job: job.kind)
 def test_with_auto_a_requeued_job_resumes_by_itself(fleet: CheckpointFleet, job: Job) -> None:
     with drill(fleet, job, spares=0, policy="auto = true\n") as it:
-        do(it, "start", "--every", "10", *YES)
-        checkpoint = taken(it)
+        # Not 10: there the loss of "mixed" is infinite, which a restore's probe step refuses.
+        do(it, "start", "--every", "9", *YES)
+        checkpoint = taken(it, every=9)
         requeue(it)
         is_identical(it, checkpoint.step)
+
+
+def test_an_automatic_restore_that_could_not_begin_does_so_once_it_can(fleet: CheckpointFleet) -> None:
+    def count(words):
+        return sum(words in record.data.get("text", "") for record in read(it.home.journal))
+
+    with drill(fleet, Job(), spares=0, policy="auto = true\n") as it:
+        do(it, "start", "--every", "10", *YES)
+        checkpoint, policy = taken(it), it.home.policy_file.read_text()
+        it.home.policy_file.write_text(f"{policy}\n[half an edit")
+        requeue(it)
+        wait_for("the journal says why", lambda: count("is not restored yet"))
+        it.home.policy_file.write_text(policy)
+        is_identical(it, checkpoint.step)
+        assert count("is not restored yet") == 1
 
 
 @pytest.mark.parametrize("world", [2, *in_full(1, 4)])

@@ -219,10 +219,10 @@ def test_no_checkpoint_is_restored_while_disarmed(
     )
     manager, seq = checkpoints.CheckpointManager(tripped), tripped.state.seq
     for _ in range(2):
-        asyncio.run(manager._restore_if_armed("lm", None))
+        asyncio.run(manager._restore_if_armed("lm", SimpleNamespace(checkpoints=[stored])))
     assert (restored, tripped.state.seq) == ([], seq + 1), "one note says why"
     rearm(tripped, ANN)
-    asyncio.run(manager._restore_if_armed("lm", None))
+    asyncio.run(manager._restore_if_armed("lm", SimpleNamespace(checkpoints=[stored])))
     assert restored == ["c"]
 
 
