@@ -145,7 +145,8 @@ class CheckpointManager:
             or (session := job.ranks[0].session) in marks.restore_sessions
         ):
             return
-        found = named(catalog, name) if catalog.checkpoints else []
+        may_be_hidden = not catalog.checkpoints and catalog.blind
+        found = [] if may_be_hidden else named(catalog, name)
         complete = [c for c in found if not c.abandoned and (c.id in marks.seen or c.tiers)]
         if not complete or reason_unusable(complete[0], name):
             if catalog.blind:

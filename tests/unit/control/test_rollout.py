@@ -21,6 +21,7 @@ from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.rollout import SPIKE_WITHIN_S, RolloutRecords
 from gridctl.journal.state import POLICY, JournalState, close_incident
+from gridctl.model.checkpoints import Catalog
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.policy import Policy, Rollout
 from gridctl.runbook.engine.events import RollbackRequested, Started
@@ -224,6 +225,17 @@ def test_no_checkpoint_is_restored_while_disarmed(
     rearm(tripped, ANN)
     asyncio.run(manager._restore_if_armed("lm", SimpleNamespace(checkpoints=[stored])))
     assert restored == ["c"]
+
+
+def test_a_missing_checkpoint_is_an_error_unless_a_node_may_hide_it(tripped: Any) -> None:
+    tripped.nodes = fleet(
+        **{f"n{n + 1}": {"ranks": [rank(n, protection=Protection(resuming=True))]} for n in range(3)}
+    )
+    manager, seq = checkpoints.CheckpointManager(tripped), tripped.state.seq
+    asyncio.run(manager._restore_if_armed("lm", Catalog([], [], ["n4 does not answer"])))
+    assert tripped.state.seq == seq + 1, "one note says why"
+    with pytest.raises(Refused, match="no checkpoint lm was found"):
+        asyncio.run(manager._restore_if_armed("lm", Catalog([], [], [])))
 
 
 @pytest.mark.parametrize(
