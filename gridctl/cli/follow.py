@@ -16,7 +16,7 @@ from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Page, duration, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import NoResponse, Refused
 from gridctl.model.plans import Plan
-from gridctl.model.runbooks import REJOIN
+from gridctl.model.runbooks import REJOIN, RESET
 from gridctl.model.runs import ENDS, Run, StepRun
 
 POLL_S = 0.2
@@ -85,7 +85,7 @@ def confirm_and_apply(
     if not dry_run:
         console.require_writable("apply a plan")
     plan = console.controller.get("plan", plan_id, Plan)
-    if (plan.runbook == "reset") != (runbook == "reset"):
+    if (plan.runbook == RESET) != (runbook == RESET):
         raise Refused(
             "bad-request", f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
         )

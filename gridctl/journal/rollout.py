@@ -13,7 +13,6 @@ from gridctl.assess.rollout import criteria, scope, why_not_covered, why_tripped
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
 from gridctl.model.rollout import RolloutStatus, Swap
-from gridctl.model.runbooks import REJOIN
 
 #: A loss spike that is found this soon after a cutover counts against the swap.
 SPIKE_WITHIN_S = 1800.0
@@ -26,7 +25,7 @@ def by_standbys(plan: Plan) -> bool:
 
 def needs_auto(plan: Plan) -> bool:
     """Return whether it is `auto` that lets gridctl apply the plan, and not a standby or quorum steps."""
-    return not by_standbys(plan) and plan.runbook != REJOIN
+    return not by_standbys(plan) and not plan.traits.quorum
 
 
 class RolloutRecords:

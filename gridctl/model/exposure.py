@@ -9,7 +9,6 @@ from gridagent.wire import Member, Terms
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.model.fleet import Node, ranks_of
 from gridctl.model.plans import Plan
-from gridctl.model.runbooks import REJOIN
 
 #: What is held: a process's state and transfer keys; released data keys; all that a departing node stores.
 PLAINTEXT, KEY, STORED = "plaintext", "key", "stored"
@@ -72,9 +71,7 @@ def _processes(plan: Plan, nodes: Mapping[str, Node]) -> Iterator[tuple[str, int
             yield "target", member.adopts, member.node, member.session
             yield _dead(plan.job, member.adopts, plan.node, nodes.values())
     for move in plan.moves if plan.has_cutover else ():
-        if move.dead and (
-            plan.standing or plan.runbook == REJOIN
-        ):  # before a grow, the shrink has recorded it
+        if move.dead and (plan.standing or plan.traits.quorum):  # before a grow, the shrink has recorded it
             yield _dead(plan.job, move.rank, move.origin, filter(None, [nodes.get(move.origin)]))
         if not (move.dead and restores):
             yield "donor" if move.dead else "source", move.rank, move.source.node, move.source.session

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
-from gridctl.model.runbooks import HANDOVER_RUNBOOKS, REJOIN, RUNBOOKS
+from gridctl.model.runbooks import HOT_SWAP, Runbook, traits_of
 from gridctl.model.topology import Ranked
 from gridctl.model.transfers import Transfer
 
@@ -28,7 +28,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     assume_dead: bool = False  #: the node is unreachable, and an operator declares its processes dead
     incident: str = ""  #: "" opens one of kind "manual"
     who: str = ""
-    runbook: str = "hot-swap"  #: one of `RUNBOOKS`; or "reset": of the device in `devices`, else a reboot
+    runbook: str = HOT_SWAP  #: one of `RUNBOOKS`; or "reset": of the device in `devices`, else a reboot
     waiver: str = ""  #: for a reset: the operator's reason to proceed without evidence
     rank: int = -1  #: the rank of a standby, or the rank to fence or to bring back
     shadow: bool | None = None  #: use a hot standby before the cutover; None: if the state is large
@@ -42,6 +42,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     )
     limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: the power cap; 0 removes it
     transport: Literal["", "tcp", "backend"] = ""  #: "": the faster one that the policy allows
+
+    @property
+    def traits(self) -> Runbook:
+        return traits_of(self.runbook)
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -167,18 +171,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return {member.node for member in self.members} or {self.node}
 
     @property
+    def traits(self) -> Runbook:
+        return traits_of(self.runbook)
+
+    @property
     def command(self) -> str:
         """Return the command that creates another plan like this one."""
-        if self.runbook == "reset":
-            what = f"--gpu {self.devices[0].removeprefix('gpu:')}" if self.devices else "--reboot"
-            return f"gridctl reset plan {self.node} {what}"
-        return f"gridctl {self._format_template(0)}"
+        return f"gridctl {self._format(traits_of(self.requested_runbook).command)}"
 
     @property
     def apply_command(self) -> str:
         """Return the command that applies the plan."""
-        word = {"reset": "reset", "hot-swap": "swap"}.get(self.requested_runbook, "recover")
-        return f"gridctl {word} apply {self.id}"
+        return f"gridctl {traits_of(self.requested_runbook).apply_group} apply {self.id}"
 
     @property
     def requested_runbook(self) -> str:
@@ -188,12 +192,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def name(self) -> str:
         """Return the name to type as confirmation: the job or node that the plan's command names."""
-        return self.job if "{job}" in RUNBOOKS.get(self.requested_runbook, ("",))[0] else self.node
+        return self.job if "{job}" in traits_of(self.requested_runbook).command else self.node
 
     @property
     def has_cutover(self) -> bool:
         """Return whether the plan starts a new generation."""
-        return self.runbook in HANDOVER_RUNBOOKS
+        return self.traits.cutover
 
     @property
     def identity(self) -> str:
@@ -210,20 +214,21 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def purpose(self) -> str:
         """Return a short description of what the plan does."""
-        if self.runbook == "reset":
-            return (
-                f"{self.devices[0]} of {self.node} is reset" if self.devices else f"{self.node} is rebooted"
-            )
-        if self.runbook == REJOIN:
-            ranks = ", ".join(str(move.rank) for move in self.moves)
-            return f"{self.job} gives rank {ranks} of {self.node} to a spare"
-        return self._format_template(1)
+        return self._format(
+            (self.traits if self.traits.quorum else traits_of(self.requested_runbook)).purpose
+        )
 
-    def _format_template(self, part: int) -> str:
+    def _format(self, template: str) -> str:
         request, gpu = self.request or Request(), " ".join(self.devices).removeprefix("gpu:")
-        text = RUNBOOKS.get(self.requested_runbook, RUNBOOKS["hot-swap"])[part]
-        return text.format(
-            node=self.node, job=self.job, gpu=gpu, rank=request.rank, every=request.cadence.memory_steps
+        return template.format(
+            node=self.node,
+            job=self.job,
+            gpu=gpu,
+            rank=request.rank,
+            ranks=", ".join(str(move.rank) for move in self.moves),
+            every=request.cadence.memory_steps,
+            reset_option=f"--gpu {gpu}" if gpu else "--reboot",
+            reset_effect=f"{self.devices[0]} of {self.node} is reset" if gpu else f"{self.node} is rebooted",
         )
 
 

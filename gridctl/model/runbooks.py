@@ -1,28 +1,111 @@
-"""The registry of runbooks. `gridctl.runbook` builds their plans, and the controller's planner calls it."""
+"""Each runbook, described once. `control/runs/planner.py` has the builder of each."""
 
+import msgspec
+
+HOT_SWAP = "hot-swap"
+EVACUATE_DEVICE = "evacuate-device"
+RECOVER_RANK = "recover-rank"
+RECOVER_NODE = "recover-node"
 ROLLBACK = "rollback-to-checkpoint"
 GROW = "grow"
+FENCE = "fence"
+RESET = "reset"
 #: What a swap or recovery of a job with quorum steps becomes. It moves ranks within their generation.
 REJOIN = "rejoin"
 
 
-#: Runbooks that start a new generation of a job.
-HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK, GROW, REJOIN)
+class Runbook(msgspec.Struct, frozen=True):
+    """What is true of all plans of a runbook. Code asks for a trait, not for a name."""
+
+    command: str  #: plans it; this and `purpose` take the fields of `Plan._format`
+    purpose: str
+    apply_group: str = "recover"  #: the command group whose `apply` is advised
+    on_job: bool = True  #: it acts on one job, and not on whoever uses the node
+    cutover: bool = False  #: it starts a new generation of the job's live processes
+    takes_spares: bool = False
+    replaces: bool = False  #: its purpose is to take ranks away from a node, a GPU or a dead process
+    vacates: bool = False  #: all ranks leave the node, which is cordoned
+    same_node: bool = False  #: a spare on the rank's own node will do
+    dead_only: bool = False  #: it moves the job's dead ranks, wherever they ran
+    needs_stall: bool = False
+    quorum: bool = False  #: the job takes quorum steps, and does not pause
+    grows: bool = False  #: absent ranks return, and none leaves a node
+    adds_standby: bool = False
+    irreversible: str = ""  #: why a finished run cannot be undone
+    moves_title: str = "Ranks that move"
 
 
-#: Runbook -> the command that plans it, and what it does.
+def _handover(command: str, purpose: str, **traits: bool | str) -> Runbook:
+    return msgspec.structs.replace(Runbook(command, purpose, cutover=True, takes_spares=True), **traits)
+
+
+#: Those that a request can name, besides `RESET`.
 RUNBOOKS = {
-    "hot-swap": ("swap plan {node}", "{job} leaves {node}"),
-    "evacuate-device": ("recover device {node} {gpu}", "{job} leaves gpu:{gpu} of {node}"),
-    "recover-rank": ("recover rank {job}", "{job} resumes from its stalled step"),
-    "recover-node": ("recover node {node}", "{job} leaves {node}"),
-    ROLLBACK: ("recover rollback {job}", "{job} rolls back to a snapshot"),
-    GROW: ("grow {job}", "{job} gets lost ranks back"),
-    "fence": ("recover fence {node}", "{job} stops waiting for {node}"),
-    "standby-add": ("standby add {job} {rank}", "rank {rank} of {job} gets a standby"),
-    "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
-    "replicate": ("replicate {job} --every {every}", "{job} changes its snapshot settings"),
-    "checkpoint": ("checkpoint start {job}", "{job} changes its checkpoint settings"),
-    "shares": ("degrade shares {job}", "{job} redistributes its micro-batches"),
-    "power-cap": ("degrade power {node}", "GPUs of {node} get a new power limit"),
+    HOT_SWAP: _handover(
+        "swap plan {node}",
+        "{job} leaves {node}",
+        apply_group="swap",
+        replaces=True,
+        vacates=True,
+    ),
+    EVACUATE_DEVICE: _handover(
+        "recover device {node} {gpu}",
+        "{job} leaves gpu:{gpu} of {node}",
+        replaces=True,
+        same_node=True,
+    ),
+    RECOVER_RANK: _handover(
+        "recover rank {job}",
+        "{job} resumes from its stalled step",
+        replaces=True,
+        same_node=True,
+        dead_only=True,
+        needs_stall=True,
+    ),
+    RECOVER_NODE: _handover(
+        "recover node {node}", "{job} leaves {node}", replaces=True, vacates=True, needs_stall=True
+    ),
+    ROLLBACK: _handover("recover rollback {job}", "{job} rolls back to a snapshot", dead_only=True),
+    GROW: _handover(
+        "grow {job}",
+        "{job} gets lost ranks back",
+        same_node=True,
+        grows=True,
+        irreversible="a job shrinks only when a rank dies",
+    ),
+    FENCE: Runbook("recover fence {node}", "{job} stops waiting for {node}"),
+    "standby-add": Runbook(
+        "standby add {job} {rank}",
+        "rank {rank} of {job} gets a standby",
+        takes_spares=True,
+        adds_standby=True,
+        moves_title="Hot standbys",
+    ),
+    "standby-drop": Runbook("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
+    "replicate": Runbook("replicate {job} --every {every}", "{job} changes its snapshot settings"),
+    "checkpoint": Runbook("checkpoint start {job}", "{job} changes its checkpoint settings"),
+    "shares": Runbook("degrade shares {job}", "{job} redistributes its micro-batches"),
+    "power-cap": Runbook("degrade power {node}", "GPUs of {node} get a new power limit", on_job=False),
 }
+_ALL = {
+    **RUNBOOKS,
+    RESET: Runbook(
+        "reset plan {node} {reset_option}",
+        "{reset_effect}",
+        apply_group="reset",
+        on_job=False,
+        irreversible="a reset cannot be undone",
+    ),
+    REJOIN: _handover("swap plan {node}", "{job} gives rank {ranks} of {node} to a spare", quorum=True),
+}
+_UNKNOWN = Runbook("swap plan {node}", "{job} leaves {node}", on_job=False)
+
+
+def traits_of(runbook: str) -> Runbook:
+    """Return a runbook's description; one without any trait for a name that this version lacks."""
+    return _ALL.get(runbook, _UNKNOWN)
+
+
+def runbooks_with_cutover() -> list[str]:
+    """Return the runbooks whose commit is a cutover."""
+    return [name for name, traits in _ALL.items() if traits.cutover]

@@ -1,6 +1,6 @@
 """The checks of all runbooks, for the engine."""
 
-from gridctl.model.runbooks import HANDOVER_RUNBOOKS, REJOIN
+from gridctl.model.runbooks import REJOIN, RESET, runbooks_with_cutover
 from gridctl.runbook import reset
 from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.machine import Checks
@@ -9,8 +9,8 @@ from gridctl.runbook.quorum import checks as rejoin
 CHECKS = Checks(
     by_name={**checks.CHECKS, **reset.CHECKS, **rejoin.CHECKS},
     settled={
-        **dict.fromkeys(HANDOVER_RUNBOOKS, checks.settled),
-        "reset": reset.settled,
+        **dict.fromkeys(runbooks_with_cutover(), checks.settled),
+        RESET: reset.settled,
         REJOIN: rejoin.settled,
     },
 )

@@ -27,7 +27,6 @@ from gridctl.cli.page import (
 )
 from gridctl.errors import Refused
 from gridctl.model.plans import Cost, Plan, Request, format_amount
-from gridctl.model.runbooks import GROW, REJOIN
 
 
 class _NodeFirst(TyperGroup):
@@ -150,7 +149,7 @@ def plan_page(plan: Plan) -> Page:
             data=None,
             columns=MOVES,
             items=plan.moves,
-            title="Ranks that move" if plan.has_cutover else "Hot standbys",
+            title=plan.traits.moves_title,
         ),
         Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
@@ -185,7 +184,7 @@ def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
     pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
     generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
-    if plan.runbook == REJOIN:
+    if plan.traits.quorum:
         pause, generations = "0 steps lost", "quorum steps"
     meanwhile = "while the job stays stalled" if plan.standing else "while training continues"
     preparation = f"{duration(cost.preparation_s)} of preparation {meanwhile}"
@@ -197,7 +196,7 @@ def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
         ("basis", cost.basis),
         *(
             _deferral_facts(plan.cost)
-            if plan.moves and not plan.standing and plan.runbook not in (GROW, REJOIN)
+            if plan.moves and not plan.standing and not (plan.traits.grows or plan.traits.quorum)
             else ()
         ),
         ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
@@ -260,7 +259,7 @@ def plan_and_move(
     detach: bool,
 ) -> None:
     """Plan, confirm and follow a swap or a grow."""
-    console, grows = Console.of(context), request.runbook == GROW
+    console, grows = Console.of(context), request.traits.grows
     if dry_run:
         propose(context, request, output, dry_run=True)
         return

@@ -27,7 +27,6 @@ from gridctl.model.findings import Finding
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, spares
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
-from gridctl.model.runbooks import GROW
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.swap import preflight
@@ -132,7 +131,7 @@ class _FleetView:
             for plan, state in fleet.state.runs.values()
             if plans[plan].has_cutover
             and plans[plan].moves  # not resets: their node was already empty
-            and plans[plan].runbook != GROW  # no rank leaves a node
+            and not plans[plan].traits.grows
             and not is_rehearsal(plans[plan].job)
         ]
         self._chosen: dict[tuple[object, ...], Chosen] = {}

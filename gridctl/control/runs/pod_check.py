@@ -19,7 +19,7 @@ async def check_pods(fleet: FleetState, selection: Selection) -> list[str]:
     for it.
     """
     left = next(filter(None, (selection.rank(move).seat.pod for move in selection.moves)), None)
-    if left is None or selection.standing or selection.runbook != "hot-swap":
+    if left is None or selection.standing or not selection.traits.vacates:
         return []
     if fleet.config.kubernetes is None:
         return [f"{_UNKNOWN}: add [kubernetes] to fleet.toml"]

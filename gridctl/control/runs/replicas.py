@@ -24,7 +24,6 @@ from gridctl.model.findings import Finding
 from gridctl.model.fleet import spares
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
-from gridctl.model.runbooks import REJOIN
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import ACCEPTED
 
@@ -145,7 +144,7 @@ class ReplicaKeeper:
         fleet.check_may_start(job)
         runs = [state.run(run) for run, (plan, _) in state.runs.items() if state.plans[plan].job == job]
         tries = sum(
-            state.plans[run.plan].runbook == REJOIN
+            state.plans[run.plan].traits.quorum
             and state.plans[run.plan].who == PROPOSER
             and abs(time.time() - run.started_unix_s) < HOUR_S
             for run in runs

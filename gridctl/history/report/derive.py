@@ -15,7 +15,6 @@ from gridctl.journal.incidents import Incidents
 from gridctl.model.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.model.plans import Plan, format_amount
 from gridctl.model.quorum import LEFT_OUT, NOT_IDENTICAL, QUORUM_LOST
-from gridctl.model.runbooks import REJOIN
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.progress import Progress
@@ -385,7 +384,7 @@ def _summary(
             f" {cutover.pause_s * 1000:.1f} ms pause,"
             f" {plural(digests, 'digest')} of the moved state"
         )
-    rejoins = any(plan.runbook == REJOIN for _, plan in folded.plans.values())
+    rejoins = any(plan.traits.quorum for _, plan in folded.plans.values())
     if rejoins or incident.kind in (LEFT_OUT, QUORUM_LOST):
         yield NOT_IDENTICAL
     if times.stood_s is not None:

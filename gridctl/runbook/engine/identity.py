@@ -7,7 +7,6 @@ import msgspec
 
 from gridagent.wire import Joined
 from gridctl.model.plans import Plan
-from gridctl.model.runbooks import REJOIN
 
 #: A commit needs equal digests at both ends, so this holds for every rank that has moved.
 _STATE = "the digests of the registered state, at the source and at the new process"
@@ -27,7 +26,7 @@ def run_identity(plan: Plan, replies: Sequence[Any]) -> Joined:
     """Return what a committed run has verified, has left unverified, and knows to differ."""
     joined = merged(replies)
     return Joined(
-        verified=[*([_STATE] if plan.moves and plan.runbook != REJOIN else []), *joined.verified],
+        verified=[*([_STATE] if plan.moves and not plan.traits.quorum else []), *joined.verified],
         unverified=_unique([*plan.unverified, *joined.unverified]),
         differs=_unique([*(blocker.text for blocker in plan.blockers), *joined.differs]),
     )

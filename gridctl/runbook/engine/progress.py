@@ -5,7 +5,6 @@ from typing import Any
 import msgspec
 
 from gridctl.model.plans import Call, Plan, Step
-from gridctl.model.runbooks import GROW
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.outcome import outcome_of
@@ -140,7 +139,7 @@ def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
         ended_unix_s=progress.ended_unix_s,
         steps=steps,
         targets=sorted({move.target.node for move in plan.moves}),
-        grows=plan.runbook == GROW,
+        grows=plan.traits.grows,
         transfer=outcome_of(plan, progress.done),
         **_identity(plan, progress),
     )

@@ -2,7 +2,6 @@
 
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan
-from gridctl.model.runbooks import GROW
 from gridctl.runbook.engine.machine import RunState, committed, in_commit_step
 
 
@@ -27,10 +26,8 @@ def check_can_roll_back(state: RunState) -> None:
 
 def done(run: str, plan: Plan) -> Refused:
     """Return the refusal for undoing or resuming a run that is done."""
-    if plan.runbook == "reset":
-        return Refused("boundary-past", f"run {run} is done, and a reset cannot be undone")
-    if plan.runbook == GROW:
-        return Refused("boundary-past", f"run {run} is done, and a job shrinks only when a rank dies")
+    if why := plan.traits.irreversible:
+        return Refused("boundary-past", f"run {run} is done, and {why}")
     if not (plan.has_cutover and plan.moves):
         return Refused("boundary-past", f"run {run} is done ({plan.purpose}): make a new plan to change it")
     return Refused(

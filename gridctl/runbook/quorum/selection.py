@@ -28,7 +28,6 @@ from gridctl.runbook.swap.selection import (
 )
 from gridctl.runbook.swap.spares import NO_CLAIMS
 
-_REPLACES = ("hot-swap", "evacuate-device", "recover-rank", "recover-node")
 _REPLACE = "`gridctl recover rank {job}` replaces a replica that is left out"
 _SAVE = "its replicas share no step boundary. Save from the script, and report that with session.saved()"
 _NO_STANDBY = "it has no standbys, since it trains on after a death. Park a spare with `gridagent park`"
@@ -48,7 +47,7 @@ _INSTEAD = {
 def quorum_job(request: Request, nodes: Mapping[str, Node]) -> Job | None:
     """Return the request's job if that takes quorum steps. Raises `Refused` if the request is unfit."""
     statuses = (node.status for node in nodes.values() if node.status)
-    if request.runbook == "power-cap" or not any(r.protection.quorum for s in statuses for r in s.ranks):
+    if not request.traits.on_job or not any(r.protection.quorum for s in statuses for r in s.ranks):
         return None
     try:
         job = resolve_request(request, nodes)[1]
@@ -60,7 +59,7 @@ def quorum_job(request: Request, nodes: Mapping[str, Node]) -> Job | None:
 
 
 def _why_unfit(request: Request, quorum: Quorum) -> str:
-    if request.runbook not in _REPLACES:
+    if not request.traits.replaces:
         return _INSTEAD.get(request.runbook, f"{request.runbook} needs a synchronous job")
     if quorum.replaying:
         return "it is replaying a record, which needs all its processes. Start the replay again"

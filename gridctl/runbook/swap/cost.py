@@ -12,7 +12,6 @@ from gridctl.assess.forecast import DAY_H, Forecast
 from gridctl.model.fabric import FabricPath
 from gridctl.model.plans import Cost, format_amount
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import GROW
 from gridctl.model.transfers import Outcome
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
@@ -95,7 +94,7 @@ def estimate_cost(
         transfer=transfer,
         now_gpu_h=comparison.now.gpu_h,
     )
-    if selection.runbook == GROW:  # it forestalls no fault
+    if selection.traits.grows:  # it forestalls no fault
         return cost
     return replace(
         cost,

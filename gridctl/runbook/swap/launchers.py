@@ -33,7 +33,7 @@ def launcher_blockers(request: Request, job: Job, status: NodeStatus) -> Iterato
             )
             return
     # A job that has lost a rank is recovered in any case: refusing would end it too.
-    leaves_node = request.runbook == "hot-swap" and not request.devices and job.state != "standing"
+    leaves_node = request.traits.vacates and not request.devices and job.state != "standing"
     if leaves_node and (launcher := _c10d_host(status, job.name)):
         yield fatal(
             "launcher",

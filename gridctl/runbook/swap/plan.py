@@ -151,7 +151,7 @@ def _adapt_report(reporter: Member, report: SessionReport, selection: Selection)
 def _uses_hot_standby(selection: Selection, reports: Sequence[SessionReport], policy: Policy) -> bool:
     request = selection.request
     large = any(sum(report.state_bytes.values()) > policy.shadow_above_bytes for report in reports)
-    wanted = request.runbook == "standby-add" or (large if request.shadow is None else request.shadow)
+    wanted = request.traits.adds_standby or (large if request.shadow is None else request.shadow)
     return wanted and not selection.standing
 
 
@@ -186,7 +186,7 @@ def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
             f"while a spare follows a rank, each step sends it about {cost.shadow_bytes_per_step / 1e6:.1f}"
             f" MB{rate} and waits for the transfer; the spare holds {cost.shadow_memory_bytes / 1e6:.1f} MB"
         )
-    if selection.runbook == "standby-add":
+    if selection.traits.adds_standby:
         yield (
             "this arms automatic takeover: if the job stalls waiting for that rank, a running controller acts"
             " without confirmation, regardless of `auto`, even if the rank's node is unreachable or the rank"
@@ -196,7 +196,7 @@ def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
 
 def _slurm_notes(selection: Selection) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
-        if move.allocation and selection.runbook in ("hot-swap", "recover-node"):
+        if move.allocation and selection.traits.vacates:
             yield (
                 f"{move.origin} stays in Slurm job {move.allocation} and drains at job end, unless `gridctl"
                 f" slurm shrink {move.origin}` can remove it"

@@ -11,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import GROW, ROLLBACK
+from gridctl.model.runbooks import EVACUATE_DEVICE, HOT_SWAP, RECOVER_NODE, Runbook, traits_of
 from gridctl.model.topology import Ranked
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
@@ -62,11 +62,15 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def runbook(self) -> str:
         """The runbook's name, derived from what the swap moves."""
-        if self.request.runbook != "hot-swap":
+        if self.request.runbook != HOT_SWAP:
             return self.request.runbook
         if any(move.dead for move in self.moves):
-            return "recover-node"
-        return "evacuate-device" if self.request.devices else "hot-swap"
+            return RECOVER_NODE
+        return EVACUATE_DEVICE if self.request.devices else HOT_SWAP
+
+    @property
+    def traits(self) -> Runbook:
+        return traits_of(self.runbook)
 
     def with_hot_standbys(self) -> "Selection":
         """Return a copy in which the spares follow their ranks as hot standbys before the cutover."""
@@ -198,7 +202,7 @@ def choose_spares(
     """Return the chosen spares with their differences from the source, or why there are none."""
     if not leaving or request.shrink:
         return Chosen()
-    source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device", GROW)
+    source = nodes[request.node]
     chosen = choose(
         leaving,
         source,
@@ -206,7 +210,7 @@ def choose_spares(
         policy,
         request.to,
         claims,
-        allow_same_node=beside,
+        allow_same_node=request.traits.same_node,
         known=known,
         tenant=job.tenant,
     )
@@ -231,7 +235,7 @@ def _job_blockers(
         yield from tenant_domain.job_blockers(job)
     for name in sorted({rank.node for rank in job.ranks}):
         yield from preflight.node_blockers(nodes[name], job.name, policy)
-    if request.runbook.startswith("recover-") and job.state != "standing":
+    if request.traits.needs_stall and job.state != "standing":
         yield fatal(
             "not-now",
             f"{job.name} is not stalled. Use `gridctl swap plan NODE` to move training ranks, or `gridctl"
@@ -248,7 +252,7 @@ def _job_blockers(
         yield fatal("not-now", f"no rank of {job.name} has died: omit --shrink")
     if request.shrink:
         yield from shrinking.blockers(job, staying, policy)
-    if request.runbook == "standby-add":
+    if request.traits.adds_standby:
         if job.state != "training" or not job.attempts:
             yield fatal(
                 "not-possible",
@@ -327,7 +331,7 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
 
 
 def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
-    if request.runbook in (ROLLBACK, "recover-rank"):
+    if request.traits.dead_only:
         return [rank for rank in job.ranks if rank.state in GIVEN_UP]
     here = [rank for rank in job.ranks if rank.node == source.name and request.rank in (-1, rank.rank)]
     if job.state == "standing":

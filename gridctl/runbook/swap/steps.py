@@ -25,7 +25,6 @@ from gridctl.model.fleet import Node
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import GROW, ROLLBACK
 from gridctl.runbook import attestation, checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
 from gridctl.runbook.engine.references import (
@@ -117,7 +116,7 @@ class Steps:
         steps = [self._preflight(), self._engage(), *attest, self._cordon(), *self._fetch()]
         if self.parked:
             steps += [self._startup(), self._reserve(), self._specialise(), self._hot_standby()]
-        if self.selection.runbook != "standby-add":
+        if selection.traits.cutover:
             steps += [
                 self._open(),
                 self._join(),
@@ -167,7 +166,7 @@ class Steps:
         request = self.selection.request
         if status_of(self.node).cordoned or request.devices or request.assume_dead:
             return None
-        if request.runbook in ("recover-rank", ROLLBACK, GROW, "standby-add"):  # no node is vacated
+        if not request.traits.vacates:
             return None
         reason = f"gridctl handover {self.handover}"
         return Step(
@@ -243,7 +242,7 @@ class Steps:
     def _hot_standby(self) -> Step | None:
         """Return the step that syncs hot standbys. Undoing `specialise` ends them; their ranks train on."""
         calls, ttl_s = [], min(3000.0, self.warm_s + 16 * self.move_s)
-        standby = self.selection.runbook == "standby-add"
+        standby = self.selection.traits.adds_standby
         for move in (self.selection.moves[at] for at in self.parked):
             if move.source.state_from == "shadow":
                 order = Shadow(

@@ -6,7 +6,6 @@ from typing import Any
 from gridagent.plural import plural
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan, Step, format_amount
-from gridctl.model.runbooks import GROW, REJOIN
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.text import hanging, table
 from gridctl.visible import visible
@@ -60,12 +59,12 @@ def plan_summary(plan: Plan) -> list[str]:
     if plan.has_cutover:
         lost, identity = plural(plan.cost.steps_lost, "step"), plan.identity
         lines.append(f"{lost} lost, {_pause(plan)}; bit-identical: {identity}")
-    lines += ["cannot be undone"] * (plan.runbook == "reset")
+    lines += ["cannot be undone"] * bool(plan.traits.irreversible and not plan.has_cutover)
     return lines + [f"you accept: {blocker.text}" for blocker in plan.blockers]
 
 
 def _pause(plan: Plan) -> str:
-    return "no cutover" if plan.runbook == REJOIN else f"a pause of about {_span(plan.cost.pause_s)}"
+    return "no cutover" if plan.traits.quorum else f"a pause of about {_span(plan.cost.pause_s)}"
 
 
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
@@ -76,7 +75,7 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         for m in plan.moves
     ]
     facts += [
-        ("job", f"{plan.job}, {'quorum steps' if plan.runbook == REJOIN else generations}"),
+        ("job", f"{plan.job}, {'quorum steps' if plan.traits.quorum else generations}"),
         ("costs", f"{plural(cost.steps_lost, 'step')} lost, {_pause(plan)}"),
         (
             "lead time",
@@ -93,7 +92,7 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]
-    facts += deferral if plan.runbook not in (GROW, REJOIN) else []
+    facts += deferral if not (plan.traits.grows or plan.traits.quorum) else []
     facts.append(("identical", _IDENTITY[plan.identity]))
     return [*facts, *(("unchecked", text) for text in plan.unverified)]
 

@@ -13,12 +13,10 @@ from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.fleet import Node, active_ranks, join_names, ranks_of
 from gridctl.model.notices import Silence, SilenceRequest
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import GROW, HANDOVER_RUNBOOKS
+from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.trust import people
 
-#: Those that act on one job. A reset or a power cap acts on whoever uses the node.
-_JOB_RUNBOOKS = (*HANDOVER_RUNBOOKS, *"fence standby-add standby-drop replicate checkpoint shares".split())
 #: What an incident must be to the tenant. Whether a shared node is sound again is for the site to say.
 _STAKES = dict.fromkeys(("note", "link", "ack", "assign"), AFFECTED) | dict.fromkeys(
     ("close", "reopen", "merge"), OWN
@@ -41,7 +39,7 @@ async def _plan(call: Call) -> Plan:
     sight.check_job(request.job)
     if request.incident:  # the run will close it
         about = sight.incident(request.incident).node
-        if about != request.node or request.runbook not in HANDOVER_RUNBOOKS or request.runbook == GROW:
+        if about != request.node or not request.traits.cutover or request.traits.grows:
             _check_stake(call, request.incident, OWN)
     previews = fleet.read_only or call.request.path == "/v1/preview"
     plan = await (runs.preview(request) if previews else runs.plan(request))
@@ -61,7 +59,7 @@ def _only_job(node: Node, tenant: str) -> str:
 
 
 def _check_runbook(call: Call, runbook: str) -> None:
-    if runbook not in _JOB_RUNBOOKS:
+    if not traits_of(runbook).on_job:
         raise beyond(call.request, f"the runbook {runbook[:40]!a} does not act on one job")
 
 

@@ -1,0 +1,168 @@
+"""Build the plans that move no rank: commands to a job's processes, and to a node."""
+
+import secrets
+import time
+
+import msgspec
+
+from gridagent.wire import (
+    UNREGISTERED_CONTROL,
+    Checkpointing,
+    SessionReport,
+)
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.plan_inputs import Inputs, describe, new_id
+from gridctl.control.runs.survey import survey_for
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job
+from gridctl.model.plans import Plan, Request
+from gridctl.model.runs import Incident
+from gridctl.runbook import (
+    attestation,
+    checkpointing,
+    degrade,
+    fence,
+    replication,
+    reset,
+    standby,
+    tenant_domain,
+)
+from gridctl.runbook.engine import gates
+from gridctl.runbook.job_command import JobCommand
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.selection import members_of, refuse_if_fatal, resolve_request
+from gridctl.trust.escrow import Escrow
+
+
+async def plan_standby_drop(inputs: Inputs, request: Request) -> Plan:
+    """End a rank's standby."""
+    command = standby.drop(request, inputs.nodes)
+    return _as_plan(inputs, msgspec.structs.replace(request, node=command.members[0].node), command)
+
+
+async def plan_power_cap(inputs: Inputs, request: Request) -> Plan:
+    """Limit the power of a node's GPUs, or lift the limit."""
+    fleet = inputs.fleet
+    if (node := inputs.nodes.get(request.node)) is None:
+        raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
+    refuse_if_fatal(list(preflight.node_blockers(node, "", fleet.policy)))
+    return _as_plan(inputs, request, degrade.power_cap(request, node, fleet.devices.samples_for(node.name)))
+
+
+async def plan_shares(inputs: Inputs, request: Request) -> Plan:
+    """Give a slow rank fewer micro-batches."""
+    request, job = resolve_request(request, inputs.nodes)
+    refuse_if_fatal(list(preflight.job_blockers(job)))
+    if job.absent:
+        raise Refused("shrunk", f"{job.name} has shrunk: its micro-batches cannot be split unevenly")
+    members = members_of(job, inputs.nodes)
+    peer = max(
+        job.ranks, key=lambda r: (r.rank != request.rank, r.protection.portion, r.node != request.node)
+    )
+    reports = [await describe(inputs.fleet, members[rank]) for rank in (request.rank, peer.rank)]
+    return _as_plan(inputs, request, degrade.shares(request, members, *reports))
+
+
+async def plan_fence(inputs: Inputs, request: Request) -> Plan:
+    """Make a hung job stop waiting for a process or a node."""
+    request, job = resolve_request(request, inputs.nodes)
+    return _as_plan(inputs, request, fence.build(request, job, inputs.nodes))
+
+
+async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
+    """Start, change or stop a job's snapshots."""
+    request, job = resolve_request(request, inputs.nodes)
+    begins = _begins_saving(request)
+    report = await _saving_report(inputs, job, begins=begins, needs_tenant=begins)
+    key = _public_key(inputs, job) if begins else ""
+    command = replication.build(job, request.cadence, inputs.nodes, report, secrets.token_hex(8), key)
+    return _as_plan(inputs, request, _attested(inputs, request, job, command))
+
+
+async def plan_checkpoints(inputs: Inputs, request: Request) -> Plan:
+    """Start, change or stop a job's checkpoints."""
+    request, job = resolve_request(request, inputs.nodes)
+    report = await _saving_report(inputs, job, begins=_begins_saving(request), needs_tenant=True)
+    escrow, key = Escrow(inputs.fleet.home.trust, job.tenant), _public_key(inputs, job)
+    wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
+    # Another home starts its own series, or it would remove checkpoints that the first has pinned.
+    if (before := job.checkpointing) and before.escrow in escrow.generations:
+        wanted = msgspec.structs.replace(
+            wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
+        )
+    command = checkpointing.build(job, wanted, inputs.nodes, report, str(escrow.path))
+    return _as_plan(inputs, request, _attested(inputs, request, job, command))
+
+
+def _begins_saving(request: Request) -> bool:
+    return bool(request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s)
+
+
+async def _saving_report(inputs: Inputs, job: Job, *, begins: bool, needs_tenant: bool) -> SessionReport:
+    """Return a rank's report. Raises `Refused` unless the job's way of saving can be changed."""
+    if job.state != "training" or (job.shrunk_for_good and begins):
+        state = "shrunk" if job.shrunk_for_good else job.state
+        raise Refused("not-now", f"{job.name} is {state}: all its ranks must be training")
+    if needs_tenant:
+        refuse_if_fatal(list(tenant_domain.job_blockers(job)))
+    report = await describe(inputs.fleet, members_of(job, inputs.nodes)[0])
+    # A checkpoint restarts all ranks, so their own counters agree; and a snapshot is better than none.
+    refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
+    return report
+
+
+def _attested(inputs: Inputs, request: Request, job: Job, command: JobCommand) -> JobCommand:
+    if not attestation.stores_state(request):
+        return command
+    nodes, policy = inputs.nodes, inputs.fleet.policy
+    names = sorted({member.node for member in command.members})
+    refuse_if_fatal(list(attestation.blockers((nodes[name] for name in names), policy)))
+    first = attestation.of_keepers(job.name, command.members, _public_key(inputs, job), nodes, policy)
+    return msgspec.structs.replace(command, steps=[*first, *command.steps])
+
+
+def _public_key(inputs: Inputs, job: Job) -> str:
+    """Return the tenant's key. The first is created by its first real plan."""
+    escrow = Escrow(inputs.fleet.home.trust, job.tenant)
+    return "0" * 64 if inputs.preview and not escrow.generations else escrow.public()
+
+
+def _as_plan(inputs: Inputs, request: Request, command: JobCommand) -> Plan:
+    return command.plan(request, inputs.nodes, inputs.fleet.policy, (new_id("p"), new_id("i")), time.time())
+
+
+async def plan_reset(fleet: FleetState, request: Request) -> Plan:
+    """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
+    incidents, now_unix_s = fleet.state.incidents, time.time()
+    gates.check_no_other_run(request.node, "", fleet.state.all_runs())
+    nodes = await survey_for(fleet, request)
+    if request.incident:
+        incident = fleet.state.incident(request.incident)
+        if incident.node != request.node:
+            raise Refused(
+                "bad-request", f"incident {incident.id} is about {incident.node or 'several nodes'}"
+            )
+        if incident.state == "closed":
+            text = f"incident {incident.id} is closed and its evidence is out of date: omit --incident"
+            raise Refused("bad-request", text)
+    else:
+        known = incidents.open_on(request.node) or incidents.open_for(request.node, "")
+        incident = known or Incident(
+            id=new_id("i"),
+            kind="manual",
+            state="open",
+            title="",
+            node=request.node,
+            opened_unix_s=now_unix_s,
+        )
+    plan = reset.build(
+        request,
+        nodes,
+        fleet.devices.samples_for(request.node),
+        incident,
+        fleet.policy,
+        plan_id=new_id("p"),
+        now_unix_s=now_unix_s,
+    )
+    gates.check_nodes(plan, fleet.state.claims(now_unix_s))
+    return plan

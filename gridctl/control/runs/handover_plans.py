@@ -1,0 +1,151 @@
+"""Build the plans that move live state: query the sessions, then call the pure runbook."""
+
+import secrets
+import time
+
+import msgspec
+
+from gridagent.wire import (
+    LaunchSpec,
+)
+from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.assess.rehearsal import plan_notes
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.plan_inputs import Inputs, describe, new_id, snapshot_copies
+from gridctl.control.runs.pod_check import check_pods
+from gridctl.control.runs.snapshot_keys import check_releasable
+from gridctl.control.runs.survey import concerned
+from gridctl.detect.job.replicas import incident_for
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job
+from gridctl.model.plans import Move, Plan, Request
+from gridctl.model.rehearsals import Combination
+from gridctl.ports.agents import AgentRefused
+from gridctl.runbook import (
+    tenant_domain,
+)
+from gridctl.runbook.drains.proposals import adapt_to_drain
+from gridctl.runbook.engine import gates
+from gridctl.runbook.quorum import plan as rejoin_plan
+from gridctl.runbook.quorum import selection as rejoin
+from gridctl.runbook.swap.growing import launch_doubts, resolve_growth, select_growth
+from gridctl.runbook.swap.plan import build
+from gridctl.runbook.swap.selection import Selection, resolve_request, select
+from gridctl.runbook.swap.sources import StoredSnapshots
+
+
+async def plan_rejoin(inputs: Inputs, request: Request, job: Job) -> Plan:
+    """Give replicas of a job with quorum steps to spares."""
+    fleet, nodes, incidents = inputs.fleet, inputs.nodes, inputs.fleet.state.incidents
+    candidates = inputs.candidates(concerned(request, nodes) & nodes.keys())
+    claims = fleet.state.claims(time.time())
+    selection = rejoin.select(request, job, nodes, fleet.policy, claims, candidates)
+    # Only a plan that vacates the node may close the incident of a fault there.
+    fault = None if request.traits.dead_only else incidents.open_for(request.node, job.name)
+    known = fault or incident_for(job, (move.rank for move in selection.moves), incidents.open())
+    incident = request.incident or (known.id if known else new_id("i"))
+    plan = rejoin_plan.build(
+        selection,
+        await describe(fleet, selection.chair),
+        [await _launch(fleet, selection, move) for move in selection.moves],
+        nodes,
+        fleet.policy,
+        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", incident),
+        now_unix_s=time.time(),
+        warnings=await check_pods(fleet, selection),
+    )
+    return gates.with_digest(adapt_to_drain(plan, incidents.get(incident)))
+
+
+async def plan_grow(inputs: Inputs, request: Request) -> Plan:
+    """Bring the absent ranks of a shrunken job back."""
+    return await _plan_handover(inputs, resolve_growth(request, inputs.nodes)[0], None)
+
+
+async def plan_handover(inputs: Inputs, request: Request) -> Plan:
+    """Plan from live state, and list snapshots only if no live process has the state."""
+    fleet, nodes = inputs.fleet, inputs.nodes
+    try:
+        return await _plan_handover(inputs, request, None)
+    except Refused as error:
+        if error.code not in ("state-lost", "called-before") or request.shrink:
+            raise
+        because = error.text
+    job = resolve_request(request, nodes)[1]
+    if why := tenant_domain.why_no_rollback(fleet.tenancy.tenants, job):
+        raise Refused("other-tenant", why)
+    replication = job.replication
+    copies = await snapshot_copies(fleet, replication.series, nodes) if replication else []
+    return await _plan_handover(inputs, request, StoredSnapshots(copies, because))
+
+
+async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnapshots | None) -> Plan:
+    fleet, nodes = inputs.fleet, inputs.nodes
+    left = request.node if request.node in nodes else resolve_request(request, nodes)[0].node
+    known_nodes = inputs.candidates(
+        {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}
+    )
+    grows, claims = request.traits.grows, fleet.state.claims(time.time())
+    if grows:
+        selection = select_growth(request, nodes, fleet.policy, claims, known_nodes)
+    else:
+        selection = select(request, nodes, fleet.policy, claims, snapshots, known_nodes)
+    node, job = selection.request.node, selection.job.name
+    # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
+    fixes = request.traits.cutover and (selection.moves or request.shrink)
+    known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None
+    incident = request.incident or (known.id if known else new_id("i"))
+    pod_notes = await check_pods(fleet, selection)
+    reports = [await describe(fleet, speaker) for speaker in selection.reporters]
+    launches = [await _launch(fleet, selection, move) for move in selection.to_parked]
+    doubts = await _launch_doubts(fleet, selection, launches) if grows else []
+    plan = build(
+        selection,
+        reports,
+        launches,
+        nodes,
+        fleet.policy,
+        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", incident),
+        now_unix_s=time.time(),
+        outcomes=fleet.state.transfer_outcomes(),
+        paths=[
+            path
+            for name in {end.node for move in selection.moves for end in (move.source, move.target)}
+            for path in fleet.paths.paths_of(name, nodes, fleet.policy, time.time())
+        ],
+        forecasts=inputs.assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
+        warnings=[*inputs.monitor.warnings(job), *pod_notes, *doubts],
+    )
+    check_releasable(fleet, selection.job, plan)
+    plan = adapt_to_drain(plan, fleet.state.incidents.get(incident))
+    statuses = filter(None, (nodes[name].status for name in sorted(plan.nodes)))
+    used = [Combination.from_facts(reports[0].facts, status.driver) for status in statuses]
+    notes = [] if is_rehearsal(job) else plan_notes(used, fleet.state.rehearsals.values())
+    return gates.with_digest(msgspec.structs.replace(plan, notes=[*plan.notes, *notes]))
+
+
+async def _launch(fleet: FleetState, selection: Selection, move: Move) -> LaunchSpec:
+    """Return a rank's launch spec; for a dead rank whose node no longer has it, the donor replica's.
+
+    Raises `AgentRefused` or `AgentUnreachable`.
+    """
+    job = selection.job.name
+    silent = selection.request.assume_dead and move.origin == selection.request.node
+    silent |= bool(selection.job.quorum) and selection.rank(move).state == "unknown"
+    if selection.rank(move).session and not silent:  # a stand-in for an absent rank has no session
+        try:
+            return await fleet.agents.launch(move.origin_url, job, move.rank)
+        except AgentRefused as error:
+            if error.code != "not-found" or not move.dead:
+                raise
+    donor = selection.donor(move)
+    return await fleet.agents.launch(donor.url, job, donor.rank)
+
+
+async def _launch_doubts(fleet: FleetState, selection: Selection, launches: list[LaunchSpec]) -> list[str]:
+    """Compare how absent ranks were started with how their adopters were. Raises like `_launch`."""
+    doubts: list[str] = []
+    for move, own in zip(selection.moves, launches, strict=True):
+        adopter = selection.donor(move)
+        doubts += launch_doubts(move, own, await fleet.agents.launch(adopter.url, own.job, adopter.rank))
+    return doubts

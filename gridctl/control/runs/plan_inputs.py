@@ -1,0 +1,95 @@
+"""What the builders of plans are given, and what they may ask the nodes."""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from gridagent.wire import (
+    Member,
+    OpRequest,
+    OpStatus,
+    SessionReport,
+    Snapshot,
+)
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.incidents.risk import Assessor
+from gridctl.control.runs.placement import Candidates
+from gridctl.errors import Refused
+from gridctl.model.fleet import Node
+from gridctl.model.plans import Plan, Request
+from gridctl.ports.agents import AgentError
+from gridctl.runbook.swap.sources import Copy
+
+DESCRIBE_S = 15.0
+
+
+@dataclass(frozen=True)
+class Inputs:
+    """The same for every runbook. `nodes` were polled for this plan."""
+
+    fleet: FleetState
+    monitor: IncidentMonitor
+    assessor: Assessor
+    candidates: Candidates
+    nodes: Mapping[str, Node]
+    preview: bool
+
+
+#: Returns a digested plan. Raises `Refused`, `AgentRefused` or `AgentUnreachable`.
+Builder = Callable[[Inputs, Request], Awaitable[Plan]]
+
+
+def new_id(prefix: str) -> str:
+    """Return a random id for a plan or an incident."""
+    return f"{prefix}-{secrets.token_hex(4)}"
+
+
+async def snapshot_copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
+    """Return the snapshots of a series on the nodes that answer."""
+
+    async def copies_on(node: Node) -> list[Copy]:
+        try:
+            status = await query(fleet, node.url, "snapshot.list", {"series": series})
+            return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
+        except (AgentError, msgspec.ValidationError):
+            return []
+
+    holders = [
+        node for node in nodes.values() if node.reachable and node.status and series in node.status.series
+    ]
+    return [copy for found in await asyncio.gather(*map(copies_on, holders)) for copy in found]
+
+
+async def describe(fleet: FleetState, member: Member) -> SessionReport:
+    """Return the report of a rank's session. Raises `Refused` (`rank-silent`) if it does not answer."""
+    status = await query(fleet, member.url, "job.describe", {"session": member.session})
+    if status.state != "done":
+        raise Refused(
+            "rank-silent",
+            f"rank {member.rank} on {member.node} did not describe its state: {status.error};"
+            " a hung process cannot be moved live",
+        )
+    try:
+        return msgspec.convert(status.value, SessionReport)
+    except msgspec.ValidationError as error:
+        raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
+
+
+async def query(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
+    """Run a read-only operation."""
+    name = f"look-{secrets.token_hex(8)}"
+    request = OpRequest(
+        id=name,
+        run=name,
+        fence=fleet.lease.fence,
+        holder=fleet.lease.holder,
+        who="planner",
+        kind=kind,
+        args=args,
+        deadline_s=DESCRIBE_S,
+    )
+    return await fleet.agents.operate(url, request)
