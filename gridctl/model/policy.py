@@ -89,6 +89,15 @@ class Drains(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     deadline_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] = 7200.0
 
 
+class Hangs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """When a job that makes no progress counts as hung, `[hangs]`."""
+
+    #: no rank computes, or all wait in a collective; longer for a job that has paused longer before
+    idle_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] = 300.0
+    #: a rank uses a CPU, which may be an evaluation; while a GPU is at work, there is no limit
+    busy_s: Annotated[float, Meta(gt=0, le=30 * _DAY_S)] = 3600.0
+
+
 class Rollout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where `auto` acts, and the rollback criteria that disarm it, `[rollout]`."""
 
@@ -112,7 +121,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     require_same_rack: bool = False
     require_same_driver: bool = True
     require_attestation: bool = False  #: the same as mode = "require" under [attestation]
-    auto: bool = False  #: act without a person; off until a site arms it
+    #: act without a person; off until a site arms it. "unattended": also where that loses steps
+    auto: bool | Literal["unattended"] = False
     #: `auto` rolls back to a snapshot if that loses at most this many steps
     auto_steps_lost_max: Annotated[int, usable(0, 1_000_000)] = 0
     #: a job shrinks only while no process computes the batches of more ranks than this, its own included
@@ -138,8 +148,13 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     slo: Slo = Slo()
     quarantine: Quarantine = Quarantine()
     drains: Drains = Drains()
+    hangs: Hangs = Hangs()
     quorum: QuorumPolicy = QuorumPolicy()
     attestation: AttestationPolicy = AttestationPolicy()
+
+    @property
+    def unattended(self) -> bool:
+        return self.auto == "unattended"
 
     @property
     def attestation_mode(self) -> str:

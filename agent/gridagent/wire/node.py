@@ -9,6 +9,7 @@ from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.rehearsal import RehearsalStatus
+from gridagent.wire.runner import RunnerStatus
 from gridagent.wire.session import MeetRequest
 
 # ---- HTTPS: controller -> agent
@@ -38,6 +39,7 @@ class RankStatus(Message):
     protection: Protection = Protection()
     seat: Seat = Seat()
     owner: Owner | None = None  #: None: an older agent, which serves only root and its own user
+    stopped_unix_s: float = 0.0  #: since when its process is stopped by a signal
 
 
 class SpareStatus(Message):
@@ -135,6 +137,7 @@ class NodeStatus(Message):
     rehearsal: RehearsalStatus | None = None
     addresses: list[str] = []  #: the one of `url` first; []: an older agent
     pacing: Pacing | None = None  #: None: no checkpoint server runs, or an older agent
+    runners: list[RunnerStatus] = []
 
 
 class LeaseRequest(Message):

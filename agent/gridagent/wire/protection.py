@@ -98,6 +98,7 @@ class Protection(Message):
     adopted: list[int] = []  #: the absent ranks whose batches it computes
     adopted_epoch: int = 0  #: the generation in which it got the last of them; earlier snapshots lack that
     moves_shares: bool = False  #: it and its agent follow `Member.shares`
+    sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
 
 
 class Following(Message):

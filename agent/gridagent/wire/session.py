@@ -9,6 +9,7 @@ from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
 from gridagent.wire.protection import Following, Protection, Snapshot
+from gridagent.wire.runner import RunnerStatus
 
 # ---- Unix socket: training process (or parked spare) -> agent
 
@@ -16,7 +17,7 @@ from gridagent.wire.protection import Following, Protection, Snapshot
 class Hello(Message, tag="hello"):
     """First frame of a session. Sent again after every reconnect, and whenever role or state change."""
 
-    role: str  #: "rank" (a live rank of a job) or "spare" (parked, without a rank)
+    role: str  #: "rank" (a live rank of a job), "spare" (parked, without a rank) or "runner"
     session: str  #: random id of this process's session, constant over reconnects
     pid: int
     job: str = ""
@@ -32,6 +33,7 @@ class Hello(Message, tag="hello"):
     protection: Protection = Protection()
     following: Following | None = None
     seat: Seat = Seat()
+    runner: RunnerStatus | None = None  #: of the role "runner"
     wire: int = WIRE_VERSION
 
 

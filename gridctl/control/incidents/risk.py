@@ -220,7 +220,7 @@ class _FleetView:
             run=self._run_on(stalled) if stalled else "",
             held=_hold_reason(node, job.name if job else ""),
             caps=self.exceeded_caps(name, job.name if job else ""),
-            armed=policy.auto and not self._fleet.read_only,
+            armed=bool(policy.auto) and not self._fleet.read_only,
             person=self._operator_reason(name, job),
         )
         # A fault is planned for at once, and the plan waits out what blocks it, such as a rank that is dying.

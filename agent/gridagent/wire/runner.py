@@ -1,0 +1,145 @@
+"""Messages about runners: the `gridagent exec --max-restarts` that stays as a command's parent.
+
+An *attempt* is one start of all ranks of a job. A *launch* is all attempts under one run of its launcher.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from gridagent.wire.maintenance import Seat
+from gridagent.wire.message import Count, Message
+from gridagent.wire.owner import Owner
+
+#: A runner suspends its rank once a peer has not vouched for it for this long.
+FENCE_S = 10.0
+#: States of a runner whose rank has, or last had, its process there.
+HOLDING = ("running", "failed", "finished", "stopped")
+#: The variable that marks the launch spec of a rank with a runner.
+MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
+_Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
+
+
+class Peer(Message):
+    """A runner on another node, which must keep vouching for this one's attempt."""
+
+    node: str
+    runner: str
+    host: str
+    port: _Port
+    excused: bool = False  #: the controller knows that it is silent, so its silence suspends nobody
+
+
+class Failure(Message):
+    """How a rank's process ended, if not with status 0."""
+
+    #: exception, out_of_memory, signal, status; connection: it lost a peer, which is a consequence
+    kind: str
+    text: str  #: such as "ValueError: bad batch" or "killed by SIGKILL"
+    status: int  #: negative: a signal's number
+    t_unix_s: float
+    where: str = ""  #: the innermost frame of the exception
+
+
+class Activity(Message):
+    """What can be seen of a rank from outside. Times are the node's; 0: never."""
+
+    progress_unix_s: float = 0.0  #: it last printed, wrote a file or completed a collective
+    busy_unix_s: float = 0.0  #: it last used a CPU or read data
+    longest_quiet_s: float = 0.0  #: the longest gap in its progress that has ended, in any attempt
+    stopped_unix_s: float = 0.0  #: since when one of its processes is stopped by a signal
+    traced: bool = False  #: a debugger holds one of its processes
+    collectives: int = -1  #: how many it has begun, by torch's flight recorder; -1: unknown
+    in_collective: bool = False  #: one has begun and not completed
+    saving: bool = False  #: it has a checkpoint's file open
+    checkpoint_unix_s: float = 0.0  #: when the job last wrote what looks like a checkpoint
+    checkpoint_every_s: float = 0.0  #: the time between its last two
+
+
+class RunnerStatus(Message):
+    """A runner and its rank."""
+
+    job: str
+    world_size: int
+    #: One of `HOLDING` (stopped: by a restart); idle (no rank); cancelled (its launcher told it to end)
+    state: str
+    rank: int = -1
+    local_rank: int = -1  #: selects its GPU; -1: any will do
+    launch: str = ""  #: the first runner of rank 0; "": the controller has not seen this runner yet
+    attempt: int = 0
+    restarts: int = 0  #: after failures; planned ones do not count
+    restarts_max: int = 0
+    launched_unix_s: float = 0.0
+    started_unix_s: float = 0.0  #: of this attempt
+    changed_unix_s: float = 0.0  #: when it entered `state`
+    host: str = ""
+    port: _Port = 0
+    peers: list[Peer] = []
+    missing: dict[str, float] = {}  #: the node of a peer that does not answer -> since when
+    suspended: bool = False  #: it has stopped its rank, because it cannot tell that it is still the rank
+    failure: Failure | None = None
+    activity: Activity = Activity()
+    process: str = ""  #: the session of its child, a rank or a spare; "": it has none
+    parking: bool = False  #: its child is a spare, or about to be one
+    resumes: bool = False  #: it was launched with --resume
+    hang_s: float = 0.0  #: from --hang-timeout; 0: the policy decides
+    checkpoint_signal: str = ""
+    borrowed: bool = False  #: it was a spare of the pool, and returns there
+    gpus: list[int] = []
+    seat: Seat = Seat()
+    # The agent sets these.
+    id: str = ""
+    pid: int = 0
+    connected: bool = False
+    gone: bool = False  #: its process has exited
+    owner: Owner | None = None
+
+
+class Roster(Message):
+    """runner.roster: the launch that a runner belongs to, and its peers."""
+
+    launch: str
+    node: str  #: the runner's own
+    attempt: Count = 0
+    restarts: Count = 0
+    peers: list[Peer] = []
+
+
+class AwaitCheckpoint(Message):
+    """runner.checkpoint: wait for the job's next checkpoint, or until the rank has written nothing lately."""
+
+    next: bool = False
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 0.0
+    signal: bool = False  #: first ask for one
+
+
+class Stop(Message):
+    """runner.stop: kill the rank, for an attempt that is yet to start. The reply is a `Rendezvous`."""
+
+    attempt: Count
+    silent: list[str] = []  #: reply only once the runners of these nodes have suspended their ranks
+    master: bool = False  #: rank 0 will run here
+
+
+class Rendezvous(Message):
+    """Where rank 0 of the next attempt will host its store."""
+
+    host: str = ""
+    port: _Port = 0
+
+
+class Start(Message):
+    """runner.start: run the command as this rank; with -1, stay idle."""
+
+    roster: Roster
+    rank: int
+    rendezvous: Rendezvous
+    resume: bool = False  #: wait for one of gridctl's checkpoints
+
+
+class End(Message):
+    """runner.end: the job is over; exit with this status."""
+
+    status: int
+    why: str
+    node_ranks: list[int] = []  #: of torchrun: the launchers that are left; []: unknown

@@ -1,0 +1,47 @@
+"""The recovery ladder: what can be wrong with a job, the ways to get it going, and the record of both."""
+
+import msgspec
+
+#: The rungs, best first. Fencing is none: it turns a hang into a stall.
+RUNGS = ("standby", "replica", "snapshot", "restart", "shrink", "requeue")
+
+#: Kinds of the incidents that the ladder opens. It also continues those of `detect/job/dead_ranks.py`.
+JOB_FAILED = "job_failed"
+JOB_HUNG = "job_hung"
+NODE_LOST = "node_lost"
+SCRIPT_FAILED = "script_failed"
+KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
+
+
+class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why a job makes no progress."""
+
+    #: exception, out_of_memory, signal, status, connection (see `gridagent.wire.runner.Failure`); stopped (by
+    #: a signal); hang; lost (its node); interrupted (a restart stopped it and did not finish)
+    kind: str
+    text: str  #: such as "rank 3 on n2: killed by SIGKILL"
+    since_unix_s: float
+    node: str = ""  #: "": no node stands out
+    rank: int = -1
+    status: int = 0  #: the rank's exit status; negative: a signal's number
+    signature: str = ""  #: equal for two exceptions that are the same
+    launch: str = ""  #: "": the job has no runners
+    attempt: int = 0
+    epoch: int = 0
+    step: int = -1  #: -1: the job reports none
+    ran_s: float = 0.0  #: since the attempt began
+    checkpoint_unix_s: float = 0.0  #: of the job's newest checkpoint; 0: none was seen
+
+
+class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value of `ladder` in a journal note, which also has `incident`, `job`, `node` and `text`.
+
+    A recovery is one "trouble", any number of "refused" and "tried", and then "recovered", "gave-up" (a
+    person is needed) or "ended" (the job was cancelled, or went on by itself).
+    """
+
+    event: str
+    rung: str = ""  #: one of `RUNGS`, or "fence"
+    run: str = ""
+    trouble: Trouble | None = None  #: of "trouble"
+    stalled_s: float = 0.0  #: of "recovered": from the fault until the run ended
