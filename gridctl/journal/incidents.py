@@ -1,6 +1,7 @@
 """Fold the journal into incidents, each with a timeline of its findings, decisions, plans and runs."""
 
 import zlib
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ from gridagent.plural import plural
 from gridctl.detect.fleet.grouping import Index
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL
+from gridctl.journal.handling import Handling
 from gridctl.model.actions import RECOVER
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
@@ -35,7 +37,9 @@ class Incidents:
 
     def __init__(self) -> None:
         self.index = Index()
+        self.handling = Handling()
         self._names: list[str] = []
+        self._journaled_unix_s: list[float] = []  #: of `_names`
         self._recent: dict[str, Incident] = {}
         self._packed: dict[str, bytes] = {}
         self._packed_unix_s = 0.0
@@ -43,6 +47,10 @@ class Incidents:
     def all(self, newest: int = 0) -> list[Incident]:
         """Return all incidents, or only the last `newest` if that is not 0."""
         return list(filter(None, map(self.get, self._names[-newest:])))
+
+    def since(self, t_unix_s: float) -> list[Incident]:
+        """Return the incidents that were journaled since then."""
+        return list(filter(None, map(self.get, self._names[bisect_left(self._journaled_unix_s, t_unix_s) :])))
 
     def recent(self, now_unix_s: float) -> list[Incident]:
         """Return the incidents that are open or were closed within the last day."""
@@ -95,6 +103,7 @@ class Incidents:
                 return
             incident = self._put(_opened(name, record))
             self._names.append(name)
+            self._journaled_unix_s.append(record.t_unix_s)
         changes = _changes(incident, record)
         moment = TimelineEntry(
             t_unix_s=data.get("t_unix_s", record.t_unix_s),
@@ -104,6 +113,7 @@ class Incidents:
         )
         timeline = sorted([*incident.timeline, moment], key=lambda moment: (moment.t_unix_s, moment.seq))
         now = self._put(msgspec.structs.replace(incident, timeline=timeline, **changes))
+        self.handling.take(record.kind, data, record.t_unix_s, now)
         self._merged(name, incident.merged_into, now.merged_into)
         if record.kind == "incident" and (member := self.get(data.get("member", ""))):
             joined = msgspec.structs.replace(moment, what=f"part of {name}, a shared cause: {now.title}")
@@ -200,7 +210,7 @@ def _state(incident: Incident, record: Record) -> dict[str, Any]:
         return {"state": "closed", "closed_unix_s": since_unix_s, "reopened_by": "", **fields}
     by = data.get("who", "")
     fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": by}
-    reset_fields = fresh if incident.state == "closed" else {}
+    reset_fields = fresh if incident.state == "closed" or "unhandled" in data else {}
     return {
         "state": "open",
         "closed_unix_s": 0.0,
@@ -233,7 +243,7 @@ def describe_record(record: Record) -> str:
         return text
     match record.kind:
         case "incident" if "member" not in data:
-            return f"incident {data['state']}: {data['title']}"
+            return f"incident {data['state']}: {data.get('unhandled') or data['title']}"
         case "finding":
             return _with_reasons(f"{data['type']} {data['kind']} on {data['device']}", data)
         case "decision" if data["type"] == "choice":

@@ -16,6 +16,8 @@ from gridctl.model.findings import SEVERITIES
 
 #: The labels that routes, groups and silences may use.
 LABELS = ("incident", "kind", "severity", "node", "rack", "job", "owner", "tenant")
+#: A label of the incidents that gridctl handles itself, and the end of the name of their notices' route.
+HANDLED, NOTICES = "handled", "/handled"
 
 Kind = Literal["alertmanager", "pagerduty", "slack", "webhook", "mail"]
 Labels = dict[str, str]
@@ -98,6 +100,13 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         """Return whether the route is a tenant's, whose receivers must learn nothing of other tenants."""
         return bool(tenant) and "tenant" in self.match and name_patterns.matches(self.match["tenant"], tenant)
 
+    def for_notices(self) -> "Route":
+        """Return the route for what gridctl handles itself.
+
+        Under its own name, so that a later page is a new alert to every receiver, and ends no other.
+        """
+        return msgspec.structs.replace(self, name=self.name + NOTICES, escalate=[])
+
     def group(self, labels: Labels) -> tuple[str, ...]:
         """Return the key shared by incidents that are reported together."""
         return (self.name, *(labels.get(name, "") for name in self.group_by))
@@ -130,7 +139,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def route_for(self, labels: Labels) -> Route | None:
         """Return an incident's route, or None if nobody is notified."""
-        return next((route for route in self.route if route.accepts(labels)), None)
+        route = next((route for route in self.route if route.accepts(labels)), None)
+        return route.for_notices() if route and HANDLED in labels else route
 
     def limit_of(self, labels: Labels) -> str:
         """Return the tenant to which an incident's receivers are limited; "" if they are the site's."""

@@ -9,6 +9,8 @@ last one is closed. Its id is that of the first incident, and identifies it to r
     updated    an incident has had a consequence, such as a job's death; no new alert, and sent even if acked
     acked      all its incidents are acknowledged, so receivers can stop alerting
     closed     all its incidents are closed
+
+An incident that gridctl handles itself has a thread on `Route.for_notices`, and another if it comes to page.
 """
 
 from collections.abc import Iterator, Mapping
@@ -18,7 +20,10 @@ from typing import Any
 import msgspec
 
 from gridctl.model.notices import Silence
-from gridctl.notify.config import Config, Labels, Route, matches
+from gridctl.notify.config import NOTICES, Config, Labels, Route, matches
+
+#: The event of a morning digest. It has no incidents; its `thread` ends in the Unix time of its period's end.
+DIGEST = "digest"
 
 
 class Subject(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +49,7 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     thread: str
     route: str
     receiver: str
-    event: str  #: opened, grown, updated, acked, closed
+    event: str  #: opened, grown, updated, acked, closed; digest
     incidents: list[str]
     escalation: int = 0  #: for "opened": the level, from 1; 0 is the first notification
     #: How many "grown" the receiver has been sent, including this one. Each is a new alert to PagerDuty.
@@ -84,6 +89,9 @@ class NoticeHistory:
         self.undelivered: dict[str, float] = {}  #: undelivered incident -> time of the first failed attempt
         self.silences: dict[str, Silence] = {}
         self.begun: dict[tuple[str, ...], Notice] = {}  #: by key: those that may or may not have arrived
+        self.paged: dict[str, set[str]] = {}  #: incident -> all who were ever told, notices aside
+        self.noticed: dict[str, set[str]] = {}  #: incident -> all who were ever told that it is handled
+        self.digests: dict[tuple[str, str], float] = {}  #: (route, receiver) -> the end of its last period
 
     def apply(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
         """Apply one journal record; unrelated kinds are ignored."""
@@ -95,7 +103,8 @@ class NoticeHistory:
         if kind == "notice" and data.get("state") in ("sent", "given-up"):
             self._sent(msgspec.convert(data, Notice), t_unix_s)
         elif kind == "notice" and data.get("state") == "failed" and data.get("event") == "opened":
-            for name in msgspec.convert(data, Notice).incidents:
+            notice = msgspec.convert(data, Notice)
+            for name in () if notice.route.endswith(NOTICES) else notice.incidents:
                 self.undelivered.setdefault(name, t_unix_s)
         elif kind == "incident" and data.get("state") == "closed":
             self.undelivered.pop(str(data.get("incident")), None)
@@ -106,6 +115,9 @@ class NoticeHistory:
             self.silences.pop(str(data.get("id")), None)
 
     def _sent(self, notice: Notice, t_unix_s: float) -> None:
+        if notice.event == DIGEST:
+            self.digests[notice.route, notice.receiver] = float(notice.thread.rpartition("-")[2])
+            return
         key = (notice.route, notice.thread)
         thread = self.threads.get(key)
         if thread is None:
@@ -120,7 +132,11 @@ class NoticeHistory:
             )
         self.known.update((notice.route, name) for name in notice.incidents)
         for name in notice.incidents:
-            self.undelivered.pop(name, None)
+            if notice.route.endswith(NOTICES):
+                self.noticed.setdefault(name, set()).add(notice.receiver)
+            else:
+                self.paged.setdefault(name, set()).add(notice.receiver)
+                self.undelivered.pop(name, None)
         thread.incidents += [name for name in notice.incidents if name not in thread.incidents]
         thread.news.setdefault(notice.receiver, set()).update(notice.news)
         if notice.event in ("opened", "grown"):
@@ -170,7 +186,7 @@ def _with_news(notice: Notice, subjects: Mapping[str, Subject]) -> Notice:
 def _due(
     now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory
 ) -> Iterator[Notice]:
-    routes = {route.name: route for route in config.route}
+    routes = {one.name: one for route in config.route for one in (route.for_notices(), route)}
     new = _new_groups(now_unix_s, subjects, config, history)
     for (route_name, _), thread in list(history.threads.items()):
         members = [subjects[name] for name in thread.incidents if name in subjects]

@@ -29,6 +29,7 @@ TASKS = {
     "Monitor": {
         "tui": ("tui:tui", "Open the console."),
         "fleet": ("fleet:fleet", "Show the fleet at a glance."),
+        "digest": ("digest:digest", "Sum up the faults of a night, and what needs a person now."),
         "nodes": ("fleet:nodes", "List nodes and what runs on them."),
         "gpus": ("gpus:gpus", "Show each GPU's readings, errors and processes."),
         "jobs": ("fleet:jobs", "List training jobs and their ranks."),

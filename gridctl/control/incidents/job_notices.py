@@ -5,6 +5,8 @@ from typing import Any
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS
+from gridctl.model import ladder
+from gridctl.model.findings import SEVERITIES
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
 
@@ -12,16 +14,17 @@ from gridctl.model.runs import Incident
 SETTLE_S, SETTLE_MAX_S = 15.0, 45.0
 #: A decision this long after its incident opened is more than a further symptom.
 LATE_S = 60.0
+_SETTLING = (*KINDS, *ladder.KINDS)
 
 
 def settling(incidents: Sequence[Incident], now_unix_s: float) -> set[str]:
     """Return the stalls that are too new to notify: the whole job may be dying, or being cancelled."""
-    stalls = [incident for incident in incidents if incident.kind in KINDS and incident.job]
+    stalls = [incident for incident in incidents if incident.kind in _SETTLING and incident.job]
     dying = {
         incident.job
         for incident in stalls
         for found in incident.findings
-        if found.get("kind") in KINDS and abs(now_unix_s - found["t_unix_s"]) < SETTLE_S
+        if found.get("kind") in _SETTLING and abs(now_unix_s - found["t_unix_s"]) < SETTLE_S
     }
     return {i.id for i in stalls if i.job in dying and abs(now_unix_s - i.opened_unix_s) < SETTLE_MAX_S}
 
@@ -31,6 +34,12 @@ def routine(incident: Incident, now_unix_s: float) -> bool:
     if incident.kind == QUORUM_LOST:
         return abs(now_unix_s - incident.opened_unix_s) < SETTLE_S
     return incident.kind == LEFT_OUT and all(found.get("severity") == "info" for found in incident.findings)
+
+
+def severity_of(incident: Incident) -> str:
+    """Return the severity of the worst finding or the decision."""
+    severities = (str(found.get("severity")) for found in (*incident.findings, incident.decision))
+    return max(filter(SEVERITIES.__contains__, severities), key=SEVERITIES.index, default="warning")
 
 
 def last_death(incident: Incident) -> list[dict[str, Any]]:

@@ -16,10 +16,11 @@ from typing import Any, Literal
 import msgspec
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.job_notices import last_death, own_news, routine, settling
+from gridctl.control.incidents.digests import gather
+from gridctl.control.incidents.job_notices import last_death, own_news, routine, settling, severity_of
 from gridctl.control.incidents.pages import subjects_to_notify
+from gridctl.control.incidents.unattended import EXPECTED, Judgement, judge_now
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.findings import SEVERITIES
 from gridctl.model.masking import foreign_jobs, masked
 from gridctl.model.notices import (
     NotifyStatus,
@@ -31,9 +32,9 @@ from gridctl.model.notices import (
 )
 from gridctl.model.quorum import LEFT_OUT
 from gridctl.model.runs import Incident
-from gridctl.notify import messages
-from gridctl.notify.config import LABELS, Config, Labels, load
-from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due
+from gridctl.notify import digest, messages
+from gridctl.notify.config import HANDLED, LABELS, NOTICES, Config, Labels, load
+from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due
 from gridctl.notify.send import DeliveryError, send
 
 #: Alertmanager loses its alerts on restart, so they are resent this often.
@@ -44,6 +45,8 @@ GIVE_UP_S = 86400.0
 #: Concurrent sends per receiver, so that a hung receiver does not block the others.
 CONCURRENT_SENDS_MAX = 2
 SILENCE_MAX_S = 92 * 86400.0
+#: An incident that closed before anybody was told of it is still reported for this long.
+OWED_S = 900.0
 #: These drop a repeat, so their notices need not wait for an earlier sender.
 _DEDUPLICATING = ("pagerduty", "alertmanager")
 
@@ -97,6 +100,7 @@ class Notifier:
         self._was_read_only = ""
         self._refreshed_s = float("-inf")
         self._sending: dict[tuple[str, ...], asyncio.Task[None]] = {}
+        self._empty_digests: set[tuple[str, ...]] = set()  #: keys of those that have nothing to report
 
     @property
     def history(self) -> NoticeHistory:
@@ -114,18 +118,18 @@ class Notifier:
         if (why := self._fleet.read_only) and why != self._was_read_only:
             log.warning("NOBODY IS NOTIFIED of incidents by this controller: %s", why)
         self._was_read_only = why
-        if why or not self._config.route:
+        if why:
             return
         now_unix_s = time.time()
-        subjects = self._subjects()
+        if self._config.route:
+            self._send_notices(now_unix_s)
+        if self._fleet.policy.unattended and self._fleet.policy.digest.at:
+            self._send_digests(now_unix_s)
+
+    def _send_notices(self, now_unix_s: float) -> None:
+        subjects = self._subjects(now_unix_s)
         for notice in due(now_unix_s, subjects, self._config, self.history):
-            retry = self.retries.get(notice.key)
-            waits = retry is not None and now_unix_s < retry.next_unix_s
-            if (
-                waits
-                or notice.key in self._sending
-                or self._sends_in_progress(notice.receiver) >= CONCURRENT_SENDS_MAX
-            ):
+            if self._must_wait(notice, now_unix_s):
                 continue
             message = messages.render(
                 self._with_id(notice), [subjects[n] for n in notice.incidents if n in subjects]
@@ -135,6 +139,35 @@ class Notifier:
         if loop_s - self._refreshed_s >= REFRESH_S and () not in self._sending:
             self._refreshed_s = loop_s
             self._begin((), self._refresh(subjects))
+
+    def _send_digests(self, now_unix_s: float) -> None:
+        fleet = self._fleet
+        at, tenants = fleet.policy.digest.at, list(fleet.tenancy.tenants.by_name)
+        found = list(digest.due_digests(now_unix_s, at, self._config, tenants, self.history))
+        keys = {notice.key for notice, *_ in found}
+        self._empty_digests &= keys
+        for key in [key for key in self.retries if key[3] == DIGEST and key not in keys]:
+            del self.retries[key]  # the next digest covers its period too
+        for notice, tenant, since_unix_s, until_unix_s in found:
+            if notice.key in self._empty_digests or self._must_wait(notice, now_unix_s):
+                continue
+            made = gather(fleet, since_unix_s, until_unix_s, now_unix_s, tenant=tenant)
+            if (
+                made.faults
+                or made.swaps
+                or any(since_unix_s <= w.t_unix_s < until_unix_s for w in made.waiting)
+            ):
+                self._begin(notice.key, self._deliver(digest.message(self._with_id(notice), made)))
+            else:
+                self._empty_digests.add(notice.key)
+
+    def _must_wait(self, notice: Notice, now_unix_s: float) -> bool:
+        retry = self.retries.get(notice.key)
+        return (
+            (retry is not None and now_unix_s < retry.next_unix_s)
+            or notice.key in self._sending
+            or self._sends_in_progress(notice.receiver) >= CONCURRENT_SENDS_MAX
+        )
 
     def silence(self, request: SilenceRequest, within: Labels | None = None) -> Silence:
         """Silence what matches both the request and `within`, until the given time. Raises `Refused`."""
@@ -254,7 +287,8 @@ class Notifier:
 
     def _write(self, notice: Notice, state: str, text: str) -> bool:
         record: dict[str, Any] = msgspec.to_builtins(notice)
-        about = {"incident": notice.thread, "state": state, "text": messages.one_line(text)}
+        incident = "" if notice.event == DIGEST else notice.thread
+        about = {"incident": incident, "state": state, "text": messages.one_line(text)}
         with contextlib.suppress(Refused):  # disk full: the notice is sent again, the lesser evil
             self._fleet.state.append("notice", {**record, **about})
             return True
@@ -282,43 +316,122 @@ class Notifier:
                     except DeliveryError:
                         silent.add(name)
 
-    def _subjects(self) -> dict[str, Subject]:
+    def _subjects(self, now_unix_s: float) -> dict[str, Subject]:
         notified = {name for thread in self.history.threads.values() for name in thread.incidents}
         notified.update(name for notice in self.history.begun.values() for name in notice.incidents)
         incidents = self._fleet.state.incidents
-        chosen = {i.id: i for i in incidents.open() if not routine(i, time.time())}
-        for name in settling(incidents.open(), time.time()):
-            chosen.pop(name, None)
-        chosen |= {name: found for name in notified if (found := incidents.get(name))}
-        return subjects_to_notify(time.time(), chosen, self._subject, self._config, self.history)
+        judged = self._judge(notified, now_unix_s)
+        chosen = {i.id: i for i in incidents.open() if not routine(i, now_unix_s)}
+        for name in settling(incidents.open(), now_unix_s):
+            if not judged.get(name, Judgement()).why:
+                chosen.pop(name, None)
+        chosen = {name: i for name, i in chosen.items() if judged.get(name, Judgement()).state != EXPECTED}
+        owed = {name for name, found in judged.items() if self._is_owed(name, found, now_unix_s)}
+        chosen |= {name: found for name in notified | owed if (found := incidents.get(name))}
 
-    def _subject(self, incident: Incident) -> Subject:
+        def subject_of(incident: Incident) -> Subject:
+            subject = self._subject(incident, judged.get(incident.id, Judgement()))
+            return msgspec.structs.replace(subject, closed=False) if incident.id in owed else subject
+
+        return subjects_to_notify(now_unix_s, chosen, subject_of, self._config, self.history)
+
+    def _judge(self, notified: set[str], now_unix_s: float) -> dict[str, Judgement]:
+        """Judge the incidents that are open, in a thread, or just closed. Empty unless unattended."""
+        if not self._fleet.policy.unattended:
+            return {}
+        incidents = self._fleet.state.incidents
+        # A recovery may get stuck after a run of it has closed its incident.
+        names = notified | incidents.handling.recovering()
+        names |= {i.id for i in incidents.recent(now_unix_s) if _is_fresh(i, now_unix_s)}
+        names |= {
+            name for name, left in incidents.handling.gave_up.items() if now_unix_s - left.t_unix_s < OWED_S
+        }
+        paging = {name for route, name in self.history.known if not route.endswith(NOTICES)}
+        judged = {}
+        for incident in filter(None, map(incidents.get, names)):
+            found = judge_now(self._fleet, incident, now_unix_s)
+            if incident.id in paging:  # whoever was paged must not be told that it is nothing
+                found = Judgement() if found.is_quiet else found
+            elif not found.is_quiet:
+                self._raise_again(incident, found)
+            judged[incident.id] = found
+        return judged
+
+    def _raise_again(self, incident: Incident, found: Judgement) -> None:
+        """Undo a close or an acknowledgement from when gridctl handled it: either would prevent the page."""
+        state = self._fleet.state
+        if incident.state == "closed":
+            if incident.id not in state.incidents.handling.by_incident:  # the recovery's own incident pages
+                return
+            is_due = incident.closed_unix_s < found.since_unix_s and not (
+                incident.verdict or incident.merged_into
+            )
+        else:
+            is_due = bool(found.why or incident.id in self.history.noticed)
+        key = ["unhandled", incident.id, incident.closed_unix_s]
+        if not is_due or tuple(key) in state.journaled_keys:
+            return
+        cause = state.incidents.get(incident.part_of)
+        for one in (incident, *([cause] if cause and cause.state == "open" and cause.members else [])):
+            if one.acked_by or one.state == "closed":
+                about = {
+                    "incident": one.id,
+                    "state": "open",
+                    "kind": one.kind,
+                    "node": one.node,
+                    "job": one.job,
+                }
+                why = f"a person is needed: {found.why or 'gridctl does not handle it any more'}"
+                with contextlib.suppress(Refused):
+                    state.append("incident", {**about, "title": one.title, "unhandled": why, "key": key})
+
+    def _is_owed(self, name: str, found: Judgement, now_unix_s: float) -> bool:
+        """Return whether a closed incident is still to be reported: it was handled, or left to a person."""
+        incidents, history = self._fleet.state.incidents, self.history
+        incident = incidents.get(name)
+        if not incident or incident.state == "open" or incident.verdict or incident.merged_into:
+            return False
+        if not _is_fresh(incident, now_unix_s) or incident.acked_by or name in history.paged:
+            return False
+        if not found.is_quiet:
+            return bool(found.why) and name in incidents.handling.by_incident
+        cause = incidents.get(incident.part_of)
+        kin = (name, *(cause.members if cause else ()))
+        told = {receiver for other in kin for receiver in history.noticed.get(other, ())}
+        route = self._config.route_for(self._subject(incident, found).labels)
+        return route is not None and not told.issuperset(route.receivers)
+
+    def _subject(self, incident: Incident, judged: Judgement) -> Subject:
         node = self._fleet.nodes.get(incident.node)
-        severities = [
-            str(found.get("severity")) for found in (*incident.findings, incident.decision) if found
-        ]
-        known = [severity for severity in severities if severity in SEVERITIES]
+        gave_up = None if judged.is_quiet else self._fleet.state.incidents.handling.gave_up.get(incident.id)
         grounds = incident.findings[-1:] if incident.kind == LEFT_OUT else incident.findings[:1]
         why = [
             str(line)
             for found in last_death(incident) or (incident.decision, *grounds)
             for line in found.get("why", [])
         ]
+        news = own_news(incident)
+        if gave_up and not last_death(incident):
+            why = list(map(str, gave_up.lines))
+            news = {f"{incident.id} gave-up {gave_up.t_unix_s:.0f}": []}
+        if judged.why:
+            why = [*why, judged.why] if gave_up and gave_up.why == judged.why else [judged.why, *why]
         subject = Subject(
             labels={
                 "incident": incident.id,
                 "kind": incident.kind,
-                "severity": max(known, key=SEVERITIES.index, default="warning"),
+                "severity": "info" if judged.is_quiet else severity_of(incident),
                 "node": incident.node,
                 "rack": node.rack if node else "",
                 "job": incident.job,
                 "owner": self._config.owner_of(incident.job),
                 **({"tenant": incident.tenant} if incident.tenant else {}),
+                **({HANDLED: "true"} if judged.is_quiet else {}),
             },
             title=incident.title,
             why=list(dict.fromkeys(why)),
             opened_unix_s=incident.opened_unix_s,
-            news=own_news(incident),
+            news=news,
             acked_by=incident.acked_by,
             closed=incident.state != "open",
             outcome=next((m.what for m in reversed(incident.timeline) if m.kind == "incident"), ""),
@@ -345,3 +458,7 @@ class Notifier:
         except ConfigError as error:
             self.config_error = str(error)
             log.warning("%s; keeping the previous configuration", error)
+
+
+def _is_fresh(incident: Incident, now_unix_s: float) -> bool:
+    return incident.state == "open" or now_unix_s - incident.closed_unix_s < OWED_S

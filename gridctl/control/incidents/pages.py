@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.model.hostlist import compress
 from gridctl.model.runs import Incident
-from gridctl.notify.config import Config
+from gridctl.notify.config import HANDLED, NOTICES, Config
 from gridctl.notify.schedule import NoticeHistory, Subject
 
 
@@ -29,8 +29,10 @@ def subjects_to_notify(
         for name, subject in subjects.items()
         if (route := config.route_for(subject.labels)) is not None
     }
-    told = {name for _, name in history.known}
-    told.update(name for notice in history.begun.values() for name in notice.incidents)
+    handled = {name for name, subject in subjects.items() if HANDLED in subject.labels}
+    begun = {(notice.route, name) for notice in history.begun.values() for name in notice.incidents}
+    # A notice that it was handled does not count once it pages.
+    told = {name for route, name in history.known | begun if route.endswith(NOTICES) == (name in handled)}
     audible = {
         name
         for name in routes
@@ -61,6 +63,7 @@ def subjects_to_notify(
             continue
         cause = incidents.get(fault.part_of)
         kin = [other for other in (fault.id, *(cause.members if cause else ())) if other in routes]
+        kin = [other for other in kin if other not in handled]
         kin = [other for other in kin if config.limit_of(subjects[other].labels) in ("", death.tenant)]
         heard = [other for other in kin if not history.silenced(subjects[other].labels, now_unix_s)]
         unsent = [other for other in heard if other in audible and not subjects[other].acked_by]

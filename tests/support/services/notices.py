@@ -16,6 +16,7 @@ from gridctl.control.incidents.notifier import Notifier
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
+from gridctl.model.policy import Policy
 from support.fleets.agents import free_port
 
 PATIENCE_S = 60.0
@@ -29,7 +30,8 @@ class NotifierHarness:
         self.home.notify_file.write_text(config)
         self.state = JournalState(self.home, "test")
         self.nodes: dict[str, Node] = {}
-        self.read_only = ""
+        self.read_only = self.config_error = ""
+        self.policy = Policy()
         self.notifier = Notifier(self)
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:

@@ -1,0 +1,211 @@
+"""Under auto = "unattended", judge whether gridctl handles an incident or a person must."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.detect.fleet.grouping import SILENT_HANG
+from gridctl.detect.job.dead_jobs import JOB_DIED
+from gridctl.detect.job.dead_ranks import KINDS as STALLS
+from gridctl.journal.handling import Course, Handling, Left
+from gridctl.model import ladder
+from gridctl.model.digest import GAVE_UP, RECOVERED, RUNNING
+from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.fleet import Node, jobs_on
+from gridctl.model.runs import Incident
+
+#: How long gridctl may take to begin. A stalled job's ranks wait for only ten minutes.
+TAKE_UP_S = 60.0
+HEADWAY_S = 900.0
+#: A node's silence may be found this long after its ranks were replaced.
+_SILENCE_LAG_S = 300.0
+_OF_JOB = {*STALLS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, SILENT_HANG}
+_OF_JOB |= {"collective_timeout", "watchdog_stuck"}  # what the other ranks log meanwhile
+_OF_LOST_NODE = {"peer_unreachable", "missing_data"}
+#: Of a job's or a node's courses, only so many of the newest can matter.
+_COURSES_MAX = 50
+
+HANDLED, EXPECTED, PERSON = "handled", "expected", "person"
+
+
+class Judgement(NamedTuple):
+    """Whose an incident is."""
+
+    state: str = PERSON  #: EXPECTED: gridctl has not begun, but still has time to
+    why: str = ""  #: what gridctl has done, or why it leaves it; "": it never was gridctl's
+    since_unix_s: float = 0.0  #: when gridctl left it
+
+    @property
+    def is_quiet(self) -> bool:
+        return self.state != PERSON
+
+
+def judge_now(fleet: FleetState, incident: Incident, now_unix_s: float) -> Judgement:
+    """Judge an open or closed incident under the policy, the freezes and the nodes as they are now."""
+    if not fleet.policy.unattended:
+        return Judgement()
+    node, handling = fleet.nodes.get(incident.node), fleet.state.incidents.handling
+    jobs = {incident.job} if incident.job else _jobs_of(node)
+    found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
+    if not found.is_quiet:
+        return found
+    courses = _courses(incident, handling, ())
+    nodes = {incident.node, *(course.node for course in courses if course.incident == incident.id)} - {""}
+    for job in jobs | {course.job for course in courses if course.headway_unix_s >= incident.opened_unix_s}:
+        if _is_held_back(fleet, job, nodes):
+            return Judgement()
+    return found
+
+
+def judge(
+    incident: Incident, handling: Handling, jobs: Collection[str], now_unix_s: float, *, is_out: bool
+) -> Judgement:
+    """Judge an incident of armed `jobs`. `is_out`: its node is out of service. Pure."""
+    symptom_unix_s = handling.symptom_unix_s.get(incident.id, 0.0)
+    findings = [f for f in incident.findings if f.get("type") == "finding" and f.get("severity") != "info"]
+    kinds = {incident.kind, *(str(found.get("kind")) for found in findings)}
+    is_lost = bool(kinds & _OF_LOST_NODE) and incident.kind not in _OF_JOB
+    is_hardware = not kinds <= _OF_JOB | _OF_LOST_NODE  # or a drain: only leaving the node cures it
+    from_unix_s = symptom_unix_s - _SILENCE_LAG_S * (is_lost and not is_hardware)
+    courses = [
+        course
+        for course in _courses(incident, handling, jobs if kinds & _OF_JOB else ())
+        if _is_about(course, incident, from_unix_s)
+    ]
+    tried_unix_s = max((course.tried_unix_s for course in courses), default=0.0)
+    for left in (handling.gave_up.get(incident.id), handling.asked.get(incident.id)):
+        if left and left.t_unix_s >= tried_unix_s:
+            return _left(left)
+    moves = incident.kind == NODE_DRAINED or incident.decision.get("decision") == "swap_now"
+    if incident.reopened_by or incident.members or kinds & {JOB_DIED, ladder.SCRIPT_FAILED}:
+        return Judgement()
+    if (is_hardware and not moves) or any(course.person for course in courses):
+        return Judgement()
+    if is_hardware or is_lost:  # another node's recovery does nothing about this one
+        courses = [
+            course
+            for course in courses
+            if course.incident == incident.id
+            or (incident.node in course.nodes and (is_hardware or course.is_loss))
+        ]
+    latest = list({course.job: course for course in courses}.values())
+    refused = handling.refused.get(incident.id)
+    if found := _by_courses(latest, refused, now_unix_s):
+        return found
+    # The end of a recovery closes its incident, and with it a fault of the node that was found meanwhile.
+    faulty = [
+        f for f in findings if f.get("fault") == "node" and f.get("kind") not in _OF_JOB | _OF_LOST_NODE
+    ]
+    if faulty and latest and latest[-1].by_ladder and not is_out:
+        why = f"{incident.node} is still in service after {faulty[-1].get('kind')}"
+        return Judgement(PERSON, why, latest[-1].headway_unix_s)
+    if latest and _is_cured(incident, latest, is_hardware=is_hardware, is_lost=is_lost, is_out=is_out):
+        return Judgement(HANDLED, describe(latest[-1]))
+    if incident.state == "closed" or not (jobs or latest):
+        return Judgement()
+    # The ladder may still take up what a swap was refused for.
+    if refused and refused.t_unix_s >= tried_unix_s and is_hardware and not kinds & _OF_JOB:
+        return _left(refused)
+    return _while_waiting(incident, handling, jobs, refused, now_unix_s)
+
+
+def _is_about(course: Course, incident: Incident, from_unix_s: float) -> bool:
+    """Return whether a course was under way between the incident's last symptom and its close."""
+    if incident.state == "closed" and course.incident == incident.id:
+        return True
+    if incident.state == "closed" and course.t_unix_s > incident.closed_unix_s:
+        return False
+    return course.outcome == RUNNING or course.headway_unix_s >= from_unix_s
+
+
+def _by_courses(latest: list[Course], refused: Left | None, now_unix_s: float) -> Judgement | None:
+    """Judge by the courses that have failed or are running; None if all have ended well."""
+    for course in latest:
+        if course.outcome == GAVE_UP:
+            why = refused.why if refused else f"gridctl has given up on {course.job}: see {course.incident}"
+            return Judgement(PERSON, why, course.headway_unix_s)
+        if course.outcome == RUNNING and now_unix_s >= course.headway_unix_s + HEADWAY_S:
+            why = f"gridctl has made no headway with {course.job} for {HEADWAY_S / 60:.0f} minutes"
+            return Judgement(PERSON, why, course.headway_unix_s + HEADWAY_S)
+    return next((Judgement(HANDLED, describe(c)) for c in latest if c.outcome == RUNNING), None)
+
+
+def _is_cured(
+    incident: Incident, ended: list[Course], *, is_hardware: bool, is_lost: bool, is_out: bool
+) -> bool:
+    if incident.state == "closed":
+        return True
+    if incident.kind in (*STALLS, NODE_DRAINED):  # these close by themselves once they are over
+        return False
+    if is_hardware and not is_out:  # restarted in place
+        return False
+    return not (is_hardware or is_lost) or all(course.outcome == RECOVERED for course in ended)
+
+
+def _while_waiting(
+    incident: Incident, handling: Handling, jobs: Collection[str], refused: Left | None, now_unix_s: float
+) -> Judgement:
+    """Give gridctl time to begin. A job has one run at a time, so that counts from the end of its last."""
+    busy = [c for job in jobs for c in handling.by_job.get(job, [])[-1:]]
+    times = [now_unix_s if course.outcome == RUNNING else course.headway_unix_s for course in busy]
+    symptom_unix_s = handling.symptom_unix_s.get(incident.id, 0.0)
+    # Symptoms that keep coming must not put the page off for ever.
+    last_unix_s = max([incident.opened_unix_s, *(c.headway_unix_s for c in _courses(incident, handling, ()))])
+    due_unix_s = min(max([symptom_unix_s, *times]) + TAKE_UP_S, last_unix_s + HEADWAY_S)
+    if now_unix_s < due_unix_s:
+        return Judgement(EXPECTED)
+    return Judgement(PERSON, refused.why if refused else "gridctl has not taken it up", due_unix_s)
+
+
+def describe(course: Course) -> str:
+    """Return what gridctl does or did, in a line."""
+    how = f" ({course.rung})" if course.rung else ""
+    if course.outcome == RUNNING:
+        return f"gridctl is handling it{how}; nobody is needed"
+    return f"gridctl has handled it{how}" if course.outcome == RECOVERED else "no recovery was needed"
+
+
+def out_of_service(node: Node) -> str:
+    """Return quarantined, unreachable or cordoned; "" for a node that is in service."""
+    if node.status and node.status.quarantined:
+        return "quarantined"
+    if node.polled and not node.reachable:
+        return "unreachable"
+    return "cordoned" if node.status and node.status.cordoned else ""
+
+
+def _left(left: Left) -> Judgement:
+    return Judgement(PERSON, left.why or "gridctl has given up", left.t_unix_s)
+
+
+def _courses(incident: Incident, handling: Handling, jobs: Collection[str]) -> list[Course]:
+    """Return those of the incident, of its node, and the recoveries of `jobs`; by their last attempt."""
+    own = handling.by_incident.get(incident.id, [])[-_COURSES_MAX:]
+    if incident.node:
+        own += [c for c in handling.by_node.get(incident.node, [])[-_COURSES_MAX:] if _fits(c, incident)]
+    own += [c for job in jobs for c in handling.by_job.get(job, [])[-_COURSES_MAX:] if not c.is_swap]
+    return sorted(own, key=lambda course: course.tried_unix_s)
+
+
+def _fits(course: Course, incident: Incident) -> bool:
+    return incident.job in ("", course.job)
+
+
+def _jobs_of(node: Node | None) -> set[str]:
+    runners = node.status.runners if node and node.status else []
+    return (jobs_on(node) if node else set()) | {runner.job for runner in runners if runner.rank >= 0}
+
+
+def _is_held_back(fleet: FleetState, job: str, nodes: set[str]) -> bool:
+    state, scopes = fleet.state, {"fleet", job}
+    return bool(
+        fleet.read_only
+        or fleet.config_error
+        or state.damage
+        or state.rollout.why_not_armed(fleet.policy, job, nodes)
+        or any(state.freezes.get(scope, {}).get("what") == "freeze" for scope in scopes)
+        or any(
+            node.status and scopes.intersection(node.status.frozen)
+            for node in filter(None, map(fleet.nodes.get, nodes))
+        )
+    )

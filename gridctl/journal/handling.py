@@ -1,0 +1,228 @@
+"""Fold the journal into what gridctl did about faults: recoveries, automatic swaps and refusals. Pure."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.drains import DRAIN_WAIT
+from gridctl.model.ladder import LadderEvent
+from gridctl.model.runbooks import traits_of
+from gridctl.model.runs import ENDS, Incident
+
+_POLICY, _RESTART = "policy", "restart"
+_TOGETHER_S = 1.0
+_Data = Mapping[str, Any]
+
+
+class Course(Entry, kw_only=True):
+    """An entry of the digest, with what paging needs to know. Its times are the controller's."""
+
+    tenant: str = ""
+    is_swap: bool = False  #: the job was training
+    by_ladder: bool = False
+    nodes: set[str] = set()  #: `node`, and those that its plans take ranks from
+    is_loss: bool = False  #: of a node
+    tried_unix_s: float = 0.0  #: when its last attempt began
+    headway_unix_s: float = 0.0  #: when it last got further, or ended
+    reached: set[tuple[str, ...]] = set()  #: reaching the same again is no headway
+
+    def advance(self, t_unix_s: float, *point: str) -> None:
+        if point not in self.reached:
+            self.reached.add(point)
+            self.headway_unix_s = t_unix_s
+
+    def entry(self) -> Entry:
+        return Entry(**{name: getattr(self, name) for name in Entry.__struct_fields__})
+
+
+class Left(NamedTuple):
+    """A record that leaves an incident to a person."""
+
+    t_unix_s: float
+    why: str
+    lines: Sequence[str] = ()  #: of the finding with which the ladder gave up
+
+
+class _Plan(NamedTuple):
+    runbook: str
+    job: str
+    node: str
+    tenant: str
+    standing: bool
+    steps_lost: int | None
+    origins: set[str]
+    assume_dead: bool
+
+
+class Handling:
+    """Must be given the records of each incident, in order."""
+
+    def __init__(self) -> None:
+        self.courses: list[Course] = []  #: oldest first, as are the next three
+        self.by_incident: dict[str, list[Course]] = defaultdict(list)
+        self.by_job: dict[str, list[Course]] = defaultdict(list)
+        self.by_node: dict[str, list[Course]] = defaultdict(list)
+        # These four are by incident.
+        self.symptom_unix_s: dict[str, float] = {}  #: when it opened, or its last symptom was journaled
+        self.gave_up: dict[str, Left] = {}  #: by the ladder
+        self.asked: dict[str, Left] = {}  #: an operator is needed
+        self.refused: dict[str, Left] = {}  #: a plan was refused, or its run has stopped
+        self._recovering: dict[str, Course] = {}  #: by job
+        self._plans: dict[str, _Plan] = {}  #: not yet applied
+        self._runs: dict[str, tuple[Course, _Plan]] = {}  #: not yet ended
+
+    def recovering(self) -> set[str]:
+        """Return the incidents whose recovery has not ended."""
+        return {course.incident for course in self._recovering.values()}
+
+    def take(self, kind: str, data: _Data, t_unix_s: float, incident: Incident) -> None:
+        """Fold in one record of `incident`."""
+        name, text = incident.id, str(data.get("text", ""))
+        self.symptom_unix_s.setdefault(name, t_unix_s)
+        if kind in ("finding", "decision"):
+            if data.get("type") in ("finding", "decision") and data.get("severity") != "info":
+                self.symptom_unix_s[name] = t_unix_s
+            # The ladder's finding comes just before its note, or just after.
+            left = self.gave_up.get(name)
+            if left and data.get("type") == "finding" and t_unix_s - left.t_unix_s < _TOGETHER_S:
+                self.gave_up[name] = left._replace(lines=data.get("why", ()))
+        elif kind == "plan":
+            self._take_plan(data)
+        elif kind == "gate":
+            self._take_gate(data, t_unix_s, incident)
+        elif kind == "note" and "ladder" in data:
+            self._take_ladder(data, t_unix_s, incident)
+        elif text.startswith("operator needed") or (data.get("what"), data.get("state")) == (
+            DRAIN_WAIT,
+            "expired",
+        ):
+            self.asked[name] = Left(t_unix_s, text)
+        elif data.get("run") in self._runs:
+            self._take_progress(kind, data, t_unix_s)
+        elif kind == "note" and "code" in data:
+            self.refused[name] = Left(t_unix_s, text)
+
+    def _take_plan(self, data: _Data) -> None:
+        plan = data["plan"]
+        runbook, lost = plan.get("runbook", ""), plan.get("cost", {}).get("steps_lost")
+        if runbook == _RESTART or traits_of(runbook).cutover:
+            self._plans[plan["id"]] = _Plan(
+                runbook,
+                plan["job"],
+                plan["node"],
+                data.get("tenant", ""),
+                plan.get("standing", False),
+                (lost or None) if runbook == _RESTART else lost,  # a restart's plan has 0 for unknown
+                {move.get("origin", "") for move in plan.get("moves", ())},
+                plan.get("assume_dead", False),
+            )
+
+    def _take_gate(self, data: _Data, t_unix_s: float, incident: Incident) -> None:
+        if (plan := self._plans.pop(data.get("plan", ""), None)) is None:
+            return
+        person = "" if data["who"] == _POLICY else data["who"]
+        course = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
+        if course is None:
+            if person and not plan.standing:
+                return
+            course = self._begin(incident, plan.job, plan.node, plan.tenant, t_unix_s)
+            course.is_swap = not plan.standing
+            course.t_unix_s = t_unix_s if course.is_swap else incident.opened_unix_s
+        if not course.by_ladder or person:
+            course.rung = plan.runbook
+        if not course.is_swap:
+            self._recovering[plan.job] = course
+        course.outcome, course.person, course.tried_unix_s = RUNNING, person or course.person, t_unix_s
+        course.advance(t_unix_s, plan.runbook)
+        course.is_loss |= plan.assume_dead
+        self._add_nodes(course, plan.origins)
+        self._runs[data["run"]] = course, plan
+
+    def _given_up(self, incident: str, job: str) -> Course | None:
+        """Return the incident's fault if it is still to be recovered from."""
+        last = next((c for c in reversed(self.by_incident.get(incident, ())) if c.job == job), None)
+        return last if last and last.outcome == GAVE_UP and not last.is_swap else None
+
+    def _take_progress(self, kind: str, data: _Data, t_unix_s: float) -> None:
+        run, state, text = data["run"], data.get("state", ""), str(data.get("text", ""))
+        course, plan = self._runs[run]
+        if kind == "audit" and data.get("who", _POLICY) != _POLICY:
+            course.person = data["who"]
+        elif kind == "step" and course.outcome == RUNNING:
+            course.advance(t_unix_s, plan.runbook, data["step"], state)
+            pauses_ms = [v["cut_ms"] for v in data.get("values", ()) if isinstance(v, dict) and "cut_ms" in v]
+            if course.is_swap and pauses_ms:
+                course.stalled_s = max(pauses_ms) / 1000
+        elif kind == "run" and state in ENDS:
+            del self._runs[run]
+            if state == "done":
+                course.steps_lost = plan.steps_lost
+        if course.by_ladder and not course.person:  # it goes on to the next rung, and reports the end itself
+            return
+        if kind == "run" and state == "done":
+            if not course.is_swap:
+                course.stalled_s = max(0.0, t_unix_s - course.t_unix_s)
+            self._end(course, RECOVERED, t_unix_s)
+        elif kind == "run" and state in (*ENDS, "held"):
+            self.refused[course.incident] = Left(t_unix_s, f"run {run} is {state}: {text}".removesuffix(": "))
+            self._end(course, GAVE_UP, t_unix_s)
+        elif kind == "run" and state == "running":
+            course.outcome, course.tried_unix_s = RUNNING, t_unix_s
+        elif kind == "note" and " was interrupted" in text:
+            self.asked[course.incident] = Left(t_unix_s, text)
+
+    def _take_ladder(self, data: _Data, t_unix_s: float, incident: Incident) -> None:
+        event, job = msgspec.convert(data["ladder"], LadderEvent), data.get("job", incident.job)
+        course = self._recovering.get(job)
+        if event.event != "trouble":
+            course = course or next(reversed(self.by_incident.get(incident.id, ())), None)
+        elif course and course.incident != incident.id:
+            self._end(course, ENDED, t_unix_s)
+            course = None
+        if course is None:
+            tenant = incident.tenant if incident.job == job else ""
+            course = self._begin(incident, job, data.get("node", ""), tenant, t_unix_s)
+        if event.trouble and not course.by_ladder:
+            course.t_unix_s, course.what = event.trouble.since_unix_s, event.trouble.text
+        course.by_ladder = True
+        course.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
+        self._add_nodes(course, {data.get("node", "")})
+        if event.rung and event.event in ("tried", RECOVERED):
+            course.rung = event.rung
+        if event.event in (RECOVERED, GAVE_UP, ENDED):
+            course.stalled_s = event.stalled_s or None
+            self._end(course, event.event, t_unix_s)
+            if event.event == GAVE_UP:
+                lines = incident.findings[-1].get("why", ()) if incident.findings else ()
+                self.gave_up[incident.id] = Left(t_unix_s, str(data.get("text", "")), lines)
+        elif event.event != "refused":
+            course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
+            course.advance(t_unix_s, event.event, event.rung)
+
+    def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Course:
+        course = Course(
+            t_unix_s=t_unix_s,
+            incident=incident.id,
+            job=job,
+            node=node,
+            what=incident.title if incident.tenant in ("", tenant) else incident.kind,  # a guest's job
+            tenant=tenant,
+            headway_unix_s=t_unix_s,
+        )
+        for courses in (self.courses, self.by_incident[incident.id], self.by_job[job]):
+            courses.append(course)
+        self._add_nodes(course, {node})
+        return course
+
+    def _add_nodes(self, course: Course, nodes: set[str]) -> None:
+        for node in nodes - course.nodes - {""}:
+            course.nodes.add(node)
+            self.by_node[node].append(course)
+
+    def _end(self, course: Course, outcome: str, t_unix_s: float) -> None:
+        course.outcome, course.headway_unix_s, course.reached = outcome, t_unix_s, set()
+        if self._recovering.get(course.job) is course:
+            del self._recovering[course.job]

@@ -1,0 +1,164 @@
+"""The digest as text, and who is sent one each morning. Times of day are local; no clock is read."""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+
+from gridagent.plural import plural
+from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
+from gridctl.notify.config import Config
+from gridctl.notify.messages import Message, one_line
+from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
+
+#: Kinds of receiver that wake nobody.
+_QUIET = ("mail", "slack", "webhook")
+#: Of each section of a message. Chat services refuse long ones.
+_ROWS_MAX = 30
+
+
+def summary(faults: Sequence[Entry], swaps: Sequence[Entry], waiting: Sequence[Waiting]) -> str:
+    """Return the digest in one line."""
+    parts = ["no faults"]
+    if faults:
+        where = f"{plural(len(faults), 'fault')} in {plural(len({fault.job for fault in faults}), 'job')}"
+        parts = [f"{where}, {_outcomes(faults)}", _losses(faults)]
+    if swaps:
+        undone = sum(swap.outcome != RECOVERED for swap in swaps)
+        parts.append(plural(len(swaps), "automatic swap") + f" ({undone} not done)" * bool(undone))
+    if waiting:
+        parts.append(plural(len(waiting), "incident needs", "incidents need") + " a person")
+    return "; ".join(parts)
+
+
+def _outcome(fault: Entry) -> str:
+    if fault.outcome == RECOVERED:
+        return "recovered by a person" if fault.person else "recovered without a person"
+    return {RUNNING: "being recovered", GAVE_UP: "left to a person", ENDED: "over without a recovery"}[
+        fault.outcome
+    ]
+
+
+def _outcomes(faults: Sequence[Entry]) -> str:
+    texts = [_outcome(fault) for fault in faults]
+    if len(set(texts)) == 1:
+        return "all " * (len(texts) > 1) + texts[0]
+    return ", ".join(f"{texts.count(text)} {text}" for text in sorted(set(texts), reverse=True))
+
+
+def _losses(faults: Sequence[Entry]) -> str:
+    times_s = [fault.stalled_s for fault in faults if fault.stalled_s is not None]
+    steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
+    if not (times_s or steps):
+        return "the time and steps lost are unknown"
+    time_text = "at least " * (len(times_s) < len(faults)) + _duration(sum(times_s))
+    steps_text = "at least " * (len(steps) < len(faults)) + plural(sum(steps), "step")
+    if len(steps) < len(faults) and not sum(steps):
+        steps_text = "an unknown number of steps"
+    return f"{time_text if times_s else 'an unknown time'} and {steps_text} lost"
+
+
+def _duration(time_s: float | None) -> str:
+    if time_s is None:
+        return "?"
+    if time_s < 600:
+        return f"{time_s:.{2 if time_s < 1 else 1 if time_s < 10 else 0}f} s"
+    return f"{time_s / 60:.0f} min" if time_s < 7200 else f"{time_s / 3600:.1f} h"
+
+
+def _time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
+    try:
+        return datetime.fromtimestamp(t_unix_s).astimezone().strftime(form)
+    except (ValueError, OverflowError, OSError):  # a node's clock
+        return "?"
+
+
+def sections(digest: Digest) -> Iterator[tuple[str, list[str]]]:
+    """Yield the heading and the lines of each part that is not empty. Untrusted text is sanitised."""
+    waiting = [[_time(w.t_unix_s), w.incident, w.severity, _waiting_text(w)] for w in digest.waiting]
+    faults = [_row(fault, _outcome(fault).removesuffix(" without a person")) for fault in digest.faults]
+    words = {RECOVERED: "done", GAVE_UP: "not done"}
+    swaps = [_row(swap, words.get(swap.outcome, swap.outcome)) for swap in digest.swaps]
+    for heading, titles, rows in (
+        ("Needs a person now", "SINCE,INCIDENT,SEVERITY,WHAT", waiting),
+        ("Faults", "TIME,JOB,RUNG,STALLED,STEPS LOST,OUTCOME,WHAT FAILED", faults),
+        ("Automatic swaps", "TIME,JOB,RUNBOOK,PAUSE,STEPS LOST,OUTCOME,WHY", swaps),
+        ("Nodes that are still out", "NODE,STATE,WHY", [[n.node, n.state, n.why] for n in digest.nodes_out]),
+    ):
+        if rows:
+            cells = [titles.split(","), *([one_line(cell) or "-" for cell in row] for row in rows)]
+            widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+            yield heading, ["  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+
+
+def _waiting_text(waiting: Waiting) -> str:
+    acked = waiting.acked_by and f"acknowledged by {waiting.acked_by}"
+    return "; ".join(filter(None, (waiting.title, acked, waiting.why)))
+
+
+def _row(entry: Entry, outcome: str) -> list[str]:
+    steps = "?" if entry.steps_lost is None else str(entry.steps_lost)
+    return [
+        _time(entry.t_unix_s),
+        entry.job,
+        entry.rung,
+        _duration(entry.stalled_s),
+        steps,
+        outcome,
+        entry.what,
+    ]
+
+
+def period(digest: Digest) -> str:
+    """Return the line that names the digest's period."""
+    form = "%Y-%m-%d %H:%M"
+    return f"from {_time(digest.since_unix_s, form)} to {_time(digest.until_unix_s, f'{form} %z')}"
+
+
+def lines(digest: Digest, rows_max: int | None = None) -> list[str]:
+    """Return the digest's text, the summary first."""
+    found = [digest.summary, period(digest)]
+    for heading, (titles, *rows) in sections(digest):
+        found += ["", heading, titles, *rows[:rows_max]]
+        if rows_max is not None and len(rows) > rows_max:
+            found.append(f"  ... and {len(rows) - rows_max} more: gridctl digest --since 1d")
+    return found
+
+
+def message(notice: Notice, digest: Digest) -> Message:
+    """Render a morning digest."""
+    subject, text = f"[digest] {digest.summary}", lines(digest, _ROWS_MAX)[1:]
+    return Message(notice=notice, severity="info", subject=subject, lines=text, subjects=[])
+
+
+def due_digests(
+    now_unix_s: float, at: str, config: Config, tenants: Sequence[str], history: NoticeHistory
+) -> Iterator[tuple[Notice, str, float, float]]:
+    """Yield the digests that were not sent since it was last `at`: notice, tenant, and the period's ends."""
+    hour, minute = map(int, at.split(":"))
+    until = datetime.fromtimestamp(now_unix_s).replace(
+        hour=hour, minute=minute, second=0, microsecond=0, fold=0
+    )
+    if until.timestamp() > now_unix_s:
+        until -= timedelta(days=1)
+    for receiver, tenant in _readers(config, tenants):
+        route = f"{DIGEST}/{tenant}".removesuffix("/")
+        last_unix_s = history.digests.get((route, receiver), (until - timedelta(days=1)).timestamp())
+        if datetime.fromtimestamp(last_unix_s).date() < until.date():
+            thread = f"{DIGEST}-{until.timestamp():.0f}"
+            notice = Notice(thread=thread, route=route, receiver=receiver, event=DIGEST, incidents=[])
+            yield notice, tenant, last_unix_s, until.timestamp()
+
+
+def _readers(config: Config, tenants: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield receiver and tenant; "" for the whole site's digest, which a tenant's receiver must not get."""
+    has_tenants = any("tenant" in route.match for route in config.route)
+    for name in (receiver.name for receiver in config.receiver if receiver.kind in _QUIET):
+        routes = [
+            route
+            for route in config.route
+            if name in route.receivers or any(name in level.receivers for level in route.escalate)
+        ]
+        limited = [route for route in routes if "tenant" in route.match]
+        if any(not route.match for route in routes) or not (limited if routes else has_tenants):
+            yield name, ""
+        else:
+            yield from ((name, tenant) for tenant in tenants if any(r.is_for(tenant) for r in limited))
