@@ -1,6 +1,7 @@
 """Fold a fleet's journal into its history of faults, repairs and signals.
 
-A fault is a watchdog decision to evacuate or quarantine a node; a node's decisions within an hour count once.
+A fault is a watchdog decision to evacuate or quarantine a node, or a recovery's giving it up as lost.
+A node's faults within an hour count once.
 A repair is the first `gridctl uncordon` after a fault: a node that was moved while healthy is not repaired.
 A node's exposure starts at the first record that names it.
 Time without a running controller counts as exposure although nothing was observed, so rates err low.
@@ -26,11 +27,13 @@ from gridctl.assess.rates import (
 )
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
+from gridctl.model.pool import REPEATED_CRASHES
 
 HOUR_S = 3600.0
 DAY_S = 86400.0
 #: A signal must precede its fault by this much to count as a prediction.
 LEAD_MIN_S = 60.0
+_UNREACHABLE = "peer_unreachable"
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,9 +66,12 @@ class FleetRecord:
     def __init__(self, known: Tables) -> None:
         self.known = known
         self._nodes: dict[str, _Node] = {}
+        self._lost_unix_s: dict[str, float] = {}  #: by node, until it is back in service
+        self._crashes_unix_s: dict[str, float] = {}  #: likewise
 
     def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
         """Apply one journal record."""
+        self._take_absence(kind, data, t_unix_s)
         name, t = data.get("node"), data.get("t_unix_s", t_unix_s)
         if not isinstance(name, str) or not name or not isinstance(t, int | float):
             return
@@ -75,9 +81,7 @@ class FleetRecord:
         if kind == "finding":
             self._apply_finding(node, data, t)
         elif kind == "decision" and data.get("type") == "decision":
-            node.given_up = node.unrepaired = True
-            if not node.faults or abs(t - node.faults[-1][0]) >= HOUR_S:
-                bisect.insort(node.faults, (t, self.known.class_of(str(data.get("kind")))))
+            self._add_fault(node, t, str(data.get("kind")))
         elif kind == "run" and not node.moved:
             node.moved, node.unrepaired = (
                 True,
@@ -88,6 +92,31 @@ class FleetRecord:
                 bisect.insort(node.repairs, t)
             node.unrepaired = node.moved = False
             self._mark_healthy(node)
+
+    def _take_absence(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+        """Follow which nodes are lost or crash their ranks. Times are the controller's."""
+        if kind not in ("note", "decision", "audit"):
+            return
+        match kind, data:
+            case "note", {"ladder": {"event": "trouble", "trouble": {"kind": "lost", "node": str(name)}}}:
+                if name:
+                    self._lost_unix_s[name] = t_unix_s
+                    self._add_fault(self._nodes.setdefault(name, _Node(t_unix_s)), t_unix_s, _UNREACHABLE)
+            case "decision", {"type": "decision", "kind": cause, "node": str(name)}:
+                if cause == _UNREACHABLE:
+                    self._lost_unix_s[name] = t_unix_s
+                elif cause == REPEATED_CRASHES:
+                    self._crashes_unix_s[name] = t_unix_s
+            case "audit", {"what": "uncordon", "node": str(name)}:
+                self._lost_unix_s.pop(name, None)
+                self._crashes_unix_s.pop(name, None)
+            case "audit", {"what": "pool", "state": "back", "node": str(name)}:
+                self._lost_unix_s.pop(name, None)
+
+    def _add_fault(self, node: _Node, t: float, kind: str) -> None:
+        node.given_up = node.unrepaired = True
+        if not node.faults or abs(t - node.faults[-1][0]) >= HOUR_S:
+            bisect.insort(node.faults, (t, self.known.class_of(kind)))
 
     def _apply_finding(self, node: _Node, data: Mapping[str, Any], t: float) -> None:
         if data.get("type") == "verdict" and data.get("kind") == "healthy":
@@ -135,6 +164,14 @@ class FleetRecord:
     def given_up(self, name: str) -> bool:
         """Return whether a node had a fault and has not been healthy or uncordoned since."""
         return name in self._nodes and self._nodes[name].given_up
+
+    def lost_unix_s(self, name: str) -> float:
+        """Return when a node was last lost; 0 if it has returned to service since."""
+        return self._lost_unix_s.get(name, 0.0)
+
+    def crashes_unix_s(self, name: str) -> float:
+        """Return when ranks were found to keep crashing on a node; 0 if it was uncordoned since."""
+        return self._crashes_unix_s.get(name, 0.0)
 
     def unrepaired(self, name: str) -> bool:
         """Return whether uncordoning a node would count as its repair."""

@@ -3,6 +3,7 @@
 what = maintenance  {"id", "state", "text"}; planned: "maintenance"; confirmed: "gate"; running: "adopted"
 what = visit        {"id", "node", "state", "visit"}
 what = quarantine   {"node", "state": entered|attempt|overdue|released, "case": None once released}
+what = pool         {"node", "state", "text"}; on, off: of the fleet; test: "test"; where they change: "slots"
 """
 
 from typing import Any
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase
 from gridctl.model.plans import Gate
+from gridctl.model.pool import Slot
 
 
 class MaintenanceRecords:
@@ -21,6 +23,9 @@ class MaintenanceRecords:
         self.maintenances: dict[str, Maintenance] = {}
         self.cases: dict[str, QuarantineCase] = {}
         self.released_unix_s: dict[str, float] = {}  #: by node: when it last came out of quarantine
+        self.pool_since_unix_s = 0.0  #: since when the pool is refilled; 0: it is not
+        self.pool_slots: dict[str, list[Slot]] = {}  #: by node
+        self.pool_tests: dict[str, tuple[float, str]] = {}  #: by node: when its last test began, and its id
 
     def take(self, data: dict[str, Any], t_unix_s: float) -> None:
         """Fold in one audit record."""
@@ -44,3 +49,10 @@ class MaintenanceRecords:
             case "quarantine":
                 del self.cases[data["node"]]
                 self.released_unix_s[data["node"]] = t_unix_s
+            case "pool" if data["state"] in ("on", "off"):
+                self.pool_since_unix_s = t_unix_s if data["state"] == "on" else 0.0
+                self.pool_slots.clear()  # nobody has followed who uses the GPUs meanwhile
+            case "pool" if "slots" in data:
+                self.pool_slots[data["node"]] = msgspec.convert(data["slots"], list[Slot])
+            case "pool" if "test" in data:
+                self.pool_tests[data["node"]] = t_unix_s, data["test"]

@@ -32,6 +32,10 @@ class _Park(msgspec.Struct):
     owner: Owner | None = None  #: None: the agent's user
 
 
+class _End(msgspec.Struct):
+    state: str = ""  #: end it only in this state, even if that is warm or specialising
+
+
 class SparePark:
     """Starts `count` spares, divides `gpus` among them, and waits until all have connected."""
 
@@ -124,9 +128,11 @@ class SpareEnd:
         self._sessions = sessions
 
     def check(self, request: OpRequest) -> None:
-        """Raise `Refused` unless the spare is idle."""
+        """Raise `Refused` unless the spare is idle, or still in the state in which a run has left it."""
         spare = target_session(request, self._sessions)
-        if spare.following or not spare.connected or spare.state not in ("parked", "spent"):
+        expected = arguments(request, _End).state
+        states = (expected,) if expected else ("parked", "spent")
+        if spare.role != "spare" or spare.following or not spare.connected or spare.state not in states:
             raise Refused("not-idle", f"session {spare.id} is not an idle spare: it is {spare.state}")
 
     async def run(self, request: OpRequest) -> Any:

@@ -6,11 +6,32 @@ import typer
 
 from gridctl.cli.commands import fleet
 from gridctl.cli.commands.slurm import CheckOnly, change
-from gridctl.cli.context import Reason, Yes
+from gridctl.cli.context import Console, Reason, Yes
+from gridctl.cli.output import Column, Format
+from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.model.pool import NO_SLOTS, SlotRow
 from gridctl.model.slurm import SlurmRequest
 
 app = typer.Typer()
 app.callback(invoke_without_command=True)(fleet.spares)
+
+SLOTS = (
+    Column("node", lambda row: row.node),
+    Column("state", lambda row: row.state),
+    Column("gpus", lambda row: row.gpus),
+    Column("user", lambda row: row.user),
+    Column("job", lambda row: row.job),
+    Column("why", lambda row: row.why, wraps=True),
+)
+
+
+@app.command()
+def slots(
+    context: typer.Context, where: Annotated[str, where_option(SLOTS)] = "", output: Output = Format.table
+) -> None:
+    """Show where gridctl keeps spares parked, and why a place is vacant."""
+    rows = Console.of(context).controller.view("slots", SlotRow)
+    present(listing(rows, SLOTS, NO_SLOTS, where), output)
 
 
 @app.command()

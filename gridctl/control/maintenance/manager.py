@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.node import NodeMaintenance
-from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
+from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
 from gridctl.model.hostlist import compress, expand
@@ -143,8 +143,15 @@ class MaintenanceManager:
             )
 
     def _admit(self, current: Maintenance) -> None:
-        """Start waiting nodes within the limits, fewest retries first. Quarantined nodes are exempt."""
-        active = (m for m in self._all.values() if m.state in ACTIVE)
+        """Start waiting nodes within the limits, fewest retries first.
+
+        Tests of quarantined nodes and of nodes that have come back are exempt: those are out already.
+        """
+        if is_automatic(current):
+            for visit in (visit for visit in current.visits if visit.phase == "waiting"):
+                self._begin(current, visit)
+            return
+        active = (m for m in self._all.values() if m.state in ACTIVE and not is_automatic(m))
         busy = [
             (m.terms, v) for m in active for v in m.visits if v.phase in OUT or (m.id, v.node) in self._tasks
         ]

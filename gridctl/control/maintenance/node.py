@@ -26,7 +26,7 @@ from gridctl.control.fleet.streams import NodeStreams
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.purge import purge
-from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
+from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.scheduler.manager import Schedulers
@@ -162,6 +162,8 @@ class NodeMaintenance:
         self._check_may_continue(scene, self._maintenance.terms.per_node_s)
         fleet, status = self._fleet, status_of(scene.nodes[self._name])
         gates.check_no_other_run(self._name, "", map(fleet.state.run, fleet.state.unfinished_runs()))
+        if is_automatic(self._maintenance):  # a stalled job may be waiting for this very node
+            return ("leaving", "it has come back") if status.cordoned else ("left", "its cordon was lifted")
         if stalled := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
             raise _not_yet(f"{stalled[0]} is stalled and has priority for spares")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
@@ -182,6 +184,8 @@ class NodeMaintenance:
                 if not (await self._status()).cordoned:
                     await self._operate("node.cordon", {"reason": f"{self._gate.reason} ({self._gate.who})"})
                 return "draining", "no ranks left on it"
+            if is_automatic(self._maintenance):
+                return "left", "it holds ranks again"
             await self._run(Request(node=self._name, job=self._jobs()[0]))
         return "reopening", failure
 
@@ -323,6 +327,8 @@ class NodeMaintenance:
                 raise _not_yet(f"{seen.scheduler} has not been updated yet")
         if why := scene.scheduling.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
+        if is_automatic(self._maintenance) and not visit.allocations:
+            return ""  # the pool parks them, once it has checked that their GPUs are free
         had = [process.gpus for process in status.spares] + [
             process.gpus for process in active_ranks(scene.nodes[self._name])
         ]

@@ -23,6 +23,18 @@ from gridctl.runbook.engine.calls import to_node
 VERBS = ("list", "add", "return", "release")
 
 
+def why_repeat_offender(fleet: FleetState, name: str) -> str:
+    """Return why a node's record calls for a quarantine, or "". Only new trouble undoes a release."""
+    state = fleet.state
+    released_unix_s = state.maintenance.released_unix_s.get(name, 0.0)
+    if state.record.crashes_unix_s(name) > released_unix_s:
+        return "ranks kept crashing on it"
+    faults = state.record.faults_since(name, time.time() - 30 * DAY_S)
+    if len(faults) < fleet.policy.quarantine.faults_30d or faults[-1][0] < released_unix_s:
+        return ""
+    return f"{plural(len(faults), 'fault')} in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
+
+
 class QuarantineManager:
     """One per controller. Its methods raise `Refused`."""
 
@@ -79,18 +91,17 @@ class QuarantineManager:
     def _quarantine_reason(self, node: Node) -> str:
         """Return why to quarantine a repeat offender without ranks, or "". Uncordoned nodes need `auto`."""
         state, policy = self._fleet.state, self._fleet.policy
-        faults = state.record.faults_since(node.name, time.time() - 30 * DAY_S)
-        if len(faults) < policy.quarantine.faults_30d or not state.record.given_up(node.name):
+        is_down = state.record.given_up(node.name) or state.record.crashes_unix_s(node.name)
+        if not (is_down and (why := why_repeat_offender(self._fleet, node.name))):
             return ""
         armed = not state.rollout.why_not_armed(policy, "", [node.name])
         out = state_of(node) == "cordoned" or (armed and node.reachable)
-        if not out or active_ranks(node) or faults[-1][0] < self._state.released_unix_s.get(node.name, 0.0):
+        runners = node.status.runners if node.status else []
+        if not out or active_ranks(node) or any(r.state == "running" and not r.gone for r in runners):
             return ""
         if any(state.run(run).node == node.name for run in state.unfinished_runs()):
             return ""
-        return (
-            f"{plural(len(faults), 'fault')} in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
-        )
+        return why
 
     async def _start_test(self, request: MaintenanceRequest) -> Maintenance:
         """Start an acceptance test. It is counted first, so that a crash does not grant an extra attempt."""

@@ -21,6 +21,11 @@ from gridctl.runbook.maintenance import FleetView
 from gridctl.runbook.serials import hardware_of, not_replaced
 
 
+def is_automatic(current: Maintenance) -> bool:
+    """Return whether it is the pool's test of a node that has come back, which takes no spare."""
+    return current.gate is not None and current.gate.who == POLICY
+
+
 class MaintenancePlans:
     """Plan, confirm and journal maintenances. Raises `Refused`."""
 
@@ -48,7 +53,8 @@ class MaintenancePlans:
         scene, hours = await self.scene(name), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
         test = self.plan(terms, scene)
-        if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else test.visits[0].why:
+        blocker = test.visits[0].why if test.visits[0].blocked else ""
+        if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else blocker:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
         return test
 

@@ -36,7 +36,7 @@ from support.fleets.team import laptop
 JOB = "acmes-secret"
 #: Below /v1. A new route, view or hosted call gets a rule in `gridctl.control.api.limited`, or a place here.
 CLOSED = """
-    /metrics stop records evidence latency rollout/rearm view/rehearsals
+    /metrics stop records evidence latency rollout/rearm view/rehearsals view/slots
     rehearsal/{id} rehearsal/{id}/stop rehearsal/{preview|start|record}
     approvals approval approval/{id} approval/{id}/{approve|deny}
     trust/{enroll|invite|revoke} tenants/{add|change|remove} kube/{nodes|jobs|checks}
