@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from gridagent.plural import plural
-from gridagent.wire import NodeStatus, Owner, SpareStatus
+from gridagent.wire import NodeStatus, Owner, RankStatus, SpareStatus
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node
 from gridctl.model.pool import Slot
 
@@ -81,8 +81,11 @@ def occupants_of(status: NodeStatus) -> list[Occupant]:
     children, pids = {r.process for r in runners}, {r.pid for r in runners}
     found = [Occupant(r.gpus, r.owner, r.job, "", bool(r.seat.allocation or r.seat.pod)) for r in runners]
     with_runner = {runner.job for runner in runners}
-    ranks = [rank for rank in status.ranks if rank.state in (*ACTIVE_STATES, "frozen")]
-    for job, process in [*((rank.job, rank) for rank in ranks), *(("", spare) for spare in status.spares)]:
+    sessions: list[tuple[str, RankStatus | SpareStatus]] = [
+        *((rank.job, rank) for rank in status.ranks if rank.state in (*ACTIVE_STATES, "frozen")),
+        *(("", spare) for spare in status.spares),
+    ]
+    for job, process in sessions:
         seat = process.seat
         is_child = process.session in children or (job or seat.slot_of) in with_runner
         if not (is_child or (process.pid and process.pid in pids)):

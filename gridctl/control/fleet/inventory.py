@@ -15,6 +15,11 @@ _ACTIVE_STATES = ("training", "standing")
 WRITES_PER_TICK = 64
 
 
+def awaits_test(state: JournalState, node: str) -> bool:
+    """Return whether a node was lost while the pool was on, and has not returned to service since."""
+    return 0 < state.maintenance.pool_since_unix_s <= state.record.lost_unix_s(node)
+
+
 def journal_facts(state: JournalState, devices: DeviceLog, nodes: Iterable[Node]) -> None:
     """Journal the changed inventory of reachable nodes, at most `WRITES_PER_TICK` per call.
 

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, SpareStatus
-from gridctl.control.fleet.inventory import WRITES_PER_TICK
+from gridctl.control.fleet.inventory import WRITES_PER_TICK, awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.maintenance.returns import Action, Returns, awaits_test, record
+from gridctl.control.maintenance.returns import Action, Returns, record
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.control.runs.operations import operate, operate_with_lease
 from gridctl.errors import GridctlError, Refused

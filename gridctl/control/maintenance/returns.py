@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from gridagent.wire import NodeStatus
+from gridctl.control.fleet.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.quarantine import why_repeat_offender
@@ -36,11 +37,6 @@ _WAIT_S_MAX = 3600.0
 _HEARD_S = 10.0
 
 Action = Callable[[], Awaitable[None]]
-
-
-def awaits_test(state: JournalState, node: str) -> bool:
-    """Return whether a node was lost while the pool was on, and has not returned to service since."""
-    return 0 < state.maintenance.pool_since_unix_s <= state.record.lost_unix_s(node)
 
 
 def record(state: JournalState, node: str, event: str, text: str, **more: Any) -> None:
