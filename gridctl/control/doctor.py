@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import gridctl
 from gridagent.plural import plural
 from gridagent.wire import NodeStatus
+from gridctl.client.protection import protection_of
 from gridctl.control import connect
 from gridctl.control.hosted.checks import Check, check_files, guarded
 from gridctl.errors import GridctlError, NoResponse, Refused
@@ -15,6 +16,7 @@ from gridctl.model import hostlist
 from gridctl.model.attestation import Attestations, Selection, by_text
 from gridctl.model.fleet import Node, unmonitored
 from gridctl.model.lag import lag_warning
+from gridctl.model.protection import SPARE, JobProtection
 from gridctl.model.rollout import RolloutStatus
 
 #: An agent renews with ten days left; until then nothing is wrong.
@@ -68,6 +70,8 @@ def _live(home: Home) -> Iterator[Check]:
             yield Check(what="people", state="warn", text=text)
         nodes = controller.view("nodes", Node)
         yield from version_skew(health["version"], nodes)
+        for job in protection_of(controller, compare=True):
+            yield from job_protection(job)
         for node in nodes:
             yield from _node(node)
 
@@ -87,6 +91,24 @@ def version_skew(controller: str, nodes: list[Node]) -> Iterator[Check]:
             yield Check(
                 what="versions", state="warn", text=f"{text}, but the controller is {controller}: {advice}"
             )
+
+
+def job_protection(job: JobProtection) -> Iterator[Check]:
+    """Yield what a running job lacks, and the spares that it can and cannot use.
+
+    Equal versions of the agents say nothing about that: a process keeps the code that it started with.
+    """
+    for what, why in job.missing.items():
+        if what != SPARE or not job.unusable_spares:
+            yield Check(what="protection", state="warn", text=f"{job.job} has no {what}: {why}")
+    if job.usable_spares is None:
+        text = f"{job.job} could not be compared with the spares: its ranks answer only between two steps"
+        yield Check(what="spares", state="unknown", text=text)
+    elif job.usable_spares or job.unusable_spares:
+        text = f"{job.job} can use {plural(job.usable_spares, 'spare')}"
+        if why := next(iter(job.unusable_spares.values()), ""):
+            text += f", and not those on {hostlist.compress(job.unusable_spares)}: {why}"
+        yield Check(what="spares", state="warn" if why else "ok", text=text)
 
 
 def _attestation(found: Attestations) -> Iterator[Check]:

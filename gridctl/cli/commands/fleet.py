@@ -24,6 +24,7 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
+from gridctl.client.protection import protection_of
 from gridctl.errors import Refused
 from gridctl.model.fleet import (
     Job,
@@ -299,6 +300,7 @@ def jobs(
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
         facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
+        facts += [fact for found in protection_of(console.controller, job.name) for fact in found.facts()]
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)
 

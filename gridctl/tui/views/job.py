@@ -14,6 +14,7 @@ from textual.containers import Horizontal
 from textual.content import Content
 
 from gridagent.wire import StepEntry
+from gridctl.client.protection import protection_of
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow
 from gridctl.model.runs import Run
@@ -49,6 +50,7 @@ class JobDetails:
 
     job: Job | None  #: None: no agent reports it
     steps: list[StepEntry]
+    protection: Sequence[tuple[str, str]] = ()  #: labels and texts
 
 
 class JobView(PageView):
@@ -148,6 +150,10 @@ class JobView(PageView):
             *_head(row),
             *[f"tenant:      {row.tenant}"] * bool(row.tenant),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
+            *(
+                f"  {label}: {short(text, SENTENCE)}"
+                for label, text in (details.protection if details else ())
+            ),
         ]
         for title, section in sections:
             lines += ["", Heading(title), *section]
@@ -166,7 +172,8 @@ class JobView(PageView):
 def _call(name: str) -> Callable[["Client"], JobDetails]:
     def call(client: "Client") -> JobDetails:
         found = next((job for job in client.view("jobs", Job) if job.name == name), None)
-        return JobDetails(found, client.get("steps", name, list[StepEntry]))
+        facts = [fact for one in protection_of(client, name) for fact in one.facts()]
+        return JobDetails(found, client.get("steps", name, list[StepEntry]), facts)
 
     return call
 

@@ -30,6 +30,9 @@ class FakeClient:
     def view(self, what: str, kind: type, limit: int = 0) -> Any:
         return self._answer(what)
 
+    def call(self, method: str, target: str, answer: type) -> Any:
+        return self.known.get(target, [])
+
     def _answer(self, path: str) -> Any:
         self.asked.append(path)
         answer = self.known.get(path, NO_RESPONSE)

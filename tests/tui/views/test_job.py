@@ -10,6 +10,7 @@ from gridagent.wire import StepEntry
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow, Live
+from gridctl.model.protection import JobProtection
 from gridctl.model.quorum import Quorum
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.data.series import JobPoints
@@ -95,6 +96,19 @@ def test_a_non_finite_loss_breaks_nothing(loss: float | None) -> None:
         await world.until(pilot, lambda: "lowest -1" in world.page("job"))
         if loss != 1e308:
             assert "points missing or not finite" in world.page("job")
+
+    play(world, test)
+
+
+def test_it_shows_what_protection_is_wanted_and_missing() -> None:
+    world = world_with()
+    found = JobProtection(job="llm", wanted={"snapshots": "as advised"}, missing={"spare": "none is parked"})
+    world.answers.known["/v1/protection?job=llm"] = [found]
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "NO spare: none is parked" in world.page("job"))
+        assert "snapshots wanted: as advised" in world.page("job")
 
     play(world, test)
 

@@ -1,0 +1,204 @@
+"""Decide which snapshots and checkpoints a job should take, and which spares it can use. Pure."""
+
+import math
+from collections.abc import Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.plural import plural
+from gridagent.wire import Cadence, LaunchSpec, Schedule, SessionReport
+from gridctl.assess.cadence import daly_s
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node, Spare, spares
+from gridctl.model.plans import PROPOSER, Request
+from gridctl.model.policy import Policy
+from gridctl.model.protection import ADVISED, RUNBOOK_OF, SNAPSHOTS, Interval, Setting, Wanted, table_for
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.spares import choose
+
+#: The share of the training time that advised snapshots may cost, and advised checkpoints again.
+OVERHEAD = 0.02
+#: A pause that was not measured: a fixed part, and a slow core that hashes, encrypts and writes.
+PAUSE_S, SNAPSHOT_BYTES_PER_S, CHECKPOINT_BYTES_PER_S = 0.02, 200e6, 1e9
+#: A forecast knows only faults of the hardware, so checkpoints are no rarer than this if they are cheap.
+CHECKPOINT_MAX_S = 1800.0
+#: A derived interval is changed only once it is off by more than this factor.
+DRIFT = 2.0
+#: Multiples of a rank's state that its node holds in memory, and the share of free memory they may take.
+SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 6, 1, 2, 0.5
+#: Such a spare was never meant for the job.
+_FOREIGN = ("other-tenant", "other-user", "spare-barred")
+
+
+class Measures(msgspec.Struct, frozen=True, kw_only=True):
+    """What advice is based on, besides the job's own status."""
+
+    state_bytes: int  #: of one rank
+    mtti_s: float  #: mean time between the job's interruptions
+    free_bytes: float = math.inf  #: the least free memory per rank on any of its nodes
+
+
+def is_protectable(job: Job) -> bool:
+    """Return whether the job's ranks can take snapshots and checkpoints at all."""
+    return not any(rank.protection.quorum or rank.protection.sessionless for rank in job.ranks)
+
+
+def by_policy(policy: Policy, job: str, what: str, *, armed: bool) -> Wanted | None:
+    """Return the policy's default for a job. `armed`: the rollout lets `auto` act on it."""
+    if (interval := table_for(policy.protect, job).interval(what)) is not None:
+        return Wanted(interval, "[[protect]] in policy.toml")
+    return Wanted(ADVISED, 'auto = "unattended"') if policy.unattended and armed else None
+
+
+def interval_of(value: Setting | Interval) -> Interval:
+    """Return how often a setting saves."""
+    if isinstance(value, Schedule):
+        return Interval(0, value.every_s) if value.every_s else Interval(value.every_steps)
+    return Interval(value.memory_steps) if isinstance(value, Cadence) else value
+
+
+def is_on(wanted: Wanted | None) -> bool:
+    """Return whether anything is to be saved."""
+    return wanted is not None and (wanted.value == ADVISED or interval_of(wanted.value) != Interval())
+
+
+def describe(wanted: Wanted) -> str:
+    """Say how often, and who wants it."""
+    how = "as advised"
+    if wanted.value != ADVISED:
+        every = interval_of(wanted.value)
+        how = f"every {f'{every.time_s:g} s' if every.time_s else plural(every.steps, 'step')}"
+    return f"{how if is_on(wanted) else 'off'}, set by {wanted.by}"
+
+
+def in_force(job: Job, what: str) -> set[Setting | None]:
+    """Return the different settings of the job's ranks; None for those that save nothing."""
+    found: set[Setting | None] = set()
+    for protection in (rank.protection for rank in job.ranks):
+        if what == SNAPSHOTS:
+            found.add(protection.replication.cadence if protection.replication else None)
+        else:
+            schedule = protection.saving.order.schedule if protection.saving else Schedule()
+            found.add(schedule if schedule.every_steps else None)
+    return found
+
+
+def trouble(job: Job, what: str) -> str:
+    """Return why a rank's last snapshot or checkpoint was not stored as configured, or ""."""
+    for rank in job.ranks:
+        saving = rank.protection.saving
+        if why := rank.protection.trouble if what == SNAPSHOTS else saving and saving.trouble:
+            return f"rank {rank.rank} on {rank.node}: {why}"
+    return ""
+
+
+def step_s(job: Job) -> float:
+    """Return the job's step time; 0 before its first step."""
+    return max(rank.step_s_median for rank in job.ranks)
+
+
+def period_s(job: Job, what: str) -> float:
+    """Return the time between two of the job's snapshots or checkpoints."""
+    intervals = (interval_of(setting) for setting in in_force(job, what) if setting)
+    return max((every.time_s or every.steps * step_s(job) for every in intervals), default=0.0)
+
+
+def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Request | None:
+    """Return the request that gives a training job what is wanted; None if it has that.
+
+    `measures` are needed for `ADVISED` only. Raises `Refused` if the advice does not fit into memory.
+    """
+    settings = in_force(job, what)
+    off: Setting = Cadence() if what == SNAPSHOTS else Schedule()
+    now = next(iter(settings)) if len(settings) == 1 else None
+    if not is_on(wanted):
+        return None if settings == {None} else _request(job, off)
+    # What the policy does not speak of, such as further tiers, stays as it is.
+    setting: Setting = next((found for found in settings if found), off)
+    value, is_derived = wanted.value, wanted.value == ADVISED
+    if value == ADVISED:
+        assert measures is not None
+        value = advised(job, what, measures)
+        setting = _within_memory(setting, measures) if settings == {None} else setting
+    if not isinstance(value, Interval):
+        setting = value
+    elif isinstance(setting, Cadence):
+        is_derived |= not value.steps
+        setting = Cadence(value.steps or math.ceil(value.time_s / step_s(job)))
+    else:
+        setting = replace(setting, every_steps=value.steps, every_s=value.time_s)
+    if now and (_is_near(now, setting) if is_derived else _comparable(now) == _comparable(setting)):
+        return None
+    return _request(job, setting)
+
+
+def advised(job: Job, what: str, measures: Measures) -> Interval:
+    """Return snapshots as often as `OVERHEAD` allows, or Daly's interval for checkpoints within it."""
+    if what == SNAPSHOTS:
+        pause_s = PAUSE_S + measures.state_bytes / SNAPSHOT_BYTES_PER_S
+        return Interval(math.ceil(pause_s / OVERHEAD / step_s(job)))
+    saved = [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]
+    guess_s = measures.state_bytes / CHECKPOINT_BYTES_PER_S
+    stall_s = PAUSE_S + max((saving.stall_s for saving in saved), default=guess_s)
+    write_s = max((saving.write_s for saving in saved), default=0.0)
+    best_s = min(daly_s(measures.mtti_s, stall_s), CHECKPOINT_MAX_S)
+    return Interval(0, float(math.ceil(max(best_s, stall_s / OVERHEAD, DRIFT * write_s))))
+
+
+def _within_memory(setting: Setting, measures: Measures) -> Setting:
+    room_bytes, size_bytes = MEMORY_SHARE * measures.free_bytes, measures.state_bytes
+    need_bytes = size_bytes * (SNAPSHOT_COPIES if isinstance(setting, Cadence) else STAGING_COPIES)
+    if need_bytes > room_bytes:
+        need = f"they need {need_bytes / 1e6:,.0f} MB of memory per rank"
+        raise Refused("not-possible", f"{need}, and may take {room_bytes / 1e6:,.0f} MB")
+    if isinstance(setting, Schedule) and need_bytes + BUDDY_COPIES * size_bytes > room_bytes:
+        return replace(setting, memory_each=0)
+    return setting
+
+
+def _is_near(now: Setting, wanted: Setting) -> bool:
+    ours, theirs = interval_of(now), interval_of(wanted)
+    ratio = ours.time_s / theirs.time_s if theirs.time_s else ours.steps / theirs.steps
+    return 1 / DRIFT <= ratio <= DRIFT
+
+
+def _comparable(setting: Setting) -> Setting:
+    """Leave out what a plan adapts to the job: the steps between looks at the clock, and the buddy."""
+    if isinstance(setting, Cadence):
+        return setting
+    return replace(setting, every_steps=interval_of(setting).steps, memory_each=0)
+
+
+def _request(job: Job, setting: Setting) -> Request:
+    if isinstance(setting, Cadence):
+        return Request(runbook=RUNBOOK_OF[SNAPSHOTS], job=job.name, cadence=setting, who=PROPOSER)
+    return Request(runbook="checkpoint", job=job.name, schedule=setting, who=PROPOSER)
+
+
+def judge_spares(
+    job: Job, report: SessionReport, launch: LaunchSpec, nodes: Mapping[str, Node], policy: Policy
+) -> Iterator[tuple[Spare, str]]:
+    """Yield each spare that waits for the job, and why a recovery could not simply use it; "" if it could.
+
+    `report` and `launch` are of any rank. `nodes` needs only the job's nodes and those with spares.
+    """
+    report = replace(report, blockers=[])  # no spare is to blame for these
+    on_nodes = {rank.node: rank for rank in job.ranks}.values()
+    for spare in spares(nodes.values()):
+        node = nodes[spare.node]
+        if spare.state == "standby" and spare.following and spare.following.job == job.name:
+            yield spare, ""
+        if spare.state != "parked" or node.status is None:
+            continue
+        rank = min(on_nodes, key=lambda r: (r.node == node.name, nodes[r.node].rack != node.rack))
+        alone = replace(node.status, spares=[s for s in node.status.spares if s.session == spare.session])
+        only = {node.name: replace(node, status=alone)}
+        chosen = choose([rank], nodes[rank.node], only, policy, allow_same_node=True, tenant=job.tenant)
+        blockers = [
+            *chosen.blockers,
+            *preflight.report_blockers(report, spare.facts, spare.node),
+            *preflight.environment_blockers(report, launch, spare),
+        ]
+        if not any(blocker.code in _FOREIGN for blocker in blockers):
+            yield spare, blockers[0].text if blockers else ""
