@@ -30,10 +30,12 @@ NEEDED = {
     "agent/test_nvml.py": ("gcc",),
     "agent/test_nvml_serve.py": ("gcc",),
     "agent/test_amdsmi.py": ("gcc",),
+    "compatibility/test_cluster.py": ("gcc", "psql"),
+    "compatibility/test_runbooks.py": ("gcc",),
     "compatibility/test_stored_data.py": ("gcc",),
 }
 #: The Debian packages that provide them.
-PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring"}
+PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring", "psql": "postgresql"}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,4 +1,4 @@
-"""A fleet of three nodes that is driven through the two commands alone, so that any release can run it.
+"""A fleet of three nodes that is driven through its public interface alone, so that any release can run it.
 
 clock.c sets its processes' clock to a day in the past, because the certificates of a stored fleet expire.
 """
@@ -10,19 +10,25 @@ import shutil
 import signal
 import subprocess
 import sys
+import tarfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+import httpx
+
 NODES = {"n1": "127.22.0.1", "n2": "127.22.0.2", "n3": "127.22.0.3"}
+PASSPHRASE = "protects nothing\n"
 YES = ("--yes", "--reason", "a drill")
+JOURNAL = ("sql", "SELECT seq, hash FROM events ORDER BY seq")
 CHECKPOINT_STEP, SNAPSHOT_STEP, LAST_STEP = 20, 45, 70
 #: Each is run with `-o json`, while the job `kept` trains and a spare is parked.
 QUERIES = (
     "fleet; nodes; nodes n1; jobs; jobs kept; spares; topology; incidents --all; incident show {incident};"
     " risk; risk n1; version; run list; run show {run}; standby list; checkpoint ls kept;"
     " checkpoint show kept@20; maintain list; quarantine list; journal verify; audit verify; audit show;"
-    " notify status; history stats; policy list; ask swaps; ask mttr; swap plan n1"
+    " notify status; history stats; policy list; ask swaps; ask mttr; swap plan n1; keys status; tenant list;"
+    " team list; attest status; fabric paths; policy status; config show; controller status"
 ).split("; ")
 
 
@@ -43,7 +49,8 @@ class Site:
         clock = Path(__file__).with_name("clock.c")
         subprocess.run(["gcc", "-shared", "-fPIC", "-o", root / "clock.so", clock], check=True)
         (root / "job").mkdir()
-        shutil.copy(Path(__file__).with_name("train.py"), root / "job")
+        for script in Path(__file__).parent.glob("train*.py"):
+            shutil.copy(script, root / "job")
 
     def start(self, *words, **variables):
         with (self.root / "processes.log").open("a") as log:
@@ -69,6 +76,11 @@ class Site:
     def data(self, *words):
         return json.loads(self.run("gridctl", *words, "-o", "json"))
 
+    def view(self, name):
+        socket = httpx.HTTPTransport(uds=str(self.root / "operator/controller.sock"))
+        with httpx.Client(transport=socket, timeout=120) as controller:
+            return controller.get(f"http://controller/v1/view/{name}").raise_for_status().json()
+
     def until(self, poll):
         deadline_s = time.monotonic() + 180
         while not (found := poll()):
@@ -81,23 +93,33 @@ class Site:
         self.start("gridctl", "watch", *words)
         self.until((self.root / "operator/controller.sock").exists)
 
+    def leads(self):
+        return "leader" in self.run("gridctl", "ha", "status", "-o", "jsonpath={.items[*].role}", check=False)
+
+    def unlock(self, *holders):
+        for holder in holders:
+            self.run("gridctl", "keys", "unlock", "default", "--share", f"shares/{holder}.share")
+
     def serve(self):
         for node in NODES:
             self.start("gridagent", "serve", "--home", self.root / node)
         self.until(lambda: all(node["status"] for node in self.data("nodes")))
 
-    def train(self, job, port, *flags):
-        place = {"WORLD_SIZE": 2, "LOCAL_RANK": 0, "MASTER_ADDR": NODES["n1"], "MASTER_PORT": port}
-        words = ("--job", job, *flags, "--", "python", "train.py")
+    def train(self, job, port, *flags, nodes=("n1", "n2"), script=("train.py",)):
+        place = {"WORLD_SIZE": len(nodes), "LOCAL_RANK": 0, "MASTER_ADDR": NODES["n1"], "MASTER_PORT": port}
+        words = ("--job", job, *flags, "--", "python", *script)
         return [
             self.start("gridagent", "exec", "--home", self.root / node, *words, RANK=rank, **place)
-            for rank, node in enumerate(("n1", "n2"))
+            for rank, node in enumerate(nodes)
         ]
 
-    def park(self):
-        spare = self.start("gridagent", "park", "--home", self.root / "n3")
-        self.until(lambda: [one for one in self.data("spares") if one["state"] == "parked"])
+    def park(self, node="n3"):
+        spare = self.start("gridagent", "park", "--home", self.root / node)
+        self.until(lambda: node in self.parked())
         return spare
+
+    def parked(self):
+        return [one["node"] for one in self.data("spares") if one["state"] == "parked"]
 
     def limit(self, step):
         (self.root / "job/limit.new").write_text(str(step))
@@ -115,9 +137,9 @@ class Site:
         files = (self.root / f"job/rank-{rank}.txt" for rank in (0, 1))
         return [dict(map(str.split, file.read_text().splitlines())) for file in files]
 
-    def json_keys(self, **ids):
+    def json_keys(self, queries, **ids):
         """Query -> the path of each key in its answer."""
-        return {query: sorted(set(paths(self.data(*query.format(**ids).split())))) for query in QUERIES}
+        return {query: sorted(set(paths(self.data(*query.format(**ids).split())))) for query in queries}
 
     def end(self, processes, number=signal.SIGKILL):
         for process in processes:
@@ -128,6 +150,24 @@ class Site:
 
     def close(self):
         self.end(self.processes[::-1])
+
+
+def unpack(path, root):
+    with tarfile.open(path) as archive:
+        archive.extractall(root, filter="tar")
+    return root
+
+
+def lost(stored, today, above=""):
+    """Yield each stored value that differs today. Objects may have gained keys, and lists later items."""
+    if isinstance(stored, dict) and isinstance(today, dict):
+        for key, item in stored.items():
+            yield from lost(item, today.get(key, ...), f"{above}.{key}")
+    elif isinstance(stored, list) and isinstance(today, list) and len(today) >= len(stored):
+        for place, item in enumerate(stored):
+            yield from lost(item, today[place], f"{above}[{place}]")
+    elif stored != today:
+        yield above, stored, today
 
 
 def paths(value, above=""):

@@ -20,6 +20,8 @@ from gridctl.cli.exits import Exit
 #: What the docs name, beside each package's `__all__`.
 DOCUMENTED = {
     "gridagent.identity": "",
+    "gridagent.train.auto": "",
+    "gridagent.train.frameworks": "enable",
     "gridctl.cli": "main",
     "gridctl.cli.docs": "",
     "gridctl.control": "connect ensure main",
@@ -27,7 +29,10 @@ DOCUMENTED = {
     "gridctl.home": "Home",
 }
 #: The documented members of `Session`; its other public members are internal.
-SESSION = "__init__ attempt batches close end_step on_takeover portion ranks saved shares".split()
+SESSION = (
+    "__init__ attempt batches close end_step epoch epochs is_owner micro on_takeover portion ranks saved"
+    " shares step steps weigh"
+).split()
 
 
 def commands(command, context, path):

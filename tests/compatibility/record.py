@@ -1,12 +1,13 @@
-"""Write a release's fixtures with that release's code.
+"""Write a release's fixtures with that release's code, which comes from the repository's history.
 
-    git worktree add /tmp/release COMMIT
-    PYTHONPATH=/tmp/release:/tmp/release/agent python tests/compatibility/record.py tests/compatibility/COMMIT
+    PYTHONPATH=tests python -m compatibility.record COMMIT [PART ...]
 
-The keys in the homes are made here and protect nothing.
+It needs gcc and PostgreSQL. The keys in the fixtures are made here and protect nothing.
 """
 
 import json
+import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,21 +16,39 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from cli_site import CHECKPOINT_STEP, LAST_STEP, NODES, SNAPSHOT_STEP, YES, Site
+from compatibility import record_runbooks
+from compatibility.cli_site import (
+    CHECKPOINT_STEP,
+    JOURNAL,
+    LAST_STEP,
+    NODES,
+    PASSPHRASE,
+    QUERIES,
+    SNAPSHOT_STEP,
+    YES,
+    Site,
+)
+from compatibility.releases import HERE
+from support.services import nvml_stub
+from support.services.postgres import postgres
 
 DAY = "2026-09-01"
 XID = "NVRM: Xid (PCI:0000:3b:00): 48, pid=1, name=python, an uncorrectable double bit error"
 
 
-def enrol(site):
-    site.run("gridctl", "init", "stored", "--passphrase-file", "-", types="protects nothing\n")
+def init(site):
+    site.run("gridctl", "init", "stored", "--passphrase-file", "-", types=PASSPHRASE)
     site.watch("--listen", "127.22.0.9:7440")
+
+
+def enrol(site, **sources):
+    init(site)
     for node, address in NODES.items():
         token = site.data("enroll", node, "--address", address, "--rack", "r1")["token"]
         site.run("gridagent", "join", token, "--home", site.root / node)
-    (site.root / "job/kernel.log").touch()
-    with (site.root / "n2/agent.toml").open("a") as config:
-        print(f'sources = ["log:{site.root}/job/kernel.log?as=kmsg"]', file=config)
+    for node, source in sources.items():
+        with (site.root / node / "agent.toml").open("a") as config:
+            print(f'sources = ["{source}"]', file=config)
     site.serve()
 
 
@@ -70,23 +89,99 @@ def anonymous(member):
     return member
 
 
-def main(out):
-    out.mkdir(exist_ok=True)
-    offered = subprocess.check_output([sys.executable, Path(__file__).with_name("offered.py")])
-    (out / "offered.txt").write_bytes(offered)
-    with tempfile.TemporaryDirectory() as folder, closing(Site(Path(folder), DAY)) as site:
-        enrol(site)
-        ids = lose_a_node(site)
-        store_state(site)
-        facts = {"day": DAY, "ids": ids, "digests": site.digests(), "json_keys": site.json_keys(**ids)}
-        site.end(site.processes[4:])
-        facts["journal"] = site.data("sql", "SELECT seq, hash FROM events ORDER BY seq")
+def pack(site, path, *names):
+    with tarfile.open(path, "w:gz") as archive:
+        for name in names:
+            archive.add(site.root / name, name, filter=anonymous)
+
+
+def write_facts(path, facts):
+    path.write_text(json.dumps({"day": DAY, **facts}, indent=0) + "\n")
+
+
+def surface(site, out):
+    for name in ("offered", "routes"):
+        listed = subprocess.check_output([sys.executable, HERE / f"{name}.py"], cwd=site.root)
+        (out / f"{name}.txt").write_bytes(listed)
+
+
+def homes(site, out):
+    """A controller's and three agents' homes, with a checkpoint and snapshots."""
+    (site.root / "job/kernel.log").touch()
+    enrol(site, n2=f"log:{site.root}/job/kernel.log?as=kmsg")
+    ids = lose_a_node(site)
+    store_state(site)
+    facts = {"ids": ids, "digests": site.digests(), "json_keys": site.json_keys(QUERIES, **ids)}
+    site.end(site.processes[4:])
+    facts["journal"] = site.data(*JOURNAL)
+    site.end(site.processes[:], signal.SIGTERM)
+    write_facts(out / "facts.json", facts)
+    pack(site, out / "homes.tar.gz", "operator", *NODES)
+
+
+def runbooks(site, out):
+    """A controller's home after every runbook, and the record of a job with quorum steps."""
+    stub = nvml_stub.Stub(nvml_stub.compiled(site.root / "nvml"))
+    stub.set("count", 1)
+    stub.set("0/power_limit_mw", 700_000)
+    site.environment |= {"LD_LIBRARY_PATH": str(stub.root), "GPU_STUB": str(stub.root)}
+    site.environment["CUDA_VISIBLE_DEVICES"] = "0"  # gives each rank a GPU to evacuate
+    enrol(site, n1="nvml")
+    record_runbooks.run_all(site)
+    done = record_runbooks.done(site)
+    listing = "from gridctl.model.runbooks import RUNBOOKS; print(*RUNBOOKS)"
+    known = subprocess.check_output([sys.executable, "-c", listing], cwd=site.root, text=True).split()
+    assert done >= set(known), f"add to record_runbooks.py: {set(known) - done}"
+    site.end(site.processes[1:], signal.SIGTERM)
+    answers = {query: site.data(*query.split()) for query in record_runbooks.QUERIES}
+    views = {name: site.view(name) for name in ("plans", "runs")}
+    site.end(site.processes[:], signal.SIGTERM)
+    write_facts(site.root / "facts.json", {"answers": answers, "views": views})
+    # The history would double the size, and is computed from the journal.
+    kept = ("fleet.toml", "tenants.toml", "holder", "trust", "journal")
+    pack(site, out / "runbooks.tar.gz", "facts.json", "quorum-record", *(f"operator/{name}" for name in kept))
+
+
+def cluster(site, out):
+    """A home with a tenant and a split key, as a backup and in PostgreSQL. It has no nodes, to stay small."""
+    init(site)
+    site.run("gridctl", "tenant", "add", "acme", "--users", "alice", "--restores-from", "default", *YES)
+    site.run("gridctl", "keys", "split", "default", "shares", "--holders", "ann,bob,cy", *YES)
+    site.unlock("ann", "bob")
+    site.run("gridctl", "history", "compact")
+    facts = {"tenants": site.data("tenant", "list"), "keys": site.data("keys", "status")}
+    facts["journal"] = site.data(*JOURNAL)
+    site.run("gridctl", "backup", "create", "home.gridbackup", "--passphrase-file", "-", types=PASSPHRASE)
+    site.end(site.processes[:], signal.SIGTERM)
+    with postgres() as server:
+        url = server.url(server.new_database())
+        place = ("--listen", "127.22.0.9:7440", "--history", site.root / "history")
+        site.run("gridctl", "ha", "enable", "--database", "-", *place, *YES, types=url)
+        site.watch()
+        site.until(site.leads)
+        site.run("gridctl", "ha", "invite", "invitation.json", *YES)
         site.end(site.processes[:], signal.SIGTERM)
-        (out / "facts.json").write_text(json.dumps(facts, indent=0) + "\n")
-        with tarfile.open(out / "homes.tar.gz", "w:gz") as archive:
-            for home in ("operator", *NODES):
-                archive.add(site.root / home, home, filter=anonymous)
+        dump = subprocess.check_output(["pg_dump", "--no-owner", "--inserts", url], text=True)
+    # Older releases of psql do not know the meta-commands of a newer pg_dump.
+    (site.root / "database.sql").write_text(re.sub(r"(?m)^\\.*\n", "", dump))
+    write_facts(site.root / "facts.json", facts)
+    names = ("facts.json", "shares", "home.gridbackup", "invitation.json", "database.sql", "history")
+    pack(site, out / "cluster.tar.gz", *names)
+
+
+PARTS = {part.__name__: part for part in (surface, homes, runbooks, cluster)}
+
+
+def main(commit, *parts):
+    (out := HERE / commit).mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory() as release:
+        archive = subprocess.check_output(["git", "archive", commit], cwd=HERE.parents[1])
+        subprocess.run(["tar", "-x"], cwd=release, input=archive, check=True)
+        os.environ["PYTHONPATH"] = f"{release}:{release}/agent"
+        for part in parts or PARTS:
+            with tempfile.TemporaryDirectory() as folder, closing(Site(Path(folder), DAY)) as site:
+                PARTS[part](site, out)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(*sys.argv[1:])

@@ -2,24 +2,24 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).parent
+from compatibility.releases import HERE, having
 
 
 def is_kept(promise, today):
     """A struct may have gained keys."""
+    if promise in today:
+        return True
     words = set(promise.split())
-    grown = promise.startswith(("keys", "fields")) and any(words <= set(line.split()) for line in today)
-    return promise in today or grown
+    return promise.startswith(("keys", "fields")) and any(words <= set(line.split()) for line in today)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("release", sorted(HERE.glob("*/offered.txt")), ids=lambda path: path.parent.name)
-def test_nothing_that_a_release_offered_is_gone(release):
+def test_nothing_that_a_release_offered_is_gone():
     today = set(subprocess.check_output([sys.executable, HERE / "offered.py"], text=True).splitlines())
-    promises = release.read_text().splitlines()
-    assert len(promises) > 1000
-    assert [promise for promise in promises if not is_kept(promise, today)] == []
+    for release in having("offered.txt"):  # not parametrised: `make test` would run only the first
+        promises = (release / "offered.txt").read_text().splitlines()
+        assert len(promises) > 1000
+        assert [promise for promise in promises if not is_kept(promise, today)] == [], release.name

@@ -1,21 +1,22 @@
 """Today's code reads the homes that a release wrote: history, trust, routes, checkpoints, snapshots."""
 
+import io
 import json
 import re
 import ssl
-import tarfile
 from contextlib import closing
-from pathlib import Path
 
 import httpx
 import pytest
 
-from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, NODES, SNAPSHOT_STEP, YES, Site
+from compatibility.cli_site import CHECKPOINT_STEP, LAST_STEP, NODES, SNAPSHOT_STEP, YES, Site, unpack
+from compatibility.releases import having
+from gridagent.checkpoint import keys, snapshot_file
+from gridagent.wire import Release, Terms
+from gridctl.trust.escrow import Escrow
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/homes.tar.gz"))
 
-
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=having("homes.tar.gz"), ids=lambda path: path.name)
 def release(request):
     return request.param
 
@@ -25,14 +26,27 @@ def facts(release):
     return json.loads((release / "facts.json").read_text())
 
 
+def content(snapshot, root):
+    """Return a snapshot's content, decrypted with the stored escrow key if it is encrypted."""
+    file = io.BytesIO(snapshot.read_bytes())
+    if not (header := snapshot_file.read_header(file)):
+        return file.read()
+    escrow, offers = Escrow(root / "operator/trust", "default"), keys.Offers("n1")
+    terms = Terms(offers.make(), "n1", "default", header.key.checkpoint, 1e12, "not_attested")
+    (key,) = offers.redeem(Release(terms, escrow.release([header.key], terms), []))
+    plain = snapshot_file.decrypting(file, header, key)
+    segments = []
+    while file.tell() < len(file.getbuffer()):
+        segments.append(plain.read1(snapshot_file.SEGMENT_BYTES))
+    return b"".join(segments)
+
+
 @pytest.fixture(scope="module")
 def site(release, facts, tmp_path_factory):
     """The stored fleet, an hour later, with its job restored from the stored checkpoint."""
-    root = tmp_path_factory.mktemp("stored")
-    with tarfile.open(release / "homes.tar.gz") as archive:
-        archive.extractall(root, filter="tar")
+    root = unpack(release / "homes.tar.gz", tmp_path_factory.mktemp("stored"))
     with closing(Site(root, f"{facts['day']}T01:00")) as site:
-        site.stored_snapshots = {path.name[0]: path.read_bytes() for path in root.glob("n?/snapshots/*/*")}
+        site.stored_snapshots = {path.name[0]: content(path, root) for path in root.glob("n?/snapshots/*/*")}
         site.watch("--listen", "127.22.0.9:7440")
         site.serve()
         site.limit(CHECKPOINT_STEP + 2)
@@ -88,7 +102,7 @@ def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
     before = set(site.root.glob("n?/snapshots/*/*.snapshot"))
     site.reach(SNAPSHOT_STEP + 5)
     site.until(lambda: len(set(site.root.glob("n?/snapshots/*/*.snapshot")) - before) == 2)
-    answers = site.json_keys(**facts["ids"])
+    answers = site.json_keys(facts["json_keys"], **facts["ids"])
     gone = {query: sorted(set(keys) - set(answers[query])) for query, keys in facts["json_keys"].items()}
     assert {query: keys for query, keys in gone.items() if keys} == {}
 

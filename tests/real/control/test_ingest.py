@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from compatibility.releases import RELEASES
 from gridagent.journal import read
 from gridctl.control.fleet.lag import LAGGING_S
 from gridctl.model.fleet import Node
@@ -147,10 +148,9 @@ def test_a_restart_loses_no_event_and_forgets_no_fault_however_old() -> None:
 
 
 @pytest.mark.matrix
-def test_agents_of_an_earlier_release_report_a_fault_and_swap(tmp_path: Path) -> None:
-    archive = subprocess.run(
-        ["git", "archive", "9a4530d", "agent"], cwd=ROOT, capture_output=True, check=False
-    )
+@pytest.mark.parametrize("release", RELEASES)
+def test_agents_of_an_earlier_release_report_a_fault_and_swap(release: str, tmp_path: Path) -> None:
+    archive = subprocess.run(["git", "archive", release, "agent"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("needs the repository's history")
     subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
@@ -161,7 +161,8 @@ def test_agents_of_an_earlier_release_report_a_fault_and_swap(tmp_path: Path) ->
                 add_node(fleet, name)
             fleet.train("n1", "n2", "n3")
             fleet.park("n4")
-        assert fleet.agents["n2"].client().status().sources is None, "it is the earlier agent"
+        version = fleet.agents["n2"].client().status().version
+        assert f'"{version}"' in (tmp_path / "agent/gridagent/__init__.py").read_text(), "it is that agent"
         client = fleet.controller()
         training(client)
         parked(client)
