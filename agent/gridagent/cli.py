@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
@@ -11,7 +12,8 @@ from gridagent import __version__
 from gridagent.errors import AgentError
 from gridagent.home import DEFAULT_HOME, AgentConfig, Home
 from gridagent.launcher import quorum_options
-from gridagent.launcher.pod.reports import REPORT_TO
+from gridagent.launcher.pod.reports import REPORT_TO, note_exit_status
+from gridagent.launcher.runner import options as restart_options
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
@@ -22,7 +24,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     0: done; 1: refused or failed (the reason is on stderr); 2: wrong usage; 130: interrupted.
     """
-    arguments = _parser().parse_args(argv)
+    words = list(sys.argv[1:] if argv is None else argv)
+    if words and re.fullmatch(r"--local[-_]rank=[0-9]+", words[0]):  # DeepSpeed's, meant for the script
+        words.append(words.pop(0))
+    arguments = _parser().parse_args(words)
     command: Callable[[argparse.Namespace], int] = arguments.command
     try:
         return command(arguments)
@@ -73,6 +78,7 @@ def _parser() -> argparse.ArgumentParser:
             action="store_true",
             help="support an unchanged transformers.Trainer or Lightning script",
         )
+        restart_options.add_options(sub)
         quorum_options.add_options(sub)
         sub.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     execute.add_argument(
@@ -81,6 +87,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N",
         help="park the last N tasks as spares, and any task whose rank has moved away",
     )
+    execute.add_argument("--as-spare", action="store_true", help=argparse.SUPPRESS)  # from `gridagent pod`
     park = add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
     park.add_argument(
         "--gpu", default="", help="index or UUID of its GPU (default: a free one of those it sees)"
@@ -110,6 +117,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.users.names import job_of
 
     quorum_options.apply_options(arguments, os.environ)
+    restarts = restart_options.apply_options(arguments, os.environ)
     home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv
@@ -124,6 +132,8 @@ def _exec(arguments: argparse.Namespace) -> int:
         return _run(launch_line, dict(os.environ))
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
     job = job_of(guest_of(home), check_job(job))
+    if restarts:
+        return _run_with_restarts(home, config, job, restarts, arguments)
     if spares:
         from gridagent.launcher.slot import Slot
 
@@ -151,6 +161,23 @@ def _exec(arguments: argparse.Namespace) -> int:
         raise
 
 
+def _run_with_restarts(
+    home: Home, config: AgentConfig, job: str, options: restart_options.Options, arguments: argparse.Namespace
+) -> int:
+    from gridagent.launcher.runner.main import Runner
+    from gridagent.launcher.slot import leave_out_spares
+    from gridagent.launcher.spec import place_in_job
+    from gridagent.wire.runner import RunnerStatus
+
+    place_in_job(or_alone=True)
+    is_rank = leave_out_spares(arguments.spares) if arguments.spares else not arguments.as_spare
+    rank, world_size, local_rank = place_in_job()
+    if not _agent_is_listening(home):
+        print(f"gridagent: no agent is running in {home.root}: no restart until one starts", file=sys.stderr)
+    status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=arguments.resume)
+    return Runner(home, config, arguments.argv, options, status).run(rank if is_rank else -1)
+
+
 def _pod(arguments: argparse.Namespace) -> int:
     from dataclasses import replace
 
@@ -161,6 +188,7 @@ def _pod(arguments: argparse.Namespace) -> int:
     from gridagent.users.names import job_of
 
     quorum_options.apply_options(arguments, os.environ)
+    restarts = restart_options.apply_options(arguments, os.environ)
     if launcher := " ".join(starts_launcher(arguments.argv)):
         raise AgentError(
             f"`gridagent pod` takes the place of {launcher}: use `gridagent pod --pods N --ranks-per-pod N --"
@@ -174,7 +202,7 @@ def _pod(arguments: argparse.Namespace) -> int:
     layout = replace(layout, job=job_of(guest_of(home), layout.job))
     options = [f"--home={arguments.home}", f"--job={layout.job}", f"--tenant={arguments.tenant or ''}"]
     options += ["--resume"] * arguments.resume + ["--auto"] * arguments.auto
-    return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run()
+    return PodLauncher(home, layout, ["exec", *options, "--", *arguments.argv]).run(restarts=bool(restarts))
 
 
 def _config(home: Home) -> AgentConfig:
@@ -208,7 +236,7 @@ def _park(arguments: argparse.Namespace) -> int:
         )
     home = home_of_caller(arguments.home)
     config = _config(home)
-    os.environ.update(session_environment(home, config, job=""))
+    os.environ.update(session_environment(home, config, job=""), GRIDAGENT_HOME=str(home.root.absolute()))
     activity = (
         "waiting for a rank"
         if _agent_is_listening(home)
@@ -228,6 +256,7 @@ def _park(arguments: argparse.Namespace) -> int:
         raise
     finally:
         REPORTER.finish(status)
+        note_exit_status(status)
     return status
 
 

@@ -27,7 +27,7 @@ from gridagent.journal import JournalError
 from gridagent.launcher.spec import Launches
 from gridagent.network.paths import address_warnings, new_socket
 from gridagent.open_files import BACKLOG, make_room
-from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, snapshot_keys, state_access
+from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, runners, snapshot_keys, state_access
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
 from gridagent.ops.dispatcher import Dispatcher, RunEnd
 from gridagent.ops.evidence import CollectEvidence
@@ -184,6 +184,8 @@ class Daemon:
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.sessions),
             "spare.park": self._park,
+            "spare.enlist": runners.EnlistSpare(self.sessions, self._cordons),
+            **dict.fromkeys(runners.KINDS, runners.ToRunner(self.sessions)),
             "evidence.collect": self.evidence,
         }
 
@@ -232,6 +234,7 @@ class Daemon:
             cert_not_after_unix_s=identity.own_identity(self.home.trust).not_after_unix_s,
             ranks=list(map(self._orders.vetted, self.sessions.ranks())),
             spares=self.sessions.spares(),
+            runners=self.sessions.runners(),
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
             exits=self.sessions.accounts.exits(),
@@ -395,6 +398,8 @@ class Daemon:
                 return await self.snapshots.handle_request(session, ask)
             case "snapshot_key":
                 return self.snapshot_keys.take(session)
+            case "node":
+                return self._about_node()
             case "vault":
                 return self.checkpoints.ensure_server()
             case "saved":

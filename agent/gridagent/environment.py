@@ -8,14 +8,15 @@ started with, and a plan lists those that differ.
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from fnmatch import fnmatchcase, translate
 from pathlib import Path
 
 from gridagent.launcher.detect import SUPERVISED, describe_launcher
 from gridagent.launcher.notices import CONTACT
+from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.redact import is_secret, redacted_text
-from gridagent.wire import PodRef, Seat, exits
+from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 
 #: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
 EXIT_REQUEUE = 75
@@ -37,6 +38,7 @@ LAUNCHER_VARIABLES = (
 JOB_VARIABLES = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     "GRIDAGENT_RECOVERY",
+    *RESTART_VARIABLES,
     "GRIDAGENT_QUORUM",
     *(
         f"GRIDAGENT_QUORUM_{name}"
@@ -206,6 +208,10 @@ _NOT_COMPARED = re.compile("|".join(map(translate, NOT_COMPARED)))  # one regex,
 DIGESTS_MAX = 128
 ALL = "="
 _NAME_CHARS_MAX = 64
+_DEVICE_VARIABLES = (
+    "CUDA_DEVICE_ORDER",
+    *(f"{vendor}_VISIBLE_DEVICES" for vendor in ("CUDA", "HIP", "ROCR")),
+)
 
 
 def carried_variables(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
@@ -219,6 +225,17 @@ def carried_variables(environ: Mapping[str, str], also: Iterable[str]) -> dict[s
         for name, value in environ.items()
         if not is_secret(name) and not _matches_any(name, READ_AT_START) and _matches_any(name, allow)
     }
+
+
+def become_rank_of(environ: MutableMapping[str, str], launch: LaunchSpec, local_rank: int) -> None:
+    """Replace a spare's own job variables by the rank's. It keeps its devices."""
+    for name in JOB_VARIABLES:
+        environ.pop(name, None)
+    environ.update({name: value for name, value in launch.env.items() if name not in _DEVICE_VARIABLES})
+    if local_rank != launch.local_rank and environ.get("SLURM_LOCALID") == str(launch.local_rank):
+        environ["SLURM_LOCALID"] = str(local_rank)
+    place = {"RANK": launch.rank, "WORLD_SIZE": launch.world_size, "LOCAL_RANK": local_rank}
+    environ.update({name: str(value) for name, value in place.items()}, GRIDAGENT_JOB=launch.job)
 
 
 def count_withheld(environ: Mapping[str, str]) -> int:

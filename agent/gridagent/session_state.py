@@ -4,8 +4,11 @@ import asyncio
 import statistics
 from collections import deque
 
+from msgspec.structs import replace
+
 from gridagent.users.rights import guest_uid
-from gridagent.wire import Hello, Owner, RankStatus, SpareStatus, StepEntry
+from gridagent.wire import Hello, Owner, Protection, RankStatus, SpareStatus, StepEntry
+from gridagent.wire.runner import RunnerStatus
 
 MEDIAN_STEPS = 50
 
@@ -26,6 +29,7 @@ class Session:
         self.gpus: list[int] = []
         self.digests: dict[str, str] = {}
         self.state = "parked"
+        self.stopped_unix_s = 0.0
         self.apply_hello(hello)
 
     def apply_hello(self, hello: Hello) -> None:
@@ -35,6 +39,7 @@ class Session:
         self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
         self.buddy_of, self.protection, self.following = hello.ward, hello.protection, hello.following
         self.gpus = self.gpus or hello.gpus
+        self.runner = hello.runner
         if hello.role == "rank":
             self.state = hello.state or "training"
 
@@ -74,7 +79,14 @@ class Session:
             protection=self.protection,
             seat=self.seat,
             owner=self.owner,
+            stopped_unix_s=self.stopped_unix_s,
         )
+
+    def as_runner(self) -> RunnerStatus:
+        """Return the session as an entry of `NodeStatus.runners`."""
+        assert self.runner is not None
+        own = {"id": self.id, "job": self.job, "pid": self.pid, "owner": self.owner}
+        return replace(self.runner, **own, connected=self.connected, gone=self.ended)
 
     def as_spare(self) -> SpareStatus:
         """Return the session as an entry of `NodeStatus.spares`."""
@@ -90,3 +102,25 @@ class Session:
             gpus=self.gpus,
             owner=self.owner,
         )
+
+
+def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
+    """Return the rank of a runner whose command has no session to report itself."""
+    if runner.process or runner.rank < 0 or (runner.gone and runner.state in ("cancelled", "ended")):
+        return None
+    runs = runner.state in ("running", "cancelled") and not runner.gone
+    return RankStatus(
+        job=runner.job,
+        rank=runner.rank,
+        world_size=runner.world_size,
+        session=runner.id,
+        pid=runner.pid,
+        epoch=0,
+        step=0,
+        connected=runs and runner.connected,
+        state="training" if runs else "finished" if runner.state == "finished" else "lost",
+        gpus=runner.gpus,
+        protection=Protection(sessionless=True),
+        seat=runner.seat,
+        owner=runner.owner,
+    )

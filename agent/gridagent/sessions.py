@@ -20,7 +20,7 @@ from gridagent.exits.notes import Note, folder_of, remove
 from gridagent.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import SESSION_ID, job_name_error
-from gridagent.session_state import Session
+from gridagent.session_state import Session, sessionless_rank
 from gridagent.telemetry.spool import Spool
 from gridagent.users import allowance
 from gridagent.users.accounts import Account, Accounts
@@ -44,6 +44,7 @@ from gridagent.wire import (
     plain,
 )
 from gridagent.wire.rehearsal import is_rehearsal
+from gridagent.wire.runner import RunnerStatus
 
 HELLO_S = 10.0
 RECONNECT_S = 10.0
@@ -53,6 +54,8 @@ READ_BYTES = 64 << 10
 GRACE_S = 2.0
 #: The most ended sessions of one user that the status shows.
 ENDED_MAX = 64
+#: How long the status shows a runner that has exited.
+GONE_RUNNER_S = 900.0
 #: Between two warnings about one guest.
 GUEST_WARNING_S = 10.0
 
@@ -143,7 +146,16 @@ class Sessions:
             for session in self._by_id.values()
             if session.role == "rank"
         ]
+        live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
+        others = filter(None, map(sessionless_rank, self.runners()))
+        found += [rank for rank in others if (rank.job, rank.rank) not in live]
         return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
+
+    def runners(self) -> list[RunnerStatus]:
+        """Return the runners, with those that have exited lately."""
+        since_s = time.monotonic() - GONE_RUNNER_S
+        found = (s for s in self._by_id.values() if s.role == "runner")
+        return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
 
     def _with_mark(self, rank: RankStatus) -> RankStatus:
         return msgspec.structs.replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
@@ -219,6 +231,8 @@ class Sessions:
             for session in list(self._by_id.values()):
                 if session.connected and not session.ended:
                     self._follow(session)
+                    is_stopped = session.role == "rank" and _state(session.pid) == "T"
+                    session.stopped_unix_s = (session.stopped_unix_s or time.time()) if is_stopped else 0.0
                 if session.connected or session.ended:
                     continue
                 if not _alive(session.pid):
@@ -332,11 +346,12 @@ class Sessions:
         if message.wire != WIRE_VERSION:
             raise WireError(f"process {pid} uses wire version {message.wire}, this agent uses {WIRE_VERSION}")
         known = self._by_id.get(message.session)
-        if message.role not in ("rank", "spare") or (session and session is not known):
+        roles = ("runner",) if message.runner else ("rank", "spare")
+        if message.role not in roles or (session and session is not known):
             raise WireError(f"process {pid} changed its session or has the unknown role {message.role!r}")
         if not SESSION_ID.fullmatch(message.session):
             raise WireError(f"process {pid} has an invalid session id {message.session!r}")
-        if message.role == "rank":
+        if message.role != "spare":
             _check_job(message.job, pid)
         if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
@@ -349,6 +364,7 @@ class Sessions:
     def _attach(
         self, known: Session | None, hello: Hello, pid: int, owner: Owner, writer: asyncio.StreamWriter
     ) -> Session:
+        before = known.runner if known and known.writer is writer else None
         if known is None or known.ended:
             session = self._by_id[hello.session] = Session(hello, pid, owner)
             session.gpus = session.gpus or (known.gpus if known else [])
@@ -361,11 +377,14 @@ class Sessions:
         if session.writer and session.writer is not writer:
             session.writer.close()
         session.writer = writer
+        if hello.runner and before and hello.runner.state == before.state:  # it says hello every few seconds
+            return session
         self._follow(session)
-        self._spool.append("session", {"event": "hello", "state": session.state, **_session_fields(session)})
-        if session.state == "standing":
+        state = hello.runner.state if hello.runner else session.state
+        self._spool.append("session", {"event": "hello", "state": state, **_session_fields(session)})
+        if state in ("standing", "failed", "finished"):
             self._spool.flush_now()
-        if session.role == "rank":
+        if session.role == "rank" or state == "running":
             self._register_launch(session)
         return session
 
@@ -538,11 +557,15 @@ async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
 
 def _alive(pid: int) -> bool:
     """Return whether the process is running; a zombie is not."""
+    return _state(pid) not in ("Z", "X")
+
+
+def _state(pid: int) -> str:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
-        return False
-    return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
+        return "X"
+    return stat.rpartition(")")[2].split()[0]
 
 
 def _warn(text: str) -> None:

@@ -94,8 +94,8 @@ class _Reader:
                 self._fail(keys, f"{_name(keys)} cannot be {str(given)[:60]!a}{advice}")
             case inspect.UnionType(types=(inspect.BoolType(), inspect.LiteralType(values=words))):
                 if not isinstance(given, bool) and given not in words:
-                    choices = " or ".join(f'"{word}"' for word in words)
-                    self._fail(keys, f"{_name(keys)} must be true, false or {choices}, not {given!a:.60}")
+                    quoted = " or ".join(f'"{word}"' for word in words)
+                    self._fail(keys, f"{_name(keys)} must be true, false or {quoted}, not {given!a:.60}")
         return given
 
     def _struct(self, given: Any, kind: inspect.StructType, keys: Keys) -> Any:

@@ -184,6 +184,17 @@ RECOVER = planned(
     _FROM,
     _SHRINK,
 )
+RESTART = planned(
+    "restart",
+    "x",
+    "job",
+    "start all its ranks again from a checkpoint",
+    "recover restart {name}",
+    of_job("restart"),
+    Param("node", "without this node", "--without", required=False),
+    _TO,
+    Param.flag("at_once", "do not wait for its next checkpoint", "--now"),
+)
 REGROW = planned(
     "grow",
     "w",
@@ -258,6 +269,7 @@ VERBS = (
     CAP,
     UNCAP,
     RECOVER,
+    RESTART,
     REGROW,
     REWIND,
     STANDBY,

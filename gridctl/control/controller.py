@@ -29,8 +29,10 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.kubernetes.reporter import NodeReporter
+from gridctl.control.ladder.manager import Ladder
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
+from gridctl.control.maintenance.pool import SparePool
 from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.rehearsals.manager import RehearsalManager
@@ -40,6 +42,7 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.protection import Protector
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.scheduler.manager import Schedulers
@@ -48,7 +51,9 @@ from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
+from gridctl.model.findings import Decision
 from gridctl.model.rehearsals import without_rehearsals
+from gridctl.model.runs import Incident
 
 
 class Controller:
@@ -72,7 +77,7 @@ class Controller:
         self.monitor: IncidentMonitor = self.monitor_type(
             fleet.state,
             fleet.steps,
-            lambda incident, decision: self.autopilot.propose(incident, decision),
+            self._propose,
             detect_policy(fleet.policy),
         )
         self.monitor.switches = partial(leaf_switches, fleet)
@@ -115,6 +120,7 @@ class Controller:
         planner = Planner(fleet, self.monitor, self.assessor, spares)
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
+        self.ladder = Ladder(fleet, self.monitor, self.runs)
         self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.schedulers = Schedulers(fleet)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
@@ -135,6 +141,8 @@ class Controller:
         )
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
+        self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
+        self.protector = Protector(fleet, self.monitor, self.runs)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
@@ -166,6 +174,7 @@ class Controller:
                 lambda: relay_missed(self.fleet.agents, self.fleet.state, self.fleet.nodes),
             ),
             ("resuming interrupted runs", self.autopilot.resume_interrupted),
+            ("recovering jobs", self.ladder.tick),
             ("replacing the replicas of quorum jobs", self.replica_keeper.tick),
             ("running periodic checks", self._run_periodic_checks),
             ("sending notifications", self.notifier.tick),
@@ -177,6 +186,8 @@ class Controller:
             ("following the drains of others", self.drain_manager.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
+            ("refilling the pool of spares", self.spare_pool.tick),
+            ("protecting jobs", self.protector.tick),
             ("confirming the ends of exposures", self.exposure_watch.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
             ("probing the paths between nodes", self.path_probes.tick),
@@ -223,9 +234,12 @@ class Controller:
 
     async def _close_actors(self) -> None:
         await self.maintenance_manager.close()  # before the runs, which it would resume
+        await self.spare_pool.close()
+        await self.protector.close()
         await self.drain_manager.close()
         await self.quarantine_manager.close()
         await self.rehearsals.close()
+        await self.ladder.close()
         await self.replica_keeper.close()
         await self.runs.close()
         await self.exposure_watch.close()
@@ -233,6 +247,9 @@ class Controller:
         await self.node_reporter.close()
         await self.checkpoint_manager.close()
         await self.schedulers.close()
+
+    async def _propose(self, incident: Incident, decision: Decision) -> bool:
+        return self.ladder.takes(decision) or await self.autopilot.propose(incident, decision)
 
     def _route_record(self, record: StreamRecord) -> None:
         """Keep a rehearsal's steps and deaths out of detection and history. Its runs watch the steps."""
@@ -246,6 +263,7 @@ class Controller:
             self.fleet.devices.feed(record)
         else:
             self.poll_timer.feed(record)
+            self.ladder.feed(record)
         self.monitor.feed(record)
 
     def _watch_nodes(self) -> None:

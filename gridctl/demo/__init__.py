@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["DemoError", "Options", "run"]
 
 FAULTY = "n2"
+_Fleet = TypeVar("_Fleet", bound=DemoFleet)
 STEPS_BEFORE = 8  #: trained undisturbed before the fault begins
 STEPS_AFTER = 12  #: trained after the swap
 
@@ -56,10 +57,10 @@ def run(options: Options, carry_out: ApplyPlan) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def temporary_fleet(ranks_per_node: int, nodes: tuple[str, ...] = NODES) -> Iterator[DemoFleet]:
+def in_temporary_folder(make: Callable[[Path], _Fleet]) -> Iterator[_Fleet]:
     """Yield a fleet in a new folder, and leave nothing of it, also after a signal. Raises `DemoError`."""
     root = Path(tempfile.mkdtemp(prefix="gridctl-"))
-    fleet = DemoFleet(root, ranks_per_node, nodes)
+    fleet = make(root)
     with _interruptible():
         try:
             if not fleet.socket_paths_fit():
@@ -69,6 +70,13 @@ def temporary_fleet(ranks_per_node: int, nodes: tuple[str, ...] = NODES) -> Iter
             with _ignore_signals():
                 fleet.close()
                 shutil.rmtree(root, ignore_errors=True)
+
+
+def temporary_fleet(
+    ranks_per_node: int, nodes: tuple[str, ...] = NODES
+) -> contextlib.AbstractContextManager[DemoFleet]:
+    """Return the usual demo's fleet, as `in_temporary_folder` does."""
+    return in_temporary_folder(lambda root: DemoFleet(root, ranks_per_node, nodes))
 
 
 def _run(options: Options, carry_out: ApplyPlan, fleet: Any, progress: Progress) -> dict[str, Any]:

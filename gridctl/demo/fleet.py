@@ -29,7 +29,7 @@ TAIL_LINES = 40
 
 def address(node: str) -> str:
     """Return the node's own loopback address."""
-    return f"127.0.0.{10 + NODES.index(node)}"
+    return f"127.0.0.{9 + int(node[1:])}"
 
 
 def free_port() -> int:
@@ -107,11 +107,9 @@ class DemoFleet:
 
     def start_agents(self, *, drill: bool, visible_gpus: Mapping[str, str] | None = None) -> None:
         """Start the agents and write fleet.toml. `drill` allows damage. Raises `DemoError`."""
-        options = ["--allow-damage"] if drill else []
         for node in self.nodes:
-            argv = [*_gridagent("serve"), "--home", str(self.root / node), *options]
             environ = {"CUDA_VISIBLE_DEVICES": visible_gpus[node]} if visible_gpus else None
-            self._spawn(f"agent {node}", argv, node, environ)
+            self._start_agent(node, ["--allow-damage"] * drill, environ)
         lines = ["[fleet]", f'name = "{FLEET}"']
         for node in self.nodes:
             url_file = self.root / node / "url"
@@ -124,18 +122,29 @@ class DemoFleet:
             ]
         self.home.fleet_file.write_text("\n".join(lines) + "\n")
 
+    def _start_agent(
+        self, node: str, options: Sequence[str] = (), environ: dict[str, str] | None = None
+    ) -> None:
+        argv = [*_gridagent("serve"), "--home", str(self.root / node), *options]
+        self._spawn(f"agent {node}", argv, node, environ)
+
     def start_controller(self) -> Client:
         """Start the controller without changing this process's home. Raises `DemoError`."""
         self.home.make_state()
         argv = [sys.executable, "-m", "gridctl.control", str(self.home.config), str(self.home.state)]
-        self._spawn("controller", argv, self.nodes[0])
+        self._spawn("controller", argv, "operator")
         self.wait(lambda: is_listening(self.home), "the controller", job="controller")
         return Client(self.home)
 
-    def start_spares(self, count: int) -> None:
+    def start_spares(self, count: int, node: str = SPARE) -> None:
         for index in range(count):
-            argv = [*_gridagent("park"), "--home", str(self.root / SPARE)]
-            self._spawn(f"spare {index}", argv, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
+            argv = [*_gridagent("park"), "--home", str(self.root / node)]
+            self._spawn(
+                f"spare {index}" + f" of {node}" * (node != SPARE),
+                argv,
+                node,
+                {"CUDA_VISIBLE_DEVICES": str(index)},
+            )
 
     def start_job(
         self,
@@ -259,7 +268,7 @@ class DemoFleet:
         return "\n".join(lines)
 
     def _spawn(self, name: str, argv: list[str], node: str, environ: dict[str, str] | None = None) -> None:
-        with (self.root / f"{name.replace(' ', '-')}.log").open("wb") as log:
+        with (self.root / f"{name.replace(' ', '-')}.log").open("ab") as log:
             child = subprocess.Popen(
                 argv,
                 env={**self.environ, "GRIDAGENT_HOME": str(self.root / node), **(environ or {})},
@@ -286,9 +295,9 @@ class DemoFleet:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(5.0)
 
-    def _live_pids(self) -> Iterator[int]:
-        """Yield the pids that have this demo's GRIDCTL_DEMO set; a spare's agent may start more processes."""
-        mark = f"GRIDCTL_DEMO={self.root}".encode()
+    def _live_pids(self, node: str = "") -> Iterator[int]:
+        """Yield the pids of this demo, or of one of its nodes, by their variables: they start each other."""
+        mark = (f"GRIDAGENT_HOME={self.root / node}" if node else f"GRIDCTL_DEMO={self.root}").encode()
         for entry in Path("/proc").iterdir():
             if not entry.name.isdecimal() or int(entry.name) == os.getpid():
                 continue

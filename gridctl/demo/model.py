@@ -2,7 +2,9 @@
 
 import hashlib
 import math
+import os
 import sysconfig
+import time
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,9 @@ VOCABULARY = 256  # bytes
 CONTEXT = 64
 BATCH = 2
 TEXT_BYTES = 4 << 20
+#: If set, the model is tiny and each step also sleeps this long, as one that waits for its GPU would.
+_STEP_S = os.environ.get("GRIDCTL_DEMO_STEP_S")
+_WIDTH, _LAYERS = (256, 6) if _STEP_S is None else (32, 2)
 
 
 class Block(nn.Module):
@@ -40,7 +45,7 @@ class ByteModel(nn.Module):
 
     seen: Tensor
 
-    def __init__(self, width: int = 256, layers: int = 6, heads: int = 4) -> None:
+    def __init__(self, width: int = _WIDTH, layers: int = _LAYERS, heads: int = 4) -> None:
         super().__init__()
         self.embed, self.position = nn.Embedding(VOCABULARY, width), nn.Embedding(CONTEXT, width)
         self.blocks = nn.ModuleList(Block(width, heads) for _ in range(layers))
@@ -94,6 +99,7 @@ def rate(step: int) -> float:
 
 def stop_step(file: Path) -> float:
     """Return the step before which training stops; infinity until the file names one."""
+    time.sleep(float(_STEP_S or 0))
     try:
         return int(file.read_text())
     except (FileNotFoundError, ValueError):

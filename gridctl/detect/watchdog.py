@@ -193,6 +193,13 @@ class Watch:
         self.node(node).holds.pop(_OPERATOR, None)
         self._breaker.forget(node)
 
+    def why_not_evict(self, name: str, now_unix_s: float) -> str:
+        """Apply the fleet-wide rules to giving up a silent node, as for a decision of detection itself."""
+        facts = msgspec.structs.replace(self.node(name).facts, spare=False)
+        is_known = self._nodes[name].pulse.has_reported
+        held = self._gate(now_unix_s, facts, [], "heartbeat.stalled" if is_known else "")
+        return held[1] if held else ""
+
     def verdict(self, node: str) -> str:
         """Return `healthy`, `suspect`, `faulty` or `blind`; a node that has never reported is `blind`."""
         return self._nodes[node].verdict if node in self._nodes else "blind"

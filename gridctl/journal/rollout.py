@@ -86,7 +86,7 @@ class RolloutRecords:
             self._waiting.add(data["unarmed_plan"])
         elif kind == "gate" and self.settings and data.get("who") == self._policy_who:
             plan = self._plans[data["plan"]]
-            if plan.has_cutover and needs_auto(plan):
+            if plan.moves_job and needs_auto(plan):
                 self._runs[data["run"]] = plan
         elif kind in ("run", "step") and data["run"] in self._runs:
             self._take_progress(kind, data, t_unix_s)

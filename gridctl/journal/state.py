@@ -33,11 +33,14 @@ from gridctl.journal.incidents import Incidents
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.mirrored_drains import MirroredDrains
+from gridctl.journal.protection import ProtectionRecords
+from gridctl.journal.recoveries import Recoveries
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.waiting_drains import WaitingDrains
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
+from gridctl.model.protection import RUNBOOK_OF
 from gridctl.model.rehearsals import Rehearsal
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.model.transfers import Outcome
@@ -69,6 +72,7 @@ class JournalState:
         self.notice_seqs: dict[tuple[str, ...], int] = {}  #: (route, thread, receiver) -> its last "sent"
         self.incidents = Incidents()
         self.rollout = RolloutRecords(self.plans, POLICY)
+        self.protection = ProtectionRecords(POLICY)
         self.tenants = TenantRecords(self.plans)
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
         self.notifications = NoticeHistory()  #: notifications sent, and silences
@@ -79,6 +83,7 @@ class JournalState:
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that its freeze or thaw has not reached
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.job_ends = JobEnds()
+        self.recoveries = Recoveries()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
         self.drains = MirroredDrains()
@@ -179,7 +184,8 @@ class JournalState:
             raise Refused("unknown-run", f"unknown run {run}: see `gridctl run list`")
         plan, state = self.runs[run]
         driven = run in self.driven or self.continuity.goes_on(run)
-        return self.attestations.with_sequel(progress.view(run, self.plans[plan], state, driven=driven))
+        found = self.attestations.with_sequel(progress.view(run, self.plans[plan], state, driven=driven))
+        return msgspec.structs.replace(found, gives_way=True) if self.gives_way(run) else found
 
     def plan(self, plan: str) -> Plan:
         """Raises `Refused` for an unknown id."""
@@ -205,7 +211,7 @@ class JournalState:
         """Return the incident's newest handover plan that is not applied, withdrawn or expired."""
         used = {plan for plan, _ in self.runs.values()} | self.waiting_drains.withdrawn.keys()
         for plan in reversed(self.plans.values()):
-            fits = plan.incident == incident and plan.has_cutover
+            fits = plan.incident == incident and plan.moves_job
             if fits and plan.id not in used and plan.expires_unix_s > now_unix_s:
                 return plan
         return None
@@ -214,7 +220,7 @@ class JournalState:
         """Return the claims of unfinished runs and open plans on spares."""
         used = {plan for plan, _ in self.runs.values()} | self.waiting_drains.withdrawn.keys()
         return Claims(
-            {run: self.plans[self.runs[run][0]] for run in self.unfinished_runs()},
+            {run: self.plans[self.runs[run][0]] for run in self.unfinished_runs() if not self.gives_way(run)},
             [p for p in self.plans.values() if p.id not in used and p.expires_unix_s > now_unix_s],
         )
 
@@ -245,6 +251,8 @@ class JournalState:
             plan_id, state = self.runs.get(data["run"], (data.get("plan", ""), Progress()))
             state = progress.fold(state, record.kind, data, record.t_unix_s)
             self.runs[data["run"]] = (plan_id, state)
+            if record.kind == "run" and state.state == "done" and plan_id in self.plans:
+                self.protection.take_done(self.plans[plan_id], self.tenants.plans.get(plan_id, ""), state.who)
         elif record.kind == "audit":
             self._take_audit(data)
             self.attestations.take(data)
@@ -266,6 +274,7 @@ class JournalState:
         self.tenants.take(record.kind, data)
         self.exposures.take(record.kind, data)
         self.marks.take(record.kind, data)
+        self.recoveries.take(record.kind, data, record.t_unix_s)
         self.job_ends.take(record.kind, data, record.t_unix_s)
         self.incidents.take(record)
         self._take_unless_rehearsed(record)
@@ -295,6 +304,11 @@ class JournalState:
             self.missed[audit["scope"]] = set(audit["missed"])
         elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:
             self.operator_runs.add(audit["run"])
+
+    def gives_way(self, run: str) -> bool:
+        """Return whether the controller began the run only to protect a job. It can do that again later."""
+        plan, state = self.runs[run]
+        return state.who == POLICY and self.plans[plan].runbook in RUNBOOK_OF.values()
 
     def unfinished_runs(self) -> Iterator[str]:
         """Return the ids of unfinished runs."""

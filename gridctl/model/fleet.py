@@ -78,6 +78,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     protection: Protection = Protection()
     seat: Seat = Seat()
     owner: Owner | None = None  #: None: its agent is too old to say
+    stopped_unix_s: float = 0.0  #: by its node's clock: since when its process is stopped by a signal
 
 
 ACTIVE_STATES = ("training", "standing")
@@ -141,6 +142,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
             if rank.state in ACTIVE_STATES or rank.protection.tenant != UNKNOWN
         }
         return found.pop() if len(found) == 1 else UNKNOWN
+
+    @property
+    def sessionless(self) -> bool:
+        """Whether a rank's script has no `Session`, or none yet, so that it can only be restarted."""
+        return any(rank.protection.sessionless for rank in self.ranks)
 
     @property
     def attempts(self) -> bool:
@@ -360,6 +366,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         protection=rank.protection,
         seat=rank.seat,
         owner=rank.owner,
+        stopped_unix_s=rank.stopped_unix_s,
     )
 
 

@@ -8,6 +8,7 @@ from gridagent.wire import Owner
 from gridctl.model.attestation import ATTESTATION_FAILED
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
+from gridctl.model.protection import PROTECTION_LOST
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.rollout import AUTO_DISARMED
 
@@ -35,6 +36,7 @@ TICKETS = (
     NODE_DRAINED,
     LEFT_OUT,
     QUORUM_LOST,
+    PROTECTION_LOST,
 )
 
 SECONDS_MAX = 366 * 86400

@@ -42,6 +42,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     )
     limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: the power cap; 0 removes it
     transport: Literal["", "tcp", "backend"] = ""  #: "": the faster one that the policy allows
+    at_once: bool = False  #: a planned restart does not wait for the job's next checkpoint
 
     @property
     def traits(self) -> Runbook:
@@ -200,6 +201,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return self.traits.cutover
 
     @property
+    def moves_job(self) -> bool:
+        """Return whether the plan gives ranks new processes, live or by a restart."""
+        return self.traits.cutover or self.traits.restarts
+
+    @property
     def identity(self) -> str:
         """Return whether later losses will be bit-identical: "yes", "unverified" or "no"."""
         if self.bit_identical:
@@ -214,9 +220,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def purpose(self) -> str:
         """Return a short description of what the plan does."""
-        return self._format(
-            (self.traits if self.traits.quorum else traits_of(self.requested_runbook)).purpose
-        )
+        if self.traits.restarts and self.node in {move.origin for move in self.moves}:
+            return f"{self._format(self.traits.purpose)}, without {', '.join(self.devices) or self.node}"
+        becomes_other = self.traits.quorum or self.traits.restarts
+        return self._format((self.traits if becomes_other else traits_of(self.requested_runbook)).purpose)
 
     def _format(self, template: str) -> str:
         request, gpu = self.request or Request(), " ".join(self.devices).removeprefix("gpu:")

@@ -7,7 +7,10 @@ from msgspec import Meta
 
 from gridagent.toml_hints import OR_LIST, usable
 from gridctl.model.attestation import AttestationPolicy
+from gridctl.model.digest import DigestPolicy
 from gridctl.model.name_patterns import split
+from gridctl.model.pool import PoolPolicy
+from gridctl.model.protection import Protect
 from gridctl.model.quorum import QuorumPolicy
 
 _DAY_S = 86_400
@@ -149,6 +152,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     quarantine: Quarantine = Quarantine()
     drains: Drains = Drains()
     hangs: Hangs = Hangs()
+    protect: list[Protect] = []
+    pool: PoolPolicy = PoolPolicy()
+    digest: DigestPolicy = DigestPolicy()
     quorum: QuorumPolicy = QuorumPolicy()
     attestation: AttestationPolicy = AttestationPolicy()
 

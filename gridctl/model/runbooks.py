@@ -10,6 +10,7 @@ ROLLBACK = "rollback-to-checkpoint"
 GROW = "grow"
 FENCE = "fence"
 RESET = "reset"
+RESTART = "restart"
 #: What a swap or recovery of a job with quorum steps becomes. It moves ranks within their generation.
 REJOIN = "rejoin"
 
@@ -31,6 +32,7 @@ class Runbook(msgspec.Struct, frozen=True):
     quorum: bool = False  #: the job takes quorum steps, and does not pause
     grows: bool = False  #: absent ranks return, and none leaves a node
     adds_standby: bool = False
+    restarts: bool = False  #: all ranks are killed, and start again from a checkpoint
     irreversible: str = ""  #: why a finished run cannot be undone
     moves_title: str = "Ranks that move"
 
@@ -72,6 +74,12 @@ RUNBOOKS = {
         same_node=True,
         grows=True,
         irreversible="a job shrinks only when a rank dies",
+    ),
+    RESTART: Runbook(
+        "recover restart {job}",
+        "{job} starts again from its checkpoint",
+        restarts=True,
+        irreversible="the old processes are gone",
     ),
     FENCE: Runbook("recover fence {node}", "{job} stops waiting for {node}"),
     "standby-add": Runbook(

@@ -79,6 +79,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     replanning: bool = False  #: its spare failed attestation, and the controller is looking for another
     next_run: str = ""  #: the run that then tries the next spare
     grows: bool = False  #: the job gets ranks back, and none leaves `node`
+    gives_way: bool = False  #: it only protects a job, and is aborted when another run needs its nodes
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):

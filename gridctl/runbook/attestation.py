@@ -133,7 +133,7 @@ def check_covered(plan: Plan, policy: Policy) -> None:
     """Raise `Refused` if the plan was made under a policy that asked for less."""
     if policy.attestation_mode != "require":
         return
-    needed = plan.moves or stores_state(plan.request)
+    needed = (plan.moves and not plan.traits.restarts) or stores_state(plan.request)  # a restore attests
     unencrypted = plan.cost.transfer and plan.cost.transfer.transport == "backend"
     if unencrypted or (needed and all(step.name != FIRST for step in plan.steps)):
         raise Refused(

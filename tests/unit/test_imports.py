@@ -112,6 +112,8 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.launcher.detect", "gridagent.launcher.notices", "gridagent.open_files",
         "gridagent.users", "gridagent.checkpoint.keys", "gridagent.checkpoint.snapshot_file",
         "gridagent.network", "gridagent.lanes.marks",
+        "gridagent.agent_link", "gridagent.duration", "gridagent.launcher.exit_barrier",
+        "gridagent.launcher.runner.options", "gridagent.launcher.runner.borrowed",
     )  # fmt: skip
     unexpected = {
         n
@@ -120,6 +122,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
             "gridagent.lanes",
             "gridagent.launcher",
             "gridagent.launcher.pod",
+            "gridagent.launcher.runner",
             "gridagent.launcher.pod.reports",
         }
         - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.rpc", "gridagent.memfd"}

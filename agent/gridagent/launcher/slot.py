@@ -35,6 +35,21 @@ SILENT_S = 120.0
 FAILURES_MAX = 3
 
 
+def leave_out_spares(spares: int) -> bool:
+    """Take the last tasks off the job's size. Returns whether this one is a rank. Raises `LaunchError`."""
+    rank, tasks, _ = place_in_job()
+    if not 0 <= spares < tasks:
+        raise LaunchError(
+            f"invalid --spares {spares} for {plural(tasks, 'task')}: start one task per rank and spare"
+        )
+    os.environ["WORLD_SIZE"] = str(tasks - spares)
+    if os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
+        os.environ["SLURM_NTASKS"] = str(tasks - spares)
+        nodes = int(os.environ.get("SLURM_NNODES", "1"))
+        os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
+    return rank < tasks - spares
+
+
 class Heartbeat:
     """The job's heartbeat file. Content left by an earlier run is ignored."""
 
@@ -76,23 +91,15 @@ class Slot:
     """One task. `rank_args` are the `gridagent` arguments that start the rank. Raises `LaunchError`."""
 
     def __init__(self, home: Home, job: str, spares: int, rank_args: list[str]) -> None:
-        rank, tasks, _ = place_in_job()
-        if not 0 <= spares < tasks:
-            raise LaunchError(
-                f"invalid --spares {spares} for {plural(tasks, 'task')}: start one task per rank and spare"
-            )
+        is_rank = leave_out_spares(spares)
         self._home, self._heartbeat = home, Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
         self._heartbeat.path.touch()
-        self._rank_args = rank_args if rank < tasks - spares else []
+        self._rank_args = rank_args if is_rank else []
         self._child: subprocess.Popen[bytes] | None = None
         self._signal = 0
         self._stop: notes.Note | None = None
         self._failed = 1  #: the exit status of this task's last failed rank
-        os.environ.update(WORLD_SIZE=str(tasks - spares), GRIDAGENT_SLOT=job)
-        if os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
-            os.environ["SLURM_NTASKS"] = str(tasks - spares)
-            nodes = int(os.environ.get("SLURM_NNODES", "1"))
-            os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
+        os.environ["GRIDAGENT_SLOT"] = job
 
     def run(self) -> int:
         """Run the task and return the training's exit status."""

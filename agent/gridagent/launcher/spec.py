@@ -19,11 +19,12 @@ from gridagent.users.claims import flaw_in
 from gridagent.users.untrusted import open_file
 from gridagent.wire import LaunchSpec, Owner
 
-_SRUN_VARIABLES = {
-    "RANK": "SLURM_PROCID",
-    "WORLD_SIZE": "SLURM_STEP_NUM_TASKS",
-    "LOCAL_RANK": "SLURM_LOCALID",
-}
+#: What srun, Open MPI and MPICH call RANK, WORLD_SIZE and LOCAL_RANK. mpirun may run inside a Slurm step.
+_PLACE_VARIABLES = (
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
+    ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
+)
 _GUEST_SPEC_BYTES_MAX = 256 << 10
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
@@ -118,10 +119,17 @@ class Launches:
         return self._folder / f"{_session_file(session)}.promise"
 
 
-def place_in_job() -> tuple[int, int, int]:
-    """Return (rank, world size, local rank), copying srun's into torch's variables. Raises `LaunchError`."""
-    if "RANK" not in os.environ and all(name in os.environ for name in _SRUN_VARIABLES.values()):
-        os.environ.update({name: os.environ[slurm_name] for name, slurm_name in _SRUN_VARIABLES.items()})
+def place_in_job(*, or_alone: bool = False) -> tuple[int, int, int]:
+    """Return (rank, world size, local rank), copying the launcher's into torch's variables.
+
+    With `or_alone`, a process without a launcher is its job's only rank. Raises `LaunchError`.
+    """
+    for names in _PLACE_VARIABLES:
+        if "RANK" not in os.environ and all(name in os.environ for name in names):
+            values = [os.environ[name] for name in names]
+            os.environ.update(zip(("RANK", "WORLD_SIZE", "LOCAL_RANK"), values, strict=True))
+    if or_alone and not os.environ.keys() & {"RANK", "WORLD_SIZE"}:
+        os.environ.update(RANK="0", WORLD_SIZE="1")
     try:
         rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
@@ -174,7 +182,7 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
         env=carried_variables(os.environ, config.env_allow),
         withheld=count_withheld(os.environ),
         local_rank=local_rank,
-        gpus=_own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), local_rank),
+        gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), local_rank),
         python=sys.version,
     )
     try:
@@ -185,7 +193,8 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     return {**os.environ, **session_environment(home, config, job)}
 
 
-def _own_gpus(visible: str, local_rank: int) -> list[int]:
+def own_gpus(visible: str, local_rank: int) -> list[int]:
+    """Return the indices of the GPUs that a process will use, as far as its variables tell."""
     devices = [int(device) for device in visible.split(",") if device.strip().isdecimal()]
     return [devices[local_rank]] if local_rank < len(devices) else devices
 

@@ -77,7 +77,7 @@ class Supervisor:
             close_fds=False,  # as after an exec: a launcher may pass descriptors, as srun does for PMI
             # torchrun signals a worker's process group: within it the rank would get each signal twice.
             process_group=0 if self._launcher == "torchrun" else None,
-            preexec_fn=lambda: _die_with(parent),
+            preexec_fn=lambda: die_with(parent),
         )
         announce_start(self._environment, child.pid)
         if self._signal:
@@ -168,7 +168,8 @@ class Supervisor:
             print(f"gridagent: rank {self._rank} {text}", file=sys.stderr, flush=True)
 
 
-def _die_with(parent: int) -> None:
+def die_with(parent: int) -> None:
+    """Have the kernel kill this new child when its parent ends."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)

@@ -33,6 +33,7 @@ READ_ONLY = frozenset(
 LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
 LEASE_FREE |= {"node.purge"}  # only on a cordoned node without ranks
 LEASE_FREE |= {"rehearsal.pace", "rehearsal.clear", "rehearsal.end"}  # only the rehearsal's own processes
+LEASE_FREE |= {"runner.roster"}  # every controller would send the same
 
 
 class Hold:
@@ -76,7 +77,8 @@ class Hold:
             raise Refused("run-over", f"run {request.run} has released this node; make a new plan")
         others = [e for e in running if e.request.run != request.run and e.request.kind not in LEASE_FREE]
         # These wait for a peer, which may be hung or gone. They must not keep the next run off the node.
-        waits = ("handover.startup", "handover.shadow", "handover.join", "handover.rejoin")
+        waits: tuple[str, ...] = ("handover.startup", "handover.shadow", "handover.join", "handover.rejoin")
+        waits += ("runner.checkpoint",)
         others = [e for e in others if not (e.request.kind in waits and e.request.run in self._ended_runs)]
         held = self.run if time.monotonic() < self._until_s else ""
         if others or held not in ("", request.run):

@@ -16,7 +16,7 @@ from gridagent.wire import OpRequest
 
 
 class _Kill(msgspec.Struct):
-    step: int  #: as reported in the node's status
+    step: int  #: as reported in the node's status; -1: whatever it does, since the whole job is ended
 
 
 class KillRank:
@@ -30,7 +30,10 @@ class KillRank:
         session = target_session(request, self._sessions)
         if not session.connected:  # its pid may have been reused
             raise Refused("not-found", f"session {session.id} no longer has a process")
-        if (session.state, session.step) != ("training", arguments(request, _Kill).step):
+        step = arguments(request, _Kill).step
+        if session.role == "runner":
+            raise Refused("not-possible", "its script has no Session: `gridctl recover restart` ends it")
+        if step >= 0 and (session.state, session.step) != ("training", step):
             raise Refused(
                 "bad-request", f"the rank is not hung: it is now {session.state} at step {session.step}"
             )

@@ -9,7 +9,7 @@ from gridagent.identity import write_file
 from gridagent.wire import FreezeRequest
 
 #: Allowed in a frozen scope: these restore undisturbed training or do not affect it.
-STILL_ALLOWED = frozenset({"handover.abort", "handover.retire", "run.end", "rehearsal.end"})
+STILL_ALLOWED = frozenset({"handover.abort", "handover.retire", "run.end", "rehearsal.end", "runner.roster"})
 
 
 class Freezes:

@@ -20,6 +20,7 @@ from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.oplog import OpLog
 from gridagent.redact import is_secret
+from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.wire import (
     Checkpointing,
@@ -68,6 +69,10 @@ class _Describe(msgspec.Struct):
     pass
 
 
+class _Requeue(msgspec.Struct):
+    why: str
+
+
 class _Interrupt(msgspec.Struct):
     step: int
 
@@ -114,6 +119,7 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.retire": _Retire,
     "job.describe": _Describe,
     "job.interrupt": _Interrupt,
+    "job.requeue": _Requeue,
     "job.replicate": Replication,
     "job.checkpoint": Checkpointing,
     "job.portions": Portions,
@@ -167,30 +173,7 @@ class SpecialiseSpare(Relay):
         """Also refuse a spare that is not parked, a quarantined node, and secrets in the launch spec."""
         super().check(request)
         spare = target_session(request, self._sessions)
-        if spare.role != "spare" or spare.state != "parked":
-            raise Refused(
-                "bad-request",
-                f"session {spare.id} is not a parked spare (role {spare.role}, state {spare.state})",
-            )
-        if self._cordons.state.quarantined:
-            raise Refused(
-                "quarantined", f"this node is quarantined: {self._cordons.state.reason}; choose another"
-            )
-        launch = arguments(request, _Assignment).launch
-        # By the name too: an older controller drops the owner.
-        if uid_in(launch.job) != spare.guest or (
-            launch.owner and not launch.owner.has_rights_of(spare.owner)
-        ):
-            raise Refused(
-                "forbidden",
-                f"session {spare.id} runs as {spare.owner}, not with the user and groups of {launch.job}:"
-                " park a spare as the job's user",
-            )
-        secrets = sorted(name for name in launch.env if is_secret(name))
-        if secrets:
-            raise Refused(
-                "bad-request", f"the launch spec contains {', '.join(secrets)}: secrets must not be sent"
-            )
+        check_may_take(spare, arguments(request, _Assignment).launch, self._cordons)
 
     async def run(self, request: OpRequest) -> Any:
         """Return the session's `SessionReport` once it is warm."""
@@ -325,6 +308,29 @@ async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
         return msgspec.convert(value, MeetReply)
     except msgspec.ValidationError as error:
         raise OpFailed(f"session {request.to_session} sent an invalid MeetReply: {error}") from None
+
+
+def check_may_take(spare: Session, launch: LaunchSpec, cordons: Cordons) -> None:
+    """Raise `Refused` unless this spare may be given a rank with that launch spec."""
+    if spare.role != "spare" or spare.state != "parked":
+        raise Refused(
+            "bad-request",
+            f"session {spare.id} is not a parked spare (role {spare.role}, state {spare.state})",
+        )
+    if cordons.state.quarantined:
+        raise Refused("quarantined", f"this node is quarantined: {cordons.state.reason}; choose another")
+    # By the name too: an older controller drops the owner.
+    if uid_in(launch.job) != spare.guest or (launch.owner and not launch.owner.has_rights_of(spare.owner)):
+        raise Refused(
+            "forbidden",
+            f"session {spare.id} runs as {spare.owner}, not with the user and groups of {launch.job}:"
+            " park a spare as the job's user",
+        )
+    secrets = sorted(name for name in launch.env if is_secret(name))
+    if secrets:
+        raise Refused(
+            "bad-request", f"the launch spec contains {', '.join(secrets)}: secrets must not be sent"
+        )
 
 
 def target_session(request: OpRequest, sessions: Sessions) -> Any:

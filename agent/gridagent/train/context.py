@@ -10,9 +10,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.agent_link import Link
 from gridagent.environment import initial_environment, seat_from_environment, variable_digests
 from gridagent.train import gpu_choice
-from gridagent.train.agent_link import Link
 from gridagent.train.code_digest import AGENT_CODE, script_digest
 from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.numerics import numeric_facts

@@ -9,6 +9,7 @@ import gc
 import importlib
 import os
 import queue
+import shutil
 import sys
 import threading
 from collections.abc import Callable
@@ -19,11 +20,13 @@ import msgspec
 import torch
 
 from gridagent import wire
-from gridagent.environment import JOB_VARIABLES, release_exit_status
+from gridagent.agent_link import LinkError
+from gridagent.environment import become_rank_of, release_exit_status
+from gridagent.launcher.pod.reports import RUNNER_SOCKET
+from gridagent.launcher.runner.borrowed import Loan, become_runner, start_runner
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.train import CONTEXT, gpu_choice
-from gridagent.train.agent_link import LinkError
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
@@ -35,13 +38,10 @@ from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.wire.rejoin import Rejoin
+from gridagent.wire.runner import MAX_RESTARTS, runner_of
 
 _WARM_TIMEOUT_S = 600.0
 _SETTLE_S = 2.0
-_DEVICE_VARIABLES = (
-    "CUDA_DEVICE_ORDER",
-    *(f"{vendor}_VISIBLE_DEVICES" for vendor in ("CUDA", "HIP", "ROCR")),
-)
 
 
 def main(wanted_gpu: str = "") -> int:
@@ -61,6 +61,8 @@ def main(wanted_gpu: str = "") -> int:
     def specialise(args: dict[str, Any]) -> Any:
         _check_parked()
         CONTEXT.spare = msgspec.convert(args, wire.Specialise)
+        if MAX_RESTARTS in CONTEXT.spare.launch.env and RUNNER_SOCKET not in os.environ:
+            start_runner(_loan(CONTEXT.spare.launch, wanted_gpu))
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
         requests.put(CONTEXT.spare)
         CONTEXT.warm.wait(_WARM_TIMEOUT_S)
@@ -79,7 +81,15 @@ def main(wanted_gpu: str = "") -> int:
         threading.Timer(0.2, os._exit, args=(release_exit_status(),)).start()
         return {}
 
-    link.handlers |= {"specialise": specialise, "retire": retire}
+    def enlist(args: dict[str, Any]) -> Any:
+        _check_parked()
+        loan = _loan(msgspec.convert(args["launch"], wire.LaunchSpec), wanted_gpu)
+        if not os.path.isdir(loan.launch.cwd) or not shutil.which(_program(loan.launch)):
+            raise LinkError(f"this node lacks {loan.launch.argv[0]}, or the job's folder {loan.launch.cwd}")
+        link.close(wire.Farewell("retired"))
+        become_runner(loan)
+
+    link.handlers |= {"specialise": specialise, "retire": retire, "enlist": enlist}
     link.handlers["rejoin"] = lambda args: _rejoin(msgspec.convert(args, Rejoin), requests.put)
     link.handlers |= {"startup": recordings.receive, "meet": recordings.meet, "key": transfer_key.reserve}
     # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
@@ -93,6 +103,15 @@ def main(wanted_gpu: str = "") -> int:
         return run_as_rank(request)
     finally:
         link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
+
+
+def _loan(launch: wire.LaunchSpec, wanted_gpu: str) -> Loan:
+    gpu = CONTEXT.seat.gpu
+    return Loan(runner_of(CONTEXT.session_id), launch, wanted_gpu, gpu.index if gpu else -1)
+
+
+def _program(launch: wire.LaunchSpec) -> str:
+    return os.path.join(launch.cwd, launch.argv[0]) if "/" in launch.argv[0] else launch.argv[0]
 
 
 def _check_parked() -> None:
@@ -131,19 +150,8 @@ def run_as_rank(spec: wire.Specialise) -> int:
     """Run the rank's script against fake process groups and return its exit status."""
     launch = spec.launch
     CONTEXT.take_over(launch.env)
-    for name in JOB_VARIABLES:
-        os.environ.pop(name, None)
-    # The spare has devices of its own, and its CUDA context exists already.
-    os.environ.update({name: value for name, value in launch.env.items() if name not in _DEVICE_VARIABLES})
-    local_rank = CONTEXT.seat.gpu.index if CONTEXT.seat.gpu and spec.gpu_by_local_rank else launch.local_rank
-    if local_rank != launch.local_rank and os.environ.get("SLURM_LOCALID") == str(launch.local_rank):
-        os.environ["SLURM_LOCALID"] = str(local_rank)
-    os.environ.update(
-        RANK=str(launch.rank),
-        WORLD_SIZE=str(launch.world_size),
-        LOCAL_RANK=str(local_rank),
-        GRIDAGENT_JOB=launch.job,
-    )
+    gpu = CONTEXT.seat.gpu
+    become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)
     if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
         torch.set_num_threads(int(threads))
     backend.take_over()

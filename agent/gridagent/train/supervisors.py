@@ -11,12 +11,12 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from datetime import timedelta
 
 import msgspec
-from torch.distributed import Store, TCPStore, distributed_c10d
+from torch.distributed import Store, distributed_c10d
 
 from gridagent.launcher.detect import SUPERVISED
+from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
 from gridagent.train.context import CONTEXT
 from gridagent.train.replica_reports import ReplicaReporter
@@ -25,8 +25,6 @@ from gridagent.train.runtime import Runtime
 _KEY = "gridagent/supervisors"
 _COUNT, _FIRST = f"{_KEY}/count", f"{_KEY}/first"
 _POLL_S, _HEARTBEAT_S = 0.1, 2.0
-_EXIT_BARRIER = "torchelastic/agent/terminal_state"
-_ROUNDS_MAX = 64
 
 
 class Reporter:
@@ -78,7 +76,8 @@ class Reporter:
         for rank in self._ranks() if runtime and runtime.is_owner and launchers else []:
             if runtime and _is_moved(runtime, rank) and rank not in self._sent:  # its supervisor is gone
                 with contextlib.suppress(RuntimeError):  # the store is gone too, so no launcher is waiting
-                    _pass_exit_barrier(self._contacts[rank], launchers)
+                    if store := self._contacts[rank].store:
+                        check_in(store, self._contacts[rank].node_rank, launchers)
 
     def _stop(self) -> None:
         self._stopped.set()
@@ -138,23 +137,6 @@ def _first_contacts(store: Store, ranks: int) -> list[Contact]:
 
 def _is_moved(runtime: Runtime, rank: int) -> bool:
     return CONTEXT.spare is not None or rank != runtime.rank
-
-
-def _pass_exit_barrier(contact: Contact, launchers: int) -> None:
-    """Check in at torchrun's exit barrier for a launcher that is gone: the others would wait 300 s for it.
-
-    The keys are torchrun's own. If a release renames them, nothing is written and the others do wait.
-    """
-    if contact.store is None:
-        return
-    store: Store = TCPStore(*contact.store, timeout=timedelta(seconds=TIMEOUT_S), wait_for_workers=False)
-    run_id = os.environ.get("TORCHELASTIC_RUN_ID", "")
-    prefixes = [*(f"torch.rendezvous.{run_id}.{at}" for at in reversed(range(_ROUNDS_MAX))), run_id]
-    prefix = next((name for name in prefixes if store.check([f"{name}/torchelastic/role_info/0"])), None)
-    if prefix is None or store.add(f"{prefix}/gridagent/gone/{contact.node_rank}", 1) > 1:
-        return
-    if store.add(f"{prefix}/{_EXIT_BARRIER}/num_members", 1) == launchers:
-        store.set(f"{prefix}/{_EXIT_BARRIER}/last_member", "")
 
 
 REPORTER = Reporter()

@@ -41,6 +41,9 @@ def _names(message: Message) -> tuple[list[str], list[str]]:
     """Return the jobs and the sessions that a message names."""
     if isinstance(message, Hello):
         jobs, sessions = [message.job, message.seat.slot_of], [message.session, *message.protection.given_up]
+        if message.runner:
+            jobs.append(message.runner.seat.slot_of)
+            sessions.append(message.runner.process or message.session)
         if message.following:
             jobs.append(message.following.job)
             sessions.append(message.following.leader)

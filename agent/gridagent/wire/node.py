@@ -185,7 +185,8 @@ class OpRequest(Message):
     releases the node), spare.park {count, gpus, owner}, job.describe {session}, evidence.collect {incident}
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
     node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
-    node.purge {} -> `PurgeReport`, supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`).
+    node.purge {} -> `PurgeReport`, supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`),
+    job.requeue {session, why}, spare.enlist {session, launch}, runner.* (see `wire/runner.py`).
     """
 
     id: str

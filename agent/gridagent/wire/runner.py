@@ -33,7 +33,7 @@ class Peer(Message):
 class Failure(Message):
     """How a rank's process ended, if not with status 0."""
 
-    #: exception, out_of_memory, signal, status; connection: it lost a peer, which is a consequence
+    #: exception, out_of_memory, device, signal, status; connection: it lost a peer, which is a consequence
     kind: str
     text: str  #: such as "ValueError: bad batch" or "killed by SIGKILL"
     status: int  #: negative: a signal's number
@@ -61,10 +61,11 @@ class RunnerStatus(Message):
 
     job: str
     world_size: int
-    #: One of `HOLDING` (stopped: by a restart); idle (no rank); cancelled (its launcher told it to end)
+    #: One of `HOLDING` (stopped: by a restart); idle (no rank); cancelled (by its launcher); ended
     state: str
     rank: int = -1
     local_rank: int = -1  #: selects its GPU; -1: any will do
+    node_rank: int = -1  #: of the torchrun that started it
     launch: str = ""  #: the first runner of rank 0; "": the controller has not seen this runner yet
     attempt: int = 0
     restarts: int = 0  #: after failures; planned ones do not count
@@ -135,6 +136,11 @@ class Start(Message):
     rank: int
     rendezvous: Rendezvous
     resume: bool = False  #: wait for one of gridctl's checkpoints
+
+
+def runner_of(spare: str) -> str:
+    """Return the id of the runner that a spare of the pool gets when a job borrows it."""
+    return f"r{spare}"
 
 
 class End(Message):

@@ -86,6 +86,7 @@ class Ask(Message, tag="ask"):
     shelf     {series}                     the in-memory folder of the series' snapshots
     snapshot  `Snapshot`, written there    {}
     snapshot_key  {}                       the key of the snapshot that it was told to load, once
+    node      {}                           what every user may know of the node's status
     vault     {}                           the path of the checkpoint server's socket
     """
 
@@ -130,6 +131,8 @@ class Command(Message, tag="command"):
     probe           {}                     the loss of one step that is discarded
     resume          `Resume`               {} ; it trains
     interrupt       {step}                 {} ; breaks its groups' connections, so that it blocks
+    requeue         {why}                  {} ; it exits with status 75
+    enlist          {launch}               none: a parked spare becomes a runner, see `wire/runner.py`
     digest          {}                     {"step", "epoch", "digests"} at the next boundary
     """
 

@@ -11,7 +11,7 @@ from gridctl.cli.commands.swap import AssumeDead, JobOption, To, propose
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output
 from gridctl.model.plans import Request
-from gridctl.model.runbooks import ROLLBACK
+from gridctl.model.runbooks import RESTART, ROLLBACK
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -121,6 +121,25 @@ def rollback(
         runbook=ROLLBACK, job=job, to=to, source=source or "", step=-1 if step is None else step
     )
     propose(context, request, output)
+
+
+@app.command()
+def restart(
+    context: typer.Context,
+    job: Job,
+    without: Annotated[
+        str, typer.Option(help="Move the ranks off this node, and cordon it.", autocompletion=complete.nodes)
+    ] = "",
+    to: To = "",
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for the job's next checkpoint.")] = False,
+    output: Output = Format.table,
+) -> None:
+    """Plan to start all ranks of a job again, inside its allocation.
+
+    The job must run under `gridagent exec --max-restarts N`. Spares replace nodes that are lost. The script
+    resumes from its own checkpoint, or from gridctl's; the plan says how much work is lost.
+    """
+    propose(context, Request(runbook=RESTART, job=job, node=without, to=to, at_once=now), output)
 
 
 @app.command()

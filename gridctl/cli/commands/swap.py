@@ -139,6 +139,7 @@ def plan_page(plan: Plan) -> Page:
         ("incident", plan.incident),
         ("effect", plan.purpose),
         *(_cutover_facts(plan) if plan.has_cutover else ()),
+        *(_restart_facts(plan) if plan.traits.restarts else ()),
         *(plan.cost.transfer.facts() if plan.cost.transfer else ()),
         ("expires", local_time(plan.expires_unix_s)),
         ("digest", plan.digest),
@@ -153,7 +154,12 @@ def plan_page(plan: Plan) -> Page:
         ),
         Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
-        Page(data=None, columns=BLOCKERS, items=plan.blockers, title="Why it would not be bit-identical"),
+        Page(
+            data=None,
+            columns=BLOCKERS,
+            items=plan.blockers,
+            title="What you accept" if plan.traits.restarts else "Why it would not be bit-identical",
+        ),
     ]
     return Page(
         data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps"
@@ -178,6 +184,10 @@ def propose(
     made = console.controller.plan(request)
     present(page(made), form)
     print_notice(f"Nothing has been done yet. To do it: {made.apply_command}")
+
+
+def _restart_facts(plan: Plan) -> list[tuple[str, str]]:
+    return [("cost", plan.cost.basis), ("bit-identical", f"unverified: {plan.unverified[0]}")]
 
 
 def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:

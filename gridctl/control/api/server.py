@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.client.spawn import BACKGROUND, mark_stopped
-from gridctl.control.api import devices, hosted, keys, kubernetes, metrics, team, tenants
+from gridctl.control.api import devices, digest, hosted, keys, kubernetes, metrics, protection, team, tenants
 from gridctl.control.api.access import Access, Denied
 from gridctl.control.api.approvals import Approvals
 from gridctl.control.api.attestation import AttestationRoutes
@@ -97,9 +97,11 @@ class Service:
             *AttestationRoutes(controller.fleet).routes(),
             *FabricRoutes(controller.fleet, controller.path_probes).routes(),
             *devices.routes(controller),
+            *digest.routes(controller.fleet),
             *keys.routes(controller),
             *kubernetes.routes(controller.fleet),
             *metrics.routes(controller, self._since_unix_s),
+            *protection.routes(controller),
             *team.routes(controller),
             *tenants.routes(controller.fleet),
             *hosted.routes(controller),
@@ -200,6 +202,7 @@ class Service:
             "judged-nodes": lambda: controller.assessor.with_verdicts(nodes),
             "jobs": lambda: jobs(nodes),
             "spares": lambda: spares(nodes),
+            "slots": lambda: controller.spare_pool.rows(),
             "incidents": lambda: state.incidents.all(_limit(request)),
             "open-incidents": state.incidents.open,
             "plans": lambda: list(state.plans.values()),

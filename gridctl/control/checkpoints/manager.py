@@ -22,6 +22,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal, Trial
 from gridctl.model.fleet import jobs, join_names
+from gridctl.model.launches import launches
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
@@ -141,9 +142,15 @@ class CheckpointManager:
         fleet, marks = self._fleet, self._fleet.state.marks
         job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
         if (
-            not (fleet.policy.auto and job and job.state == "resuming")
+            not (job and job.state == "resuming")
             or (session := job.ranks[0].session) in marks.restore_sessions
         ):
+            return
+        if self._was_restarted(name):  # its plan has named the loss, and was confirmed
+            usable = [c for c in named(catalog, name) if not reason_unusable(c, name)]
+            await self._begin_restore(name, session, usable[0].id if usable and catalog.blind else name)
+            return
+        if not fleet.policy.auto:
             return
         may_be_hidden = not catalog.checkpoints and catalog.blind
         found = [] if may_be_hidden else named(catalog, name)
@@ -160,6 +167,10 @@ class CheckpointManager:
             self._request_operator(name, session, why, "It is then restored")
         else:
             await self._begin_restore(name, session, complete[0].id)
+
+    def _was_restarted(self, job: str) -> bool:
+        launch = launches(self._fleet.nodes.values()).get(job)
+        return launch is not None and launch.attempt > 0
 
     async def _begin_restore(self, job: str, session: str, checkpoint: str) -> None:
         gate = Gate(who=POLICY, reason="auto", yes=True)

@@ -86,7 +86,7 @@ class Mover:
         incident = known.id if known else drain.incident
         newest = None
         for plan in state.claims(time.time()).plans:
-            if plan.incident not in (incident, drain.incident) or plan.job != job or not plan.has_cutover:
+            if plan.incident not in (incident, drain.incident) or plan.job != job or not plan.moves_job:
                 continue
             fault = "" if plan.incident == incident else f"{drain.node} has a fault, incident {incident}"
             if not (why := fault or why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):

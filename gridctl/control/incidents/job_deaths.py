@@ -21,6 +21,7 @@ from gridctl.errors import GridctlError
 from gridctl.journal.state import close_incident
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import join_names
+from gridctl.model.launches import launches
 from gridctl.model.runs import Incident
 from gridctl.ports.slurm import Slurm
 
@@ -47,6 +48,8 @@ class JobDeaths:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
         nodes, now_s = self._fleet.nodes.values(), time.monotonic()
         new = [ending for ending in dead_jobs.endings(nodes) if not self._state.job_ends.is_known(ending)]
+        launched = launches(nodes) if new else {}
+        new = [ending for ending in new if ending.job not in launched]  # its runners may start it again
         finished = {ending.job for ending in new if dead_jobs.outcome(ending) == "finished"}
         self._close_resolved(finished)
         self._noticed_s = {e.job: self._noticed_s.get(e.job, now_s) for e in new if e.job not in finished}
@@ -64,6 +67,7 @@ class JobDeaths:
             return True
         return any(
             ending.job == job
+            and job not in launches(nodes)
             and not self._state.job_ends.is_known(ending)
             and dead_jobs.outcome(ending) != "finished"
             for ending in dead_jobs.endings(nodes)
@@ -103,6 +107,8 @@ class JobDeaths:
             return "that was over a day before this journal began"
         if who := self._state.job_ends.ordered_by(ending):
             return f"{who} ended it with `gridctl slurm`"
+        if (recovery := self._state.recoveries.open.get(ending.job)) and recovery.gave_up:
+            return f"incident {recovery.incident} has reported it"
         if in_slurm == "CANCELLED":
             return "it was cancelled in Slurm"
         if in_slurm in _SLURM_FAILURES:

@@ -212,6 +212,10 @@ class IncidentMonitor:
         verdict = "blind" if node in self.rereading else self._watch.verdict(node)
         return self._conditions.verdict(node, verdict)
 
+    def why_not_evict(self, node: str) -> str:
+        """Return why the breaker, or a silence that others share, keeps a node; else count its eviction."""
+        return self._watch.why_not_evict(node, self._now_unix_s())
+
     def findings(self, node: str) -> list[Finding]:
         """Return a node's current findings, including those of jobs stalled by ranks missing there."""
         return self._stalls.findings(node) + self._watch.findings(node) + self._conditions.findings(node)

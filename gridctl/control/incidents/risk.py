@@ -129,7 +129,7 @@ class _FleetView:
         self._acts = [
             self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
             for plan, state in fleet.state.runs.values()
-            if plans[plan].has_cutover
+            if plans[plan].moves_job
             and plans[plan].moves  # not resets: their node was already empty
             and not plans[plan].traits.grows
             and not is_rehearsal(plans[plan].job)
@@ -267,9 +267,8 @@ class _FleetView:
 
     def _run_on(self, job: str) -> str:
         state = self._fleet.state
-        return next(
-            (run for run in state.unfinished_runs() if state.plans[state.runs[run][0]].job == job), ""
-        )
+        runs = (run for run in state.unfinished_runs() if not state.gives_way(run))
+        return next((run for run in runs if state.plans[state.runs[run][0]].job == job), "")
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return the largest job with ranks on the node, and those ranks, including dead ones."""

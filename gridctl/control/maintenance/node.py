@@ -366,9 +366,9 @@ class NodeMaintenance:
             actions.apply_action(
                 fleet.state, plan.incident, "ack", IncidentAction(who=gate.who, reason=gate.reason)
             )
-        if plan.standing or (plan.has_cutover and self._maintenance.state != "running"):
+        if plan.standing or (plan.moves_job and self._maintenance.state != "running"):
             raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._maintenance.why)
-        if why := gates.for_a_person(plan):
+        if why := gates.for_a_person(plan, may_restart=True):
             if (opened := fleet.state.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
                 close_incident(fleet.state, opened.id, f"{self._id} leaves {self._name} to an operator")
             raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")

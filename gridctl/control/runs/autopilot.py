@@ -22,7 +22,9 @@ from gridctl.journal.state import POLICY
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
 from gridctl.model.fleet import JobIndex, join_names, ranks_of
+from gridctl.model.launches import launches
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.standby import covered, nodes_to_poll
@@ -70,18 +72,22 @@ class Autopilot:
             if by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
                 return taken
             choice = self._assessor.choice_for(fleet.state.incident(incident.id))
-            operator_reasons = for_a_person(plan, fleet.policy.auto_steps_lost_max)
+            plan = await self._or_restart(plan)
+            operator_reasons = self._for_a_person(plan, fleet.policy.auto_steps_lost_max)
+            run = None
             async with self._applying:  # a criterion may trip while a plan waits for its turn
                 journal_rollout(fleet)
                 unarmed = fleet.state.rollout.why_plan_waits(fleet.policy, plan)
                 if choice.automatic and not (operator_reasons or unarmed):
                     reason = decision.why[0] if decision.why else decision.kind
                     gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                    await self._runs.apply(plan.id, gate)
+                    run = await self._runs.apply(plan.id, gate)
                 elif fleet.policy.auto and unarmed:
                     self._leave_to_operator(plan, [unarmed, *operator_reasons])
                 elif fleet.policy.auto:
                     self._request_operator(plan, operator_reasons or choice.why[:1])
+            if run and fleet.policy.unattended:
+                await self._restart_if_failed(run.id, plan)
         except Refused as error:
             self._journal_refusal(incident, decision, error)
             return False
@@ -102,6 +108,40 @@ class Autopilot:
                         plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
                     )
 
+    def _for_a_person(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
+        return for_a_person(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
+
+    async def _or_restart(self, plan: Plan) -> Plan:
+        """Return a restart in place of a live swap that would wait for a person, if there can be one."""
+        if self._fleet.policy.unattended and plan.has_cutover and for_a_person(plan) and not plan.standing:
+            with contextlib.suppress(Refused):
+                return await self._plan_restart(plan)
+        return plan
+
+    async def _plan_restart(self, swap: Plan) -> Plan:
+        request = Request(node=swap.node, job=swap.job, devices=swap.devices, incident=swap.incident)
+        return await self._runs.plan(replace(request, runbook=RESTART, who=PROPOSER))
+
+    async def _restart_if_failed(self, name: str, swap: Plan) -> None:
+        """Try once more by a restart, unless the job has stalled and is the ladder's. Raises `Refused`."""
+        state = self._fleet.state
+        await self._runs.wait(name, INHERIT_S)
+        has_runners = swap.job in launches(self._fleet.nodes.values())
+        if (
+            state.run(name).state != "aborted"
+            or name in state.operator_runs
+            or not (swap.has_cutover and has_runners)
+        ):
+            return
+        plan = await self._plan_restart(swap)
+        if not (
+            plan.standing
+            or self._for_a_person(plan)
+            or state.rollout.why_plan_waits(self._fleet.policy, plan)
+        ):
+            reason = f"run {name} could not move the ranks live"
+            await self._runs.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+
     def _may_apply(self, plan: Plan, objections: list[str]) -> bool:
         """Journal the reason if not."""
         fleet = self._fleet
@@ -111,7 +151,7 @@ class Autopilot:
             return False
         fleet.check_may_start(plan.job)
         journal_rollout(fleet)
-        why = [*objections, *for_a_person(plan), *self._assessor.restraints(plan.node, plan.job)]
+        why = [*objections, *self._for_a_person(plan), *self._assessor.restraints(plan.node, plan.job)]
         if unarmed := fleet.state.rollout.why_plan_waits(fleet.policy, plan):
             self._leave_to_operator(plan, [unarmed, *why])
         elif why:

@@ -13,9 +13,11 @@ from gridagent.wire import (
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Inputs, describe, new_id
 from gridctl.control.runs.survey import survey_for
+from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
-from gridctl.model.plans import Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request, Step
+from gridctl.model.protection import CHECKPOINTS, SNAPSHOTS
 from gridctl.model.runs import Incident
 from gridctl.runbook import (
     attestation,
@@ -29,6 +31,7 @@ from gridctl.runbook import (
 )
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
+from gridctl.runbook.protection import in_force
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import members_of, refuse_if_fatal, resolve_request
 from gridctl.trust.escrow import Escrow
@@ -66,7 +69,9 @@ async def plan_shares(inputs: Inputs, request: Request) -> Plan:
 async def plan_fence(inputs: Inputs, request: Request) -> Plan:
     """Make a hung job stop waiting for a process or a node."""
     request, job = resolve_request(request, inputs.nodes)
-    return _as_plan(inputs, request, fence.build(request, job, inputs.nodes))
+    command = fence.build(request, job, inputs.nodes)
+    ids = new_id("p"), request.incident or new_id("i")
+    return command.plan(request, inputs.nodes, inputs.fleet.policy, ids, time.time())
 
 
 async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
@@ -75,7 +80,9 @@ async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
     begins = _begins_saving(request)
     report = await _saving_report(inputs, job, begins=begins, needs_tenant=begins)
     key = _public_key(inputs, job) if begins else ""
-    command = replication.build(job, request.cadence, inputs.nodes, report, secrets.token_hex(8), key)
+    command = _keep_off(inputs, request, job, SNAPSHOTS) or replication.build(
+        job, request.cadence, inputs.nodes, report, secrets.token_hex(8), key
+    )
     return _as_plan(inputs, request, _attested(inputs, request, job, command))
 
 
@@ -90,8 +97,19 @@ async def plan_checkpoints(inputs: Inputs, request: Request) -> Plan:
         wanted = msgspec.structs.replace(
             wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
         )
-    command = checkpointing.build(job, wanted, inputs.nodes, report, str(escrow.path))
+    command = _keep_off(inputs, request, job, CHECKPOINTS) or checkpointing.build(
+        job, wanted, inputs.nodes, report, str(escrow.path)
+    )
     return _as_plan(inputs, request, _attested(inputs, request, job, command))
+
+
+def _keep_off(inputs: Inputs, request: Request, job: Job, what: str) -> JobCommand | None:
+    """Return the command for stopping what is off but the controller may change. It only goes on record."""
+    is_stop = not (_begins_saving(request) or request.cadence.disk_steps or request.cadence.remote_steps)
+    if is_stop and in_force(job, what) == {None} and what in wanted_for(inputs.fleet, job):
+        step = Step(name="remember", text=f"{what} stay off")
+        return JobCommand(members=members_of(job, inputs.nodes), steps=[step], notes=[])
+    return None
 
 
 def _begins_saving(request: Request) -> bool:
@@ -112,6 +130,8 @@ async def _saving_report(inputs: Inputs, job: Job, *, begins: bool, needs_tenant
 
 
 def _attested(inputs: Inputs, request: Request, job: Job, command: JobCommand) -> JobCommand:
+    lasts = f"this also holds for every later run of a job named {job.name}, whatever the policy says"
+    command = msgspec.structs.replace(command, notes=command.notes + [lasts] * (request.who != PROPOSER))
     if not attestation.stores_state(request):
         return command
     nodes, policy = inputs.nodes, inputs.fleet.policy

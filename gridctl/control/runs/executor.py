@@ -13,6 +13,7 @@ from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
+from gridctl.detect.job.troubles import SILENT_S
 from gridctl.errors import Refused
 from gridctl.model.attestation import ATTEST
 from gridctl.model.evidence import EvidenceRequest
@@ -111,7 +112,7 @@ class Driver:
             case Arm(token, after_s):
                 self._arm(Deadline(token), after_s)
             case Send(op, call):
-                task = self._spawn(self._send(op, call))
+                task = self._spawn(self._send_unless_lost(op, call))
                 self._calls.add(task)
                 task.add_done_callback(self._calls.discard)
             case Drop():
@@ -159,6 +160,21 @@ class Driver:
 
     # ----------------------------------------------------------------------------------------------
     # Calls
+
+    async def _send_unless_lost(self, op: str, call: Call) -> Event:
+        """A stalled job with a rung left must not wait out the deadline of a call to a dead node."""
+        if not (self.state.plan.standing and self._fleet.policy.unattended):
+            return await self._send(op, call)
+        sending = asyncio.ensure_future(self._send(op, call))
+        try:
+            while not (await asyncio.wait([sending], timeout=RETRY_S))[0]:
+                node = self._fleet.nodes.get(call.node)
+                if node and not node.reachable and time.time() - node.seen_unix_s > SILENT_S:
+                    text = f"{call.kind} on {call.node}: it has not answered for {SILENT_S:.0f} s"
+                    return OpEnded(op, False, code="node-unreachable", text=text)
+            return sending.result()
+        finally:
+            sending.cancel()
 
     async def _send(self, op: str, call: Call) -> Event:
         """Retry the call until it is answered or times out. The operation id makes retries safe."""

@@ -24,6 +24,7 @@ from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.quorum import QUORUM_LOST
+from gridctl.model.runbooks import FENCE
 from gridctl.model.runs import ENDS, Run
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import gates
@@ -131,6 +132,7 @@ class RunManager:
             attestation.check_covered(plan, self._fleet.policy)
             if plan.assume_dead:
                 gates.check_still_unreachable(plan, await self._fleet.poll_now({plan.node}))
+            await self._make_way(plan)
             run = f"r-{secrets.token_hex(4)}"
             scope = scope_of(plan, self._fleet.nodes)
             await self._fleet.take_lease(run, scope)
@@ -145,6 +147,19 @@ class RunManager:
             if next_spare and plan.incident:
                 self._journal_state.attestations.confirmations[run] = gate
             return await self._drive(run, plan, Started(gate.who), gate.who)
+
+    async def _make_way(self, plan: Plan) -> None:
+        """End the runs on the plan's nodes that only protect a job."""
+        state = self._journal_state
+        for run in list(filter(state.gives_way, state.unfinished_runs())):
+            other = state.run(run)
+            if other.state not in ENDS and state.plan(other.plan).nodes & {plan.node, *plan.nodes}:
+                await self.discard(run, f"it gave way to plan {plan.id}")
+
+    async def wait(self, run: str, timeout_s: float) -> None:
+        """Return when the run has ended or is held, or after the timeout."""
+        if task := self._runs.get(run):
+            await asyncio.wait([task], timeout=timeout_s)
 
     async def abort(self, run: str, gate: Gate) -> Run:
         """Abort a run before its commit. Raises `Refused`."""
@@ -172,8 +187,9 @@ class RunManager:
         ends = [call for step in steps for call in step.calls if call.kind == "run.end"]
         try:
             with contextlib.suppress(Refused):  # a run's hold on a node also expires
-                await self._fleet.take_lease(run, Scope.of_nodes(call.node for call in ends))
-                await operate_all(self._fleet, ends, found.who, run)
+                if ends:
+                    await self._fleet.take_lease(run, Scope.of_nodes(call.node for call in ends))
+                    await operate_all(self._fleet, ends, found.who, run)
         finally:
             await self._fleet.lease.drop(run)
         about = {name: getattr(found, name) for name in ("incident", "plan", "node", "job")}
@@ -241,7 +257,7 @@ class RunManager:
             with contextlib.suppress(Refused):
                 if await self._next_spare.after(run):
                     return
-        if ended and self._closes(plan.incident, ended[1].state):
+        if ended and self._closes(plan, ended[1].state):
             with contextlib.suppress(Refused):
                 close_incident(self._journal_state, plan.incident, f"run {run} is {ended[1].state}")
         await self._fleet.lease.drop(run)
@@ -250,13 +266,15 @@ class RunManager:
         self._tasks.discard(task)
         self._journal_state.attestations.confirmations.pop(run, None)
 
-    def _closes(self, incident: str, run_state: str) -> bool:
-        found = self._journal_state.incidents.get(incident)
+    def _closes(self, plan: Plan, run_state: str) -> bool:
+        found = self._journal_state.incidents.get(plan.incident)
         if found is None or found.kind == NODE_DRAINED:  # other jobs may still be on its node
             return False
         if found.kind == QUORUM_LOST:  # one replica more may not be enough
             return False
-        return run_state == "done" or (run_state in ENDS and found.kind == "manual")
+        if found.kind == "manual":
+            return run_state in ENDS
+        return run_state == "done" and plan.runbook != FENCE  # after which the job is still stalled
 
     def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""

@@ -8,14 +8,14 @@ from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
-from gridctl.control.runs import admission, command_plans, handover_plans
+from gridctl.control.runs import admission, command_plans, handover_plans, restart_plans
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.plan_inputs import Builder, Inputs
 from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import JobIndex, Node
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import FENCE, GROW, HOT_SWAP, RESET, RUNBOOKS
+from gridctl.model.runbooks import FENCE, GROW, HOT_SWAP, RESET, RESTART, RUNBOOKS
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import (
     attestation,
@@ -27,6 +27,7 @@ from gridctl.runbook.quorum import selection as rejoin
 BUILDERS: dict[str, Builder] = {
     **{name: handover_plans.plan_handover for name, traits in RUNBOOKS.items() if traits.takes_spares},
     GROW: handover_plans.plan_grow,
+    RESTART: restart_plans.plan_restart,
     FENCE: command_plans.plan_fence,
     "standby-drop": command_plans.plan_standby_drop,
     "replicate": command_plans.plan_snapshots,
@@ -110,11 +111,30 @@ class Planner:
         try:
             if job := rejoin.quorum_job(request, nodes):
                 return await handover_plans.plan_rejoin(inputs, request, job)
-            return await BUILDERS[request.runbook](inputs, request)
+            return await _build_or_restart(inputs, request)
         except AgentUnreachable as error:
             raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
         except AgentRefused as error:
             raise Refused(error.code, error.text) from None
+
+
+async def _build_or_restart(inputs: Inputs, request: Request) -> Plan:
+    """Restart a job whose ranks were asked to move, and cannot do so live."""
+    launch = restart_plans.launch_on(inputs, request) if request.traits.replaces else None
+    if launch is None or request.shrink or request.source:
+        return await BUILDERS[request.runbook](inputs, request)
+    job = JobIndex(inputs.nodes.values()).get(launch.job)
+    try:
+        if job and not job.sessionless:
+            return await BUILDERS[request.runbook](inputs, request)
+        why = "its script has no Session"
+    except Refused as error:
+        if request.traits.needs_stall or error.code not in restart_plans.NOT_LIVE:
+            raise
+        why = error.text
+    plan = await restart_plans.plan_restart(inputs, restart_plans.in_place_of(request, launch))
+    notes = [f"{launch.job} cannot move live: {why}", *plan.notes]
+    return gates.with_digest(msgspec.structs.replace(plan, notes=notes))
 
 
 def _without_spares(node: Node) -> Node:

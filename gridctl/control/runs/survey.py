@@ -14,7 +14,8 @@ SMALL_FLEET_NODES = 32
 def concerned(request: Request, nodes: Mapping[str, Node]) -> set[str]:
     """Return the request's nodes, those of their jobs and those with spares."""
     about = {request.job} | (jobs_on(nodes[request.node]) if request.node in nodes else set())
-    with_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
+    statuses = {name: node.status for name, node in nodes.items() if node.status}
+    with_spares = {n for n, s in statuses.items() if s.spares or any(r.job in about for r in s.runners)}
     return {request.node, request.to} | job_nodes(about, nodes) | with_spares
 
 

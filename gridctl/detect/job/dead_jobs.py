@@ -90,7 +90,9 @@ def given_up(ending: Ending) -> bool:
 def trains_again(job: str, since_unix_s: float, nodes: Iterable[Node]) -> bool:
     """Return whether a rank of the job has made a step since then. One that hangs on is no new run."""
     return any(
-        rank.job == job and rank.t_step_unix_s - node.skew_s > since_unix_s and not rank.protection.resuming
+        rank.job == job
+        and (rank.t_step_unix_s - node.skew_s > since_unix_s or rank.protection.sessionless)
+        and not rank.protection.resuming
         for node in nodes
         for rank in active_ranks(node)
     )

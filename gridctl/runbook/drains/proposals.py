@@ -32,7 +32,7 @@ def why_not_again(drain: Drain, job: str, ended: Iterable[tuple[Run, Plan]]) -> 
     """Return what, among the runs that have ended, leaves the job's swap to an operator."""
     found = []
     for run, plan in ended:
-        if run.job != job or run.ended_unix_s < drain.since_unix_s or not plan.has_cutover:
+        if run.job != job or run.ended_unix_s < drain.since_unix_s or not plan.moves_job:
             continue
         if run.node == drain.node and run.state != "done":
             found.append(f"run {run.id} has tried it and ended as {run.state}")

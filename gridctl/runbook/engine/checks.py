@@ -241,7 +241,7 @@ CHECKS: dict[str, Check] = {
     "released": _released,
 }
 #: These checks use only the results of the step's calls and need no poll.
-RESULT_ONLY = frozenset({"joined", "committed"})
+RESULT_ONLY = frozenset({"joined", "committed", "started"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:

@@ -31,6 +31,8 @@ def digest(plan: Plan) -> str:
         del fields["cost"]["transfer"]["probed"]
     if plan.request and not plan.request.transport:
         del fields["request"]["transport"]
+    if plan.request and not plan.request.at_once:
+        del fields["request"]["at_once"]
     return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
 
@@ -50,15 +52,17 @@ def check_confirmation(plan: Plan, gate: Gate) -> None:
     check_confirmed(plan.name, gate)
 
 
-def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
+def for_a_person(plan: Plan, steps_lost_max: int = 0, *, may_restart: bool = False) -> list[str]:
     """Return why only an operator may apply this plan: what keeps it from being proven bit-identical.
 
     Differences that the site has accepted are allowed in a live swap, but not in a recovery, since a dead
     rank's state cannot be had again. Unverified items hold back a live swap, since the job keeps training,
-    but not a recovery, whose alternative is losing the job.
+    but not a recovery, whose alternative is losing the job. With `may_restart`, a restart needs no proof.
     """
     accepted = () if plan.standing else ACCEPTED
     why = [blocker.text for blocker in plan.blockers if blocker.code not in accepted]
+    if plan.traits.restarts:
+        return why if may_restart else [*why, f"it restarts {plan.job}: {plan.cost.basis}"]
     if not plan.standing:
         why += [f"unverified: {text}" for text in plan.unverified]
     if plan.cost.steps_lost > steps_lost_max:
@@ -138,7 +142,7 @@ def check_no_other_run(node: str, job: str, runs: Iterable[Run]) -> None:
     """Raise `Refused` while another run touches the same node or job."""
     for run in runs:
         same = run.node == node or (job and run.job == job)
-        if same and run.state in ("running", "interrupted", "held"):
+        if same and run.state in ("running", "interrupted", "held") and not run.gives_way:
             what = f"node {node}" if run.node == node else f"job {job}"
             raise Refused(
                 "busy",

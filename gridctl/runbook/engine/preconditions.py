@@ -57,6 +57,9 @@ def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
 
 
 def _process(member: Member, node: Node) -> str:
+    for runner in node.status.runners if node.status else ():
+        if runner.id == member.session and not runner.gone:
+            return f"runner {runner.id} of {runner.job}, attempt {runner.attempt}"
     for rank in ranks_of(node):
         if rank.session == member.session:
             tenant = rank.protection.tenant_by and f", tenant {rank.protection.tenant}"

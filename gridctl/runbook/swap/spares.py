@@ -82,8 +82,23 @@ def choose(
         for n, standby in standbys_of(ranks, nodes).items()
         if to in ("", standby.node) and not objections(standby)
     }
+    for dead in [r for r in ranks if allow_same_node and r.state == "lost" and r.rank not in own]:
+        # Where it was: that costs the pool nothing, and keeps the job's place in the network.
+        here = spares([nodes[dead.node]]) if dead.node in nodes and to in ("", dead.node) else []
+        free = [s for s in here if s.state == "parked" and s not in own.values() and not objections(s)]
+        if free:
+            own[dead.rank] = min(free, key=lambda spare: spare.gpus != dead.gpus)
     rest = [rank for rank in ranks if rank.rank not in own]
-    found = _parked(rest, source, nodes, objections, to, claims, candidates, tenant) if rest else Chosen()
+
+    def unless_taken(spare: Spare) -> list[Blocker]:
+        is_taken = spare in own.values()
+        return (
+            [fatal("no-spare", f"the spare on {spare.node} takes another rank")]
+            if is_taken
+            else objections(spare)
+        )
+
+    found = _parked(rest, source, nodes, unless_taken, to, claims, candidates, tenant) if rest else Chosen()
     if found.blockers:
         return found
     parked = iter(found.spares)

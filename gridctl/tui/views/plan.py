@@ -29,6 +29,12 @@ def plan_lines(plan: Plan, now_unix_s: float, width: int) -> list[str]:
     facts = [("plan", f"{plan.id}, {lasts}"), ("purpose", plan.purpose), ("incident", plan.incident)]
     if plan.has_cutover:
         facts += _swap_facts(plan)
+    if plan.traits.restarts:
+        facts += [
+            *_moves(plan),
+            ("costs", plan.cost.basis),
+            ("identical", f"UNVERIFIED: {plan.unverified[0]}"),
+        ]
     if plan.cost.transfer:
         facts += plan.cost.transfer.facts()
     for source in plan.sources:
@@ -59,6 +65,7 @@ def plan_summary(plan: Plan) -> list[str]:
     if plan.has_cutover:
         lost, identity = plural(plan.cost.steps_lost, "step"), plan.identity
         lines.append(f"{lost} lost, {_pause(plan)}; bit-identical: {identity}")
+    lines += [plan.cost.basis] * plan.traits.restarts
     lines += ["cannot be undone"] * bool(plan.traits.irreversible and not plan.has_cutover)
     return lines + [f"you accept: {blocker.text}" for blocker in plan.blockers]
 
@@ -67,14 +74,18 @@ def _pause(plan: Plan) -> str:
     return "no cutover" if plan.traits.quorum else f"a pause of about {_span(plan.cost.pause_s)}"
 
 
+def _moves(plan: Plan) -> list[tuple[str, str]]:
+    return [
+        ("moves", f"rank {m.rank}: {m.origin or m.source.node or '?'} -> {m.target.node}{_gpus(m.gpus)}")
+        for m in plan.moves
+    ]
+
+
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
     generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
     cost = plan.cost
     facts = [
-        ("moves", f"rank {m.rank}: {m.origin or m.source.node} -> {m.target.node}{_gpus(m.gpus)}")
-        for m in plan.moves
-    ]
-    facts += [
+        *_moves(plan),
         ("job", f"{plan.job}, {'quorum steps' if plan.traits.quorum else generations}"),
         ("costs", f"{plural(cost.steps_lost, 'step')} lost, {_pause(plan)}"),
         (

@@ -40,6 +40,7 @@ _PLACES = (
     # History
     Place("history", "history.questions:QuestionsView", "saved questions, with charts", "ask", key="H"),
     Place("sql", "history.sql:SqlView", "a SQL editor for the history", "sql --schema"),
+    Place("digest", "digest:DigestView", "the faults of the last twelve hours", "digest"),
     Place("closed", "history.closed:ClosedView", "closed incidents", "incidents --all"),
     Place("report", "history.documents:ReportView", "a postmortem", "incident report", about=True),
     Place("review", "history.documents:ReviewView", "the weekly review", "review"),
@@ -64,6 +65,7 @@ _PLACES = (
     Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),
     Place("escrow", "operations.keys:KeysView", "keys, and who holds their shares", "keys status"),
     Place("standbys", "operations.protection:StandbysView", "hot standbys", "standby list"),
+    Place("slots", "operations.slots:SlotsView", "where spares are kept parked", "spares slots"),
     # The schedulers and the site
     Place("slurm", "operations.slurm:SlurmView", "Slurm's nodes and drains", "slurm nodes"),
     Place("queue", "operations.slurm:QueueView", "Slurm's jobs", "slurm jobs"),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gridagent import framing, wire
-from gridagent.train.agent_link import Link, LinkError
+from gridagent.agent_link import Link, LinkError
 from support.fleets.agents import DEADLINE_S, Fleet, Refused, fleet, wait_for
 
 

@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from gridagent import wire
+from gridagent.agent_link import Link
 from gridagent.ops.handover import MEETS_AT_ONCE
-from gridagent.train.agent_link import Link
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.messages import Arm, Commit, Go
 from gridctl.errors import Refused

@@ -59,13 +59,14 @@ class PodLauncher:
         self._others = [index for index in range(len(layout.hosts)) if index != layout.index]
         self._rounds: queue.SimpleQueue[list[View]] = queue.SimpleQueue()
         self._workers: dict[int, Worker] = {}  #: by local rank
+        self._runners: list[Worker] = []  #: instead, with --max-restarts
         self._failures: Counter[int] = Counter()
         self._signal = 0
         home.launch.mkdir(mode=0o700, exist_ok=True)
         seat = seat_from_environment({**os.environ, "GRIDAGENT_SLOT": layout.job})
         self._entry = announce(home.launch, layout.job, seat)
 
-    def run(self) -> int:
+    def run(self, *, restarts: bool = False) -> int:
         """Return 0 if all ranks have finished, `EXIT_LEFT` if only this pod ends, or else a rank's status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._stop)
@@ -73,7 +74,7 @@ class PodLauncher:
             signal.signal(number, self._signal_ranks)
         threading.Thread(target=self._keep_asking, daemon=True).start()
         self._wait_for_start()
-        verdict = self._train()
+        verdict = self._train_with_restarts() if restarts else self._train()
         self._log(f"exits with status {verdict.status}: {verdict.why}")
         self._linger()
         return verdict.status
@@ -110,6 +111,30 @@ class PodLauncher:
                         self._start(local_rank, is_rank=False)
         return verdict
 
+    def _train_with_restarts(self) -> Verdict:
+        """Leave it to a runner for each GPU, which knows by itself when and how the job ends."""
+        flags = [] if self._ledger.starts_ranks else ["--as-spare"]
+        self._log("starts its spares" if flags else "starts its ranks")
+        args = [self._rank_args[0], *flags, *self._rank_args[1:]]
+        runners = [Worker(args, self._environment(at), []) for at in range(self._layout.ranks_per_pod)]
+        self._runners, statuses, forwarded = runners, [], 0
+        while runners:
+            self._tick()
+            for runner in list(runners):
+                if (status := runner.poll()) is not None:
+                    runners.remove(runner)
+                    statuses.append(status)
+                elif self._signal != forwarded:
+                    runner.send_signal(self._signal)
+            forwarded = self._signal
+        if self._signal:
+            return Verdict(EXIT_LEFT, f"it received {signal.Signals(self._signal).name}")
+        status = next(filter(None, statuses), 0)
+        verdict = Verdict(status, "the job has failed" if status else "all ranks have finished")
+        if status != EXIT_LEFT:
+            self._ledger.view.verdict = verdict
+        return verdict
+
     def _linger(self) -> None:
         self._end_workers(signal.SIGTERM)
         own, until_s = self._ledger.view, time.monotonic() + _LINGER_S
@@ -138,9 +163,9 @@ class PodLauncher:
         self._peers.tell(self._ledger.view)
         return now_s
 
-    def _start(self, local_rank: int, *, is_rank: bool) -> None:
+    def _environment(self, local_rank: int) -> dict[str, str]:
         layout = self._layout
-        environment = {
+        return {
             **({"OMP_NUM_THREADS": "1"} if layout.ranks_per_pod > 1 else {}),  # as under torchrun
             "PYTHONUNBUFFERED": "1",
             **os.environ,
@@ -149,6 +174,9 @@ class PodLauncher:
             "MASTER_ADDR": self._ledger.view.master,
             "GRIDAGENT_SLOT": layout.job,
         }
+
+    def _start(self, local_rank: int, *, is_rank: bool) -> None:
+        environment = self._environment(local_rank)
         args = self._rank_args if is_rank else ["park", f"--home={self._home.root}"]
         self._workers[local_rank] = Worker(args, environment, [int(environment["RANK"])] * is_rank)
 
@@ -185,7 +213,7 @@ class PodLauncher:
 
     def _reap_orphans(self) -> None:
         """A container's first process inherits the children of every process that dies."""
-        workers = {worker.pid for worker in self._workers.values()}
+        workers = {worker.pid for worker in (*self._workers.values(), *self._runners)}
         with contextlib.suppress(ChildProcessError):
             while child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if child.si_pid in workers:
@@ -204,8 +232,8 @@ class PodLauncher:
         self._signal = number
 
     def _signal_ranks(self, number: int, _frame: object) -> None:
-        for worker in self._workers.values():
-            if worker.report.ranks:
+        for worker in (*self._workers.values(), *self._runners):
+            if worker.report.ranks or self._runners:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(worker.pid, number)
 

@@ -1,18 +1,22 @@
-"""A training process tells its pod's launcher which ranks it has, with or without a running agent."""
+"""A training process tells its pod's launcher or its runner which ranks it has, with or without an agent."""
 
 import atexit
 import contextlib
 import os
 import socket
+import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
-#: The variable with the name of the launcher's abstract socket for this process.
-REPORT_TO = "GRIDAGENT_POD_SOCKET"
+#: The variables with the name of the launcher's, and the runner's, abstract socket for this process.
+REPORT_TO, RUNNER_SOCKET = "GRIDAGENT_POD_SOCKET", "GRIDAGENT_RUNNER_SOCKET"
 _POLL_S = 0.1
+_REPORT_BYTES_MAX = 1 << 17
+_SENDER = struct.Struct("iII")  # pid, uid, gid
+_exit_status: list[int] = []
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -22,11 +26,38 @@ class Report(msgspec.Struct, frozen=True):
     epoch: int = 0
     recoverable: bool = False
     session: str = ""
+    status: int | None = None  #: it is about to exit with this
+
+
+class Inbox:
+    """The receiving end."""
+
+    def __init__(self, name: str) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        # With the host's network, all users of the node can reach it.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        self._socket.bind(f"\0{name}")
+
+    def receive(self) -> Iterator[bytes]:
+        """Yield what this user's processes have sent."""
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                data, sender, *_ = self._socket.recvmsg(_REPORT_BYTES_MAX, socket.CMSG_SPACE(_SENDER.size))
+                if _SENDER.unpack(sender[0][2])[1] == os.getuid():
+                    yield data
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def note_exit_status(status: int) -> None:
+    """Have the last report carry the status, for a runner that is not this process's parent."""
+    _exit_status[:] = [status]
 
 
 def keep_reporting(current: Callable[[], Report]) -> None:
-    """Report from a thread, and at exit. Does nothing outside `gridagent pod`."""
-    if not (name := os.environ.get(REPORT_TO)):
+    """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`."""
+    if not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
         return
     lock, pid, sent = threading.Lock(), os.getpid(), Report()
 
@@ -35,7 +66,7 @@ def keep_reporting(current: Callable[[], Report]) -> None:
         if os.getpid() != pid:  # a forked worker
             return
         with lock, contextlib.suppress(OSError):
-            if (report := current()) != sent:
+            if (report := msgspec.structs.replace(current(), status=next(iter(_exit_status), None))) != sent:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as launcher:
                     launcher.sendto(msgspec.json.encode(report), f"\0{name}")
                 sent = report

@@ -4,8 +4,6 @@ import contextlib
 import os
 import secrets
 import signal
-import socket
-import struct
 import subprocess
 import sys
 
@@ -13,10 +11,8 @@ import msgspec
 
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
-from gridagent.launcher.pod.reports import REPORT_TO, Report
+from gridagent.launcher.pod.reports import REPORT_TO, Inbox, Report
 
-_REPORT_BYTES_MAX = 1 << 17
-_SENDER = struct.Struct("iII")  # pid, uid, gid
 _PID_MAX = 1 << 22
 
 
@@ -25,10 +21,7 @@ class Worker:
 
     def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int]) -> None:
         name = f"gridagent-{secrets.token_hex(16)}"
-        self._reports = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        # With the host's network, all users of the node can reach it.
-        self._reports.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        self._reports.bind(f"\0{name}")
+        self._reports = Inbox(name)
         self._environment = {**environment, REPORT_TO: name}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "gridagent", *args], env=self._environment, process_group=0
@@ -40,11 +33,9 @@ class Worker:
     def poll(self) -> int | None:
         """Update `report`. Return the status as a shell would, after which the worker is not to be used."""
         status = self._process.poll()
-        with contextlib.suppress(BlockingIOError, msgspec.MsgspecError):
-            while True:
-                data, sender, *_ = self._reports.recvmsg(_REPORT_BYTES_MAX, socket.CMSG_SPACE(_SENDER.size))
-                if _SENDER.unpack(sender[0][2])[1] == os.getuid():
-                    self.report = msgspec.json.decode(data, type=Report)
+        for data in self._reports.receive():
+            with contextlib.suppress(msgspec.MsgspecError):
+                self.report = msgspec.json.decode(data, type=Report)
         if status is None:
             return None
         self._reports.close()

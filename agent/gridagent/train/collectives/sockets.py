@@ -13,12 +13,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from gridagent.agent_link import LIVENESS_SOCKETS
+
 #: Inode -> descriptor.
 Sockets = dict[int, int]
 
 _sockets_by_group: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
-#: Our other connections, whose closing is how the other end detects this process's death.
-LIVENESS_SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 @contextmanager

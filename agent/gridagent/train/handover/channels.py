@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
+from gridagent.agent_link import Link
 from gridagent.network.paths import own_addresses
-from gridagent.train.agent_link import Link
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover import transfer_key
 from gridagent.train.handover.events import COORDINATOR

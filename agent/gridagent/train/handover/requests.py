@@ -11,7 +11,7 @@ from gridagent import wire
 from gridagent.train.collectives import sockets
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import end_process, end_soon, hold_s, print_notice
+from gridagent.train.exit import end_process, end_soon, hold_s, print_notice, requeue
 from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
@@ -54,6 +54,7 @@ class Handovers:
             "release": self._release,
             "retire": self._retire,
             "interrupt": self._interrupt,
+            "requeue": self._requeue,
         }
 
     # Called by the training thread.
@@ -208,6 +209,10 @@ class Handovers:
             raise HandoverError(f"the rank is not hung: it has reached step {runtime.step}")
         if not self._parts.attempts.broken:
             sockets.sever(sockets.for_groups(group.inner for group in CONTEXT.registry.groups()))
+        return {}
+
+    def _requeue(self, args: dict[str, Any]) -> Any:
+        threading.Timer(0.2, requeue, args=(self._runtime, str(args["why"]))).start()  # after the reply
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:

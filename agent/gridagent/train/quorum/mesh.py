@@ -17,10 +17,10 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.agent_link import LIVENESS_SOCKETS
 from gridagent.lanes.marks import mark
 from gridagent.open_files import BACKLOG, make_room
 from gridagent.train.collectives.inner import node_address
-from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 from gridagent.train.quorum.messages import Message
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair
 from gridagent.wire.quorum import Peer, Ticket

@@ -18,7 +18,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from gridagent.train.agent_link import Link, LinkError
+from gridagent.agent_link import Link, LinkError
 from gridagent.train.state.inventory import Entry
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.pieces import ManifestEntry

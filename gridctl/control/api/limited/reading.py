@@ -21,6 +21,7 @@ from gridctl.model.fleet import Job, Node, jobs, jobs_on, spares
 from gridctl.model.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
 from gridctl.model.notices import NotifyStatus
 from gridctl.model.plans import Plan
+from gridctl.model.protection import JobProtection
 from gridctl.model.rollout import RolloutStatus
 from gridctl.model.runs import Incident
 from gridctl.model.team import Member
@@ -139,6 +140,15 @@ async def _job(call: Call) -> Job:
     raise call.sight.unknown("job", call.name, "jobs")
 
 
+async def _protection(call: Call) -> list[JobProtection]:
+    sight = call.sight
+    return [
+        replace(one, unusable_spares={n: why for n, why in one.unusable_spares.items() if sight.sees(n)})
+        for one in await call.answer(list[JobProtection])
+        if sight.owns_job(one.job)
+    ]
+
+
 async def _steps(call: Call) -> object:
     share = call.sight.share
     if not (call.sight.owns_job(call.name) and share.owns_job(call.name)):
@@ -160,6 +170,10 @@ async def _devices(call: Call) -> NodeDevices:
 
 async def _rollout(call: Call) -> RolloutStatus:
     return call.sight.rollout(await call.answer(RolloutStatus))
+
+
+async def _digest(call: Call) -> _Data:
+    return await call.answer(_Data)  # it is gathered for the caller's tenant
 
 
 async def _team(call: Call) -> list[Member]:
@@ -219,8 +233,10 @@ RULES: dict[str, Rule] = {
     "GET /v1/risk/{id}": _risk,
     "GET /v1/findings/{id}": _findings,
     "GET /v1/job/{id}": _job,
+    "GET /v1/protection": _protection,
     "GET /v1/steps/{id}": _steps,
     "GET /v1/devices/{node}": _devices,
+    "GET /v1/digest": _digest,
     "GET /v1/rollout": _rollout,
     "GET /v1/team": _team,
     "GET /v1/notify": _notify,

@@ -1,4 +1,4 @@
-"""The training process's end of the Unix socket to its node's agent.
+"""A training process's or a runner's end of the Unix socket to its node's agent.
 
 One thread reads and reconnects. Each command runs in its own thread, so that a long one never blocks
 the next. Training is not affected if the agent is gone.
@@ -10,13 +10,13 @@ import select
 import socket
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from gridagent import framing, wire
 from gridagent.errors import GridagentError
-from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 from gridagent.users.allowance import STEPS_MAX
 from gridagent.users.names import own_uid
 
@@ -25,6 +25,8 @@ _FLUSH_S = 0.25
 #: A stopped agent blocks a sender for at most this long, and only once.
 _SEND_S = 1.0
 _PENDING_STEPS_MAX = 100_000
+#: Connections whose closing is how the other end detects this process's death. A forked child drops them.
+LIVENESS_SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 class LinkError(GridagentError):

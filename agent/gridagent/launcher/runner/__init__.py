@@ -1,0 +1,1 @@
+"""`gridagent exec --max-restarts`: restart any command in place. See docs/restarts.md."""

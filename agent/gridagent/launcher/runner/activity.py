@@ -1,0 +1,85 @@
+"""Watch a rank from outside. The controller compares all ranks, and decides whether the job hangs."""
+
+import os
+import threading
+import time
+
+from gridagent.launcher.runner import tree
+from gridagent.launcher.runner.checkpoints import CheckpointWatch
+from gridagent.launcher.runner.child import Child
+from gridagent.wire.runner import Activity
+
+SAMPLE_S = 1.0
+#: The threads of a process that only waits use less of a core.
+_BUSY_SHARE = 0.1
+#: Workers of a data loader come later, and write no checkpoints.
+_WRITERS_MAX = 4
+#: Looking for checkpoints takes at most this share of the time, unless a restart waits for one.
+_LOOK_SHARE = 0.01
+
+
+class Monitor:
+    """Samples in a thread of its own, since a file system that hangs must not delay the runner."""
+
+    def __init__(self, checkpoints: CheckpointWatch) -> None:
+        self._latest: tuple[Child | None, Activity] = None, Activity()
+        self.child: Child | None = None  #: None: no rank runs, or it is suspended
+        self.looks = False  #: for the whole job's checkpoints: one rank is enough
+        self.urgent = False
+        self._checkpoints, self._look_s = checkpoints, 0.0
+        self._marks: tuple[object, ...] = ()
+        self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time and bytes read
+        threading.Thread(target=self._run, daemon=True).start()
+
+    def of(self, child: Child | None) -> Activity:
+        """Return the activity, without what was seen of an earlier process."""
+        seen, activity = self._latest
+        kept = ("longest_quiet_s", "checkpoint_unix_s", "checkpoint_every_s")
+        return activity if seen is child else Activity(**{name: getattr(activity, name) for name in kept})
+
+    @property
+    def activity(self) -> Activity:
+        return self._latest[1]
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(SAMPLE_S / 4 if self.urgent else SAMPLE_S)
+            if self.looks and (self.urgent or time.monotonic() >= self._look_s):
+                began_s = time.monotonic()
+                self._checkpoints.look()
+                self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
+            child = self.child
+            self._latest = child, self._sample(child, time.time())
+
+    def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
+        before, is_new = self.activity, child is not self._latest[0]
+        processes = child.tree.processes() if child else []
+        files = {k: v for p in processes[:_WRITERS_MAX] for k, v in tree.written_files(p.pid).items()}
+        # The agent's own notes are no progress of the script.
+        own = os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", "/-/"))
+        files = {path: mark for path, mark in files.items() if not path.startswith(f"{own}/exits/")}
+        saved = list(filter(self._checkpoints.holds, files))
+        self._checkpoints.learn(saved)
+        storage = {process.pid: tree.storage_bytes(process.pid) for process in processes}
+        collectives, in_collective = child.collectives if child else (-1, False)
+        marks = (child and child.output_bytes, files, sum(n for _, n in storage.values()), collectives)
+        progressed, self._marks = is_new or child is None or marks != self._marks, marks
+        usage = {process.pid: (process.cpu_s, storage[process.pid][0]) for process in processes}
+        last, self._usage = self._usage, usage
+        cpu_s = sum(usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys())
+        reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)
+        states = {process.state for process in processes}
+        busy = progressed or reads or "D" in states or cpu_s > _BUSY_SHARE * SAMPLE_S
+        quiet_s = now_unix_s - before.progress_unix_s if progressed and child and not is_new else 0.0
+        return Activity(
+            progress_unix_s=now_unix_s if progressed else before.progress_unix_s,
+            busy_unix_s=now_unix_s if busy else before.busy_unix_s,
+            longest_quiet_s=max(before.longest_quiet_s, round(quiet_s)),
+            stopped_unix_s=((not is_new and before.stopped_unix_s) or now_unix_s) if "T" in states else 0.0,
+            traced="t" in states,
+            collectives=collectives,
+            in_collective=in_collective,
+            saving=bool(saved),
+            checkpoint_unix_s=self._checkpoints.written_unix_s,
+            checkpoint_every_s=self._checkpoints.every_s,
+        )

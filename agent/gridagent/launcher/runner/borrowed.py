@@ -1,0 +1,83 @@
+"""Give a spare of the pool a runner, when a job with restarts borrows it. Afterwards it is parked again.
+
+For a restart the spare's process becomes the runner. For a live move it must go on as the rank, so it starts
+the runner beside itself and sends its output there.
+"""
+
+import os
+import secrets
+import subprocess
+import sys
+from typing import NoReturn
+
+import msgspec
+
+from gridagent.environment import become_rank_of
+from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox
+from gridagent.wire import LaunchSpec
+from gridagent.wire.runner import RunnerStatus
+
+_ORDER = "GRIDAGENT_BORROWED"
+_COMMAND = (sys.executable, "-P", "-m", "gridagent.launcher.runner.borrowed")
+
+
+class Loan(msgspec.Struct, frozen=True):
+    """What the runner needs to know. `pid`, `inbox` and `pipes` are for a live move."""
+
+    runner: str
+    launch: LaunchSpec
+    gpu: str  #: as given to `gridagent park`
+    local_rank: int
+    pid: int = 0
+    inbox: str = ""
+    pipes: list[int] = []
+
+
+def become_runner(loan: Loan) -> NoReturn:
+    """Replace this process, so that the runner stays in the spare's allocation."""
+    os.execve(sys.executable, _COMMAND, {**os.environ, _ORDER: msgspec.json.encode(loan).decode()})
+
+
+def start_runner(loan: Loan) -> None:
+    """Start the runner of this process. Raises `OSError`."""
+    pipes = os.pipe(), os.pipe()
+    loan = msgspec.structs.replace(
+        loan, pid=os.getpid(), inbox=f"gridagent-{secrets.token_hex(16)}", pipes=[pipe[0] for pipe in pipes]
+    )
+    environment = {**os.environ, _ORDER: msgspec.json.encode(loan).decode()}
+    subprocess.Popen(_COMMAND, env=environment, pass_fds=loan.pipes, start_new_session=True)
+    for target, (reader, writer) in enumerate(pipes, 1):
+        os.dup2(writer, target)
+        os.close(reader)
+        os.close(writer)
+    os.environ[RUNNER_SOCKET] = loan.inbox
+
+
+def _main() -> None:
+    from gridagent.launcher.runner.child import Child
+    from gridagent.launcher.runner.main import Runner
+    from gridagent.launcher.runner.options import read_options
+    from gridagent.users.guest_home import home_of_caller
+
+    loan = msgspec.json.decode(os.environ.pop(_ORDER), type=Loan)
+    launch, parked_with, parked_in = loan.launch, dict(os.environ), os.getcwd()
+    home = home_of_caller(os.environ["GRIDAGENT_HOME"])
+    for pipe in loan.pipes:
+        os.set_inheritable(pipe, False)
+    spare = Child(loan.pid, Inbox(loan.inbox), loan.pipes) if loan.pid else None
+    become_rank_of(os.environ, launch, launch.local_rank if loan.local_rank < 0 else loan.local_rank)
+    options = read_options(os.environ)
+    assert options is not None
+    os.chdir(launch.cwd)
+    status = RunnerStatus(launch.job, launch.world_size, "idle", local_rank=loan.local_rank, borrowed=True)
+    runner = Runner(home, home.config(), launch.argv, options, status, loan.runner)
+    runner.run(-1, spare)
+    # A swap that is rolled back parks another spare by itself.
+    if not runner.was_cancelled and (runner.has_held_rank or not spare):
+        os.chdir(parked_in)
+        park = [sys.executable, "-m", "gridagent", "park", f"--gpu={loan.gpu}"]
+        os.execve(sys.executable, park, parked_with)
+
+
+if __name__ == "__main__":
+    _main()

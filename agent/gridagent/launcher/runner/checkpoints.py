@@ -1,0 +1,85 @@
+"""Notice the checkpoints of a script that says nothing of them, by the names of the files that it writes."""
+
+import contextlib
+import heapq
+import os
+import re
+import time
+from collections.abc import Iterable, Sequence
+
+_NAME = re.compile(
+    r"(ckpt|checkpoint|snapshot|global_step[0-9]|iter_[0-9])"
+    r"|\.(pt|pth|ptl|safetensors|distcp|msgpack|npz|pkl|h5|keras|nemo|pdparams)([._-][\w.]*)?$",
+    re.IGNORECASE,
+)
+_NOT_STATE = re.compile(r"\.(log|out|err|py|pyc|jsonl|csv|lock|wandb)$|tfevents")
+_SKIPPED = ("__pycache__", "site-packages", "node_modules", "wandb")
+#: One look costs a shared file system at most this many lookups.
+_ENTRIES_MAX, _DEPTH_MAX, _FOLDERS_MAX = 2000, 5, 16
+#: Files that are written closer together than this belong to one checkpoint.
+_TOGETHER_S = 5.0
+
+
+def is_checkpoint(path: str) -> bool:
+    """Return whether a file's name, or that of its folder, suggests a checkpoint."""
+    return bool(_NAME.search("/".join(path.split("/")[-2:])) and not _NOT_STATE.search(path))
+
+
+class CheckpointWatch:
+    """Looks into `folder`, whatever the names there; else into those of `argv`, and the working one."""
+
+    def __init__(self, folder: str, argv: Sequence[str]) -> None:
+        named = (word.rpartition("=")[2] for word in argv[1:])
+        paths = [folder] if folder else [*(word for word in named if word and word[0] != "-"), "."]
+        self._given = os.path.abspath(folder) if folder else ""
+        self._folders = [os.path.abspath(path) for path in paths]
+        self._newest_ns = self._scan()
+        self.written_unix_s = 0.0  #: by this node's clock: the file server has its own
+        self.every_s = 0.0
+
+    def holds(self, path: str) -> bool:
+        """Return whether this file, which a rank is writing, is part of a checkpoint."""
+        if self._given:
+            return path.startswith(f"{self._given}/") and not _NOT_STATE.search(path)
+        return is_checkpoint(path)
+
+    def learn(self, paths: Iterable[str]) -> None:
+        """Look where these files are from now on. The next checkpoint may get a folder beside theirs."""
+        for path in paths if not self._given else ():
+            folder = os.path.dirname(path)
+            folder = os.path.dirname(folder) if re.search("[0-9]", os.path.basename(folder)) else folder
+            if folder not in self._folders:
+                self._folders = [folder, *self._folders][: _FOLDERS_MAX + len(self._folders) // 2]
+
+    def look(self) -> None:
+        """Update `written_unix_s` and `every_s`. This may block."""
+        if (newest_ns := self._scan()) > self._newest_ns:
+            now_unix_s = time.time()
+            if self.written_unix_s and now_unix_s - self.written_unix_s > _TOGETHER_S:
+                self.every_s = now_unix_s - self.written_unix_s
+            self._newest_ns, self.written_unix_s = newest_ns, now_unix_s
+
+    def _scan(self) -> int:
+        """Return the newest time of a checkpoint's file. Folders that have changed last are read first."""
+        newest_ns, left, seen = 0, _ENTRIES_MAX, set()
+        pending = [(-(2**63) + at, 0, folder) for at, folder in enumerate(self._folders)]
+        while pending and left > 0:
+            _, depth, folder = heapq.heappop(pending)
+            if folder in seen:
+                continue
+            seen.add(folder)
+            for entry in _entries(folder):
+                left -= 1
+                with contextlib.suppress(OSError):
+                    if not entry.is_dir():
+                        newest_ns = max(newest_ns, entry.stat().st_mtime_ns if self.holds(entry.path) else 0)
+                    elif depth < _DEPTH_MAX and entry.name[0] != "." and entry.name not in _SKIPPED:
+                        heapq.heappush(pending, (-entry.stat().st_mtime_ns, depth + 1, entry.path))
+        return newest_ns
+
+
+def _entries(folder: str) -> list[os.DirEntry[str]]:
+    """List a folder, but only the start of a data set."""
+    with contextlib.suppress(OSError, ValueError), os.scandir(folder) as entries:
+        return [entry for entry, _ in zip(entries, range(_ENTRIES_MAX // 4), strict=False)]
+    return []

@@ -1,0 +1,165 @@
+"""A process below a runner: a rank, a spare, or a Python that is kept warm to become either."""
+
+import contextlib
+import json
+import os
+import secrets
+import subprocess
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, Report
+from gridagent.launcher.runner.place import is_read_late
+from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
+from gridagent.launcher.supervisor import die_with
+from gridagent.script import is_python, script_args
+
+_SITE = Path(__file__).with_name("site")
+_TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
+#: Output that is older than this when the process ends says nothing about why.
+_TAIL_S = 60.0
+_DRAIN_S = 1.0
+_KILLED = -9
+
+
+class Collectives(msgspec.Struct, tag=True):
+    """Sent by site/sitecustomize.py."""
+
+    pid: int
+    begun: int
+    pending: int
+
+
+class Child:
+    """Its output passes through this process, which counts it and keeps the end of it."""
+
+    def __init__(self, pid: int, inbox: Inbox, pipes: Sequence[int], others: Collection[int] = ()) -> None:
+        self.pid, self.tree, self._inbox = pid, Tree(pid, others), inbox
+        self.report = Report()  #: from its `Session`, if it has one
+        self.output_bytes = 0
+        self.environment: dict[str, str] = {}
+        self._process: subprocess.Popen[bytes] | None = None
+        self._orders: int | None = None  #: the pipe on which a warm Python waits
+        self._counts: dict[int, Collectives] = {}
+        self._tail, self._tail_s, self._oom_kills = b"", 0.0, oom_kills()
+        self._relays = [
+            threading.Thread(target=self._relay, args=(pipe, target), daemon=True)
+            for target, pipe in enumerate(pipes, 1)
+        ]
+        for relay in self._relays:
+            relay.start()
+
+    @classmethod
+    def start(
+        cls, command: Sequence[str], environ: Mapping[str, str], others: Collection[int] = ()
+    ) -> "Child":
+        """Start a command. Only from the main thread, with which it dies. Raises `OSError`."""
+        name, parent = f"gridagent-{secrets.token_hex(16)}", os.getpid()
+        inbox, pipes = Inbox(name), (os.pipe(), os.pipe())
+        path = os.pathsep.join(filter(None, (str(_SITE), environ.get("PYTHONPATH"))))
+        try:
+            process = subprocess.Popen(
+                command,
+                env={"PYTHONUNBUFFERED": "1", **environ, RUNNER_SOCKET: name, "PYTHONPATH": path},
+                stdout=pipes[0][1],
+                stderr=pipes[1][1],
+                close_fds=False,  # as after an exec: a launcher may pass descriptors, as srun does for PMI
+                start_new_session=True,  # or it would get twice what is sent to the runner's group
+                preexec_fn=lambda: die_with(parent),
+            )
+        except OSError:
+            inbox.close()
+            for reader, _ in pipes:
+                os.close(reader)
+            raise
+        finally:
+            for _, writer in pipes:
+                os.close(writer)
+        child = cls(process.pid, inbox, [reader for reader, _ in pipes], others)
+        child._process, child.environment = process, dict(environ)
+        return child
+
+    @classmethod
+    def warm_up(
+        cls, argv: Sequence[str], environ: Mapping[str, str], others: Collection[int]
+    ) -> "Child | None":
+        """Start a Python that imports the script's libraries; None for another command. Raises `OSError`."""
+        words = script_args(argv) if is_python(argv[0]) else []
+        if not words or not (words[0] == "-m" or words[0].endswith(".py")):
+            return None
+        reader, writer = os.pipe()
+        try:
+            os.set_inheritable(reader, True)
+            command = [*argv[: -len(words)], str(_SITE / "gridagent_warm.py"), str(reader), *words]
+            child = cls.start(command, environ, others)
+        except OSError:
+            os.close(writer)
+            raise
+        finally:
+            os.close(reader)
+        child._orders = writer
+        return child
+
+    def become(self, command: Sequence[str], environ: Mapping[str, str]) -> bool:
+        """Have a warm Python run `python ...`. Returns False if its imports have seen other variables."""
+        changed = {name for name, _ in self.environment.items() ^ environ.items()}
+        if self._orders is None or not all(map(is_read_late, changed)) or self.poll() is not None:
+            return False
+        order = {"words": script_args(command), "variables": {name: environ[name] for name in changed}}
+        orders, self._orders, self._oom_kills = self._orders, None, oom_kills()
+        with contextlib.suppress(OSError), open(orders, "wb") as pipe:
+            pipe.write(json.dumps(order).encode())
+            pipe.flush()
+            return True
+        return False
+
+    def poll(self) -> int | None:
+        """Take in its reports, and return its status once it has exited."""
+        if self._process:
+            status = self._process.poll()
+        else:  # a spare that started this runner, and says how it ends unless it is killed
+            status = None if read_process(self.pid) else _KILLED
+        for data in self._inbox.receive():
+            with contextlib.suppress(msgspec.MsgspecError):
+                if b'"Collectives"' in data:
+                    counts = msgspec.json.decode(data, type=Collectives)
+                    self._counts[counts.pid] = counts
+                else:
+                    self.report = msgspec.json.decode(data, type=Report)
+        said = self.report.status
+        return said if status is not None and said is not None and not self._process else status
+
+    @property
+    def collectives(self) -> tuple[int, bool]:
+        """How many it has begun (-1: unknown), and whether one is incomplete."""
+        known = [counts for counts in list(self._counts.values()) if counts.begun >= 0]
+        return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
+
+    @property
+    def was_oom_killed(self) -> bool:
+        return oom_kills() > self._oom_kills
+
+    def close(self) -> str:
+        """Pass on the rest of its output, and return the end of it."""
+        until_s = time.monotonic() + _DRAIN_S
+        for relay in self._relays:
+            relay.join(max(0.0, until_s - time.monotonic()))
+        if self._process:
+            self._process.poll()
+        if self._orders is not None:
+            os.close(self._orders)
+        self._inbox.close()
+        return self._tail.decode(errors="replace") if time.monotonic() - self._tail_s < _TAIL_S else ""
+
+    def _relay(self, pipe: int, target: int) -> None:
+        with open(pipe, "rb", buffering=0) as source:
+            while data := source.read(_READ_BYTES):
+                self.output_bytes += len(data)
+                self._tail, self._tail_s = (self._tail + data)[-_TAIL_BYTES:], time.monotonic()
+                with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
+                    while data:
+                        data = data[os.write(target, data) :]

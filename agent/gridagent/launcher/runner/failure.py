@@ -1,0 +1,67 @@
+"""Tell from a process's status and its last output how it failed. Pure."""
+
+import re
+import signal
+
+from gridagent.environment import EXIT_REQUEUE
+from gridagent.redact import redacted_text
+from gridagent.wire.runner import Failure
+
+_TEXT_CHARS_MAX = 300
+#: What torch, torchrun and mpirun put before each line of a rank, and terminal colours.
+_PREFIX = re.compile(r"^(\[(rank|default)?[0-9,]+\](<std\w+>)?: ?)+|\x1b\[[0-9;]*[A-Za-z]", re.MULTILINE)
+_TRACEBACK = re.compile(
+    r"^(?P<ignored>Exception (?:ignored|in thread)[^\n]*\n)?[^\n]*Traceback \(most recent call last\):\n"
+    r"(?P<frames>(?:[ \t][^\n]*\n)*+)(?P<error>[A-Za-z_][^\n]*)",
+    re.MULTILINE,
+)
+_FRAME = re.compile(r'File "([^"\n]*)", line ([0-9]+)')
+_OUT_OF_MEMORY = re.compile(
+    r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
+)
+#: A rank says this when another has failed.
+_CONNECTION = re.compile(
+    r"Dist(Backend|Network|Store)Error|CollectiveError|gloo/transport|Connection (closed|reset) by peer"
+    r"|NCCL (error|communicator)|nccl(Remote|System)Error|Watchdog caught collective|Gloo connectFullMesh"
+    r"|Timed out waiting [0-9]+ms|TCPStore"
+)
+#: The GPU has failed, and not the script.
+_DEVICE = re.compile(
+    r"uncorrectable (ECC|NVLink)|unspecified launch failure|busy or unavailable"
+    r"|CUDA error: unknown|CUDA unknown error|no CUDA-capable device|No CUDA GPUs are available|GPU is lost"
+)
+
+
+def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = False) -> Failure:
+    """Return the failure of a process that ended with `status`, negative for a signal."""
+    number = -status if status < 0 else status - 128  # the latter from a shell
+    by_signal = number in set(signal.Signals)
+    how = f"killed by {signal.Signals(number).name}" if by_signal else f"exited with status {status}"
+    output = _PREFIX.sub("", output.replace("\r\n", "\n"))
+    if oom_killed:
+        return Failure("out_of_memory", f"out of memory: {how}", status, t_unix_s)
+    if by_signal and number != signal.SIGABRT:
+        return Failure("signal", how, status, t_unix_s)
+    if status == EXIT_REQUEUE:  # it has given up waiting for a peer
+        return Failure("connection", how, status, t_unix_s)
+    tracebacks = [found for found in _TRACEBACK.finditer(output) if not found["ignored"]]
+    if tracebacks:
+        error, frames = tracebacks[-1]["error"], _FRAME.findall(tracebacks[-1]["frames"])
+        where = _short(":".join(frames[-1])) if frames else ""
+        return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where)
+    # C++ aborts without a traceback, as NCCL's watchdog does.
+    if by_signal and (said := [line for line in output.splitlines() if _kind(line)]):
+        return Failure(_kind(said[-1]), f"{how}: {_short(said[-1])}", status, t_unix_s)
+    last = "" if by_signal else output.strip().rpartition("\n")[2]
+    text = f"{how}; its last output: {_short(last)}" if last else how
+    return Failure("signal" if by_signal else "status", text, status, t_unix_s)
+
+
+def _kind(line: str) -> str:
+    kinds = {"out_of_memory": _OUT_OF_MEMORY, "device": _DEVICE, "connection": _CONNECTION}
+    return next((kind for kind, pattern in kinds.items() if pattern.search(line)), "")
+
+
+def _short(text: str) -> str:
+    text = "".join(c if c.isprintable() else " " for c in redacted_text(text[: 4 * _TEXT_CHARS_MAX])).strip()
+    return text if len(text) <= _TEXT_CHARS_MAX else f"{text[: _TEXT_CHARS_MAX - 1]}…"

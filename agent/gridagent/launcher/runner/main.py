@@ -1,0 +1,537 @@
+"""The runner: it stays between a launcher and a command, and starts that again when the controller says so.
+
+It judges nothing but its own standing. Without a controller it still ends with its job, and stops its rank if
+it is cut off from the others.
+"""
+
+import contextlib
+import ctypes
+import os
+import queue
+import secrets
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.agent_link import Link, LinkError
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
+from gridagent.exits import notes
+from gridagent.exits.starts import announce_start
+from gridagent.home import AgentConfig, Home
+from gridagent.launcher.detect import find_store, launcher_name
+from gridagent.launcher.exit_barrier import check_in
+from gridagent.launcher.pod.reports import REPORT_TO
+from gridagent.launcher.registry import announce
+from gridagent.launcher.runner import failure, place
+from gridagent.launcher.runner.activity import Monitor
+from gridagent.launcher.runner.checkpoints import CheckpointWatch
+from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.options import Options
+from gridagent.launcher.runner.peers import Peers, View
+from gridagent.launcher.slot import FAILURES_MAX
+from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
+from gridagent.users.names import own_uid, session_of
+from gridagent.wire.runner import (
+    FENCE_S,
+    AwaitCheckpoint,
+    End,
+    Failure,
+    Rendezvous,
+    Roster,
+    RunnerStatus,
+    Start,
+    Stop,
+)
+
+T = TypeVar("T")
+_TICK_S, _PUBLISH_S, _PARK_PAUSE_S = 0.05, 2.0, 1.0
+#: Long enough for the peers to see how this runner ends.
+_LINGER_S = 4.0
+#: A process that has a large GPU mapped takes this long to die. One that takes longer is stuck in its driver.
+_KILL_S = 30.0
+#: Warming up waits until the rank has loaded its own libraries.
+_WARM_AFTER_S = 3.0
+#: A checkpoint is complete once no rank has written to it for this long; or, of a script that saves all the
+#: time, at any moment after the longer time at which no file is open.
+_SAVED_S, _SAVED_S_MAX = 3.0, 10.0
+#: A borrowed runner waits this long for its restart.
+_UNUSED_S = 120.0
+_PR_SET_CHILD_SUBREAPER = 36
+_TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none yet", fatal=True)
+
+
+class Runner:
+    """One for each rank and spare of a job. `os.environ` is that of its command. Raises `LaunchError`.
+
+    Args:
+        argv: the command as the user wrote it.
+        status: `job`, `world_size`, `local_rank`, `resumes` and `borrowed`.
+        name: its id, if the controller knows that in advance.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        config: AgentConfig,
+        argv: list[str],
+        options: Options,
+        status: RunnerStatus,
+        name: str = "",
+    ) -> None:
+        self._home, self._config, self._argv, self._options = home, config, argv, options
+        self._id = name or session_of(own_uid(), secrets.token_hex(8))
+        os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
+        os.environ.setdefault(place.ATTEMPT, "0")
+        self._command = command_to_run(argv)
+        self._launcher, self._store = launcher_name(os.environ), find_store(os.environ)
+        self._epoch = 0
+        self._end: End | None = None
+        node_rank = os.environ.get("GROUP_RANK", "") if self._store else ""
+        self._status = replace(
+            status,
+            restarts_max=options.restarts_max,
+            launched_unix_s=time.time(),
+            node_rank=int(node_rank) if node_rank.isdecimal() else -1,
+            host=config.host,
+            hang_s=options.hang_s,
+            checkpoint_signal=options.checkpoint_signal.name if options.checkpoint_signal else "",
+            gpus=own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), max(status.local_rank, 0)),
+            seat=seat_from_environment(os.environ),
+        )
+        try:
+            self._peers = Peers(config.host, self._view)
+        except OSError as error:
+            raise LaunchError(f"cannot listen on {config.host}: {error}; check agent.toml") from None
+        self._change(port=self._peers.port)
+        #: The first rank 0 may have an address on a faster network than its agent's.
+        self._master = os.environ.get("MASTER_ADDR", "") if os.environ["RANK"] == "0" and not name else ""
+        self._monitor = Monitor(CheckpointWatch(options.checkpoint_folder, argv))
+        self._child: Child | None = None
+        self._warm: Child | None = None
+        self._pids: set[int] = set()  #: of both
+        self._reserved: socket.socket | None = None
+        self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._signal = 0
+        self._stop_note: notes.Note | None = None
+        self._exit_status: int | None = None
+        self._asked_to_save = False
+        self._has_served = False  #: a borrowed runner that has no rank then returns to the pool
+        self._parks = False  #: the job can take a rank live, so a spare is of use
+        self._failures = 0  #: of spares and warm processes, in a row
+        self._park_s = self._published_s = 0.0
+        #: Seconds that this process has run in its state, suspended its rank, and heard from no peer. The
+        #: time in which Slurm suspends the whole job does not count.
+        self._in_state_s = self._suspended_s = self._alone_s = 0.0
+        self._published: RunnerStatus | None = None
+        self._link = Link(str(home.socket), self._hello)
+        self._link.handlers |= {
+            "roster": lambda args: self._in_loop(self._set_roster, msgspec.convert(args, Roster)),
+            "checkpoint": lambda args: self._await_checkpoint(msgspec.convert(args, AwaitCheckpoint)),
+            "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
+            "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
+            "end": lambda args: self._in_loop(self._finish, msgspec.convert(args, End)),
+            "describe": lambda _: wire.plain(self._describe()),
+        }
+
+    @property
+    def has_held_rank(self) -> bool:
+        return bool(self._status.started_unix_s)
+
+    @property
+    def was_cancelled(self) -> bool:
+        return bool(self._signal)
+
+    def run(self, rank: int, spare: Child | None = None) -> int:
+        """Run as `rank`, or with -1 as a spare, and return the job's exit status.
+
+        `spare` is a process that is about to take a rank live. Raises `LaunchError`.
+        """
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        for number in (*_TERMINATING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, self._on_signal)
+        self._home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        entry = announce(self._home.launch, self._status.job, self._status.seat)
+        self._child, self._parks = spare, rank < 0 and not self._status.borrowed and bool(find_spec("torch"))
+        self._has_served = spare is not None
+        self._change(parking=spare is not None)
+        has_node_pid = REPORT_TO not in os.environ
+        if rank >= 0:
+            if has_node_pid:
+                announce_start(os.environ, os.getpid())
+            self._run_rank(rank, resume=self._status.resumes)
+        self._link.start()
+        status = self._loop()
+        self._kill(self._warm)
+        self._kill(self._child)
+        self._publish()
+        self._link.wait_for_commands(1.0)
+        self._link.close(wire.Farewell("finished"))
+        if rank >= 0 and has_node_pid:
+            notes.write_child(notes.folder_of(self._home.socket), os.getpid(), status, self._stop_note)
+        Path(entry.name).unlink(missing_ok=True)
+        return 128 - status if status < 0 else status
+
+    def _loop(self) -> int:
+        ticked_s = time.monotonic()
+        while True:
+            with contextlib.suppress(queue.Empty):
+                self._calls.get(timeout=_TICK_S)()
+            passed_s, ticked_s = min(time.monotonic() - ticked_s, 1.0), time.monotonic()
+            self._in_state_s += passed_s
+            if self._signal and self._status.state in ("running", "failed", "stopped", "idle"):
+                self._suspend(False)
+                self._enter("cancelled")
+            self._check_child()
+            self._check_peers(passed_s)
+            if (status := self._final_status()) is not None:
+                return status
+            self._keep_ready()
+            self._publish()
+
+    # --------------------------------------------------------------------------------------- its rank
+
+    def _run_rank(self, rank: int, *, resume: bool) -> None:
+        """Raises `LaunchError`."""
+        os.environ.update(place.rank_variables(os.environ, rank, self._status.local_rank))
+        argv = place.with_local_rank(self._argv, os.environ["LOCAL_RANK"])
+        environment = register(self._home, self._config, self._status.job, argv)
+        if self._status.world_size == 1 and "MASTER_PORT" not in environment:  # it may start its own ranks
+            environment = {
+                k: v for k, v in environment.items() if k not in ("RANK", "WORLD_SIZE", "LOCAL_RANK")
+            }
+        if resume:
+            environment["GRIDAGENT_RESUME"] = "1"
+        self._spawn(place.with_local_rank(self._command, os.environ["LOCAL_RANK"]), environment)
+        self._epoch, self._asked_to_save, self._failures = 0, False, 0
+        self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
+
+    def _spawn(self, command: list[str], environment: dict[str, str]) -> None:
+        warm, self._warm = self._warm, None
+        if warm and warm.become(command, environment):
+            self._child = warm
+            return
+        self._kill(warm)
+        try:
+            self._child = Child.start(command, environment, self._pids)
+        except OSError as error:
+            raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from None
+        self._pids.add(self._child.pid)
+
+    def _kill(self, child: Child | None) -> bool:
+        if child is None:
+            return True
+        is_gone = child.tree.kill(_KILL_S)
+        self._forget(child)
+        return is_gone
+
+    def _forget(self, child: Child) -> str:
+        self._pids.discard(child.pid)
+        if child is self._child:
+            self._child = self._monitor.child = None
+            self._change(suspended=False, parking=False)
+        return child.close()
+
+    def _check_child(self) -> None:
+        self._reap_orphans()
+        if (child := self._child) is None:
+            return
+        status, report = child.poll(), child.report
+        if report.ranks:
+            self._epoch, self._parks = report.epoch, True
+            if self._status.parking or self._status.state == "idle":  # it has taken a rank, or got it back
+                self._enter("running", parking=False, failure=None, started_unix_s=time.time())
+            self._change(rank=report.ranks[0], process=report.session)
+        elif report.session and self._status.state == "running":  # it has handed its rank over
+            self._enter("idle", rank=-1, process="")
+        has_rank = self._status.rank >= 0 and not self._status.parking
+        self._monitor.child = child if has_rank and not self._status.suspended else None
+        self._monitor.looks = self._status.rank == 0
+        if status is not None:
+            self._child_exited(child, status, has_rank=has_rank)
+
+    def _child_exited(self, child: Child, status: int, *, has_rank: bool) -> None:
+        report = child.report
+        ended_unix_s, oom_killed = time.time(), status in (-9, 137) and child.was_oom_killed
+        if status:
+            child.tree.kill(_KILL_S)  # its children may hold the GPU
+        output = self._forget(child)
+        if has_rank and report.session:
+            notes.write_child(notes.folder_of(self._home.socket), report.session, status, self._stop_note)
+        if not has_rank:
+            self._failures += status not in (0, EXIT_LEFT, -signal.SIGKILL)
+        elif self._signal:
+            self._exit_status = status
+        elif status == EXIT_LEFT and report.session:
+            self._enter("idle", rank=-1, process="")
+        elif self._asked_to_save:  # some scripts save and exit with 0, which does not mean that they are done
+            self._enter("stopped")
+        elif status == 0:
+            self._enter("finished")
+        else:
+            self._fail(failure.describe(status, output, ended_unix_s, oom_killed=oom_killed))
+
+    def _fail(self, how: Failure) -> None:
+        self._failures = 0
+        self._enter("failed", failure=how)
+        self._publish()
+        waits = "waiting for gridctl" if self._link.connected.is_set() else "no agent runs on this node"
+        self._log(f"has failed ({how.text}); {waits}")
+
+    def _reap_orphans(self) -> None:
+        with contextlib.suppress(ChildProcessError):
+            while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+                if found.si_pid in self._pids:
+                    return
+                os.waitpid(found.si_pid, 0)
+
+    def _keep_ready(self) -> None:
+        """Keep a spare on a GPU that has no rank, and a warm Python beside one that has."""
+        state = self._status.state
+        if self._warm and self._warm.poll() is not None:
+            self._kill(self._warm)
+            self._warm, self._failures = None, self._failures + 1
+        if self._signal or self._failures >= FAILURES_MAX:
+            return
+        if state in ("idle", "failed") and self._parks and not self._child:
+            self._park()
+        elif state == "running" and self._options.keeps_warm and self._in_state_s > _WARM_AFTER_S:
+            self._warm_up()
+
+    def _park(self) -> None:
+        if time.monotonic() < self._park_s:
+            return
+        self._park_s = time.monotonic() + _PARK_PAUSE_S
+        with contextlib.suppress(LaunchError, LinkError):
+            if not self._link.request("node", {}, 1.0)["cordoned"]:
+                park = [sys.executable, "-m", "gridagent", "park", f"--home={self._home.root}"]
+                self._spawn(park, dict(os.environ))
+                self._change(parking=True)
+
+    def _warm_up(self) -> None:
+        if self._warm is None:
+            with contextlib.suppress(OSError):
+                self._warm = Child.warm_up(self._argv, os.environ, self._pids)
+            if self._warm:
+                self._pids.add(self._warm.pid)
+            else:
+                self._failures += 1
+
+    # -------------------------------------------------------------------------------------- its peers
+
+    def _view(self) -> View:
+        return View(self._id, self._status.state, self._status.attempt, self._epoch, self._end)
+
+    def _check_peers(self, passed_s: float) -> None:
+        own, contacts = self._view(), self._peers.contacts
+        views = [contact.view for contact in contacts if contact.view]
+        self._alone_s = self._alone_s + passed_s if all(c.silent_unix_s for c in contacts) else 0.0
+        if not (self._end or self._signal) and (end := next((view.end for view in views if view.end), None)):
+            self._finish(replace(end, node_ranks=[]))
+        ahead = [contact for contact in contacts if contact.is_ahead(own)]
+        lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
+        if own.state == "failed" and ahead:
+            self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
+        elif own.state == "running" and any(time.monotonic() - c.vouched_s > FENCE_S for c in ahead):
+            self._log("is ended: the job has gone on without this process")
+            self._kill(self._child)
+            self._enter("idle", rank=-1, process="")
+        elif own.state == "running":
+            if lapsed and not self._status.suspended:
+                self._log(f"is suspended: cut off from {lapsed[0].peer.node}, it may have been replaced")
+            self._suspend(bool(lapsed))
+            self._suspended_s = self._suspended_s + passed_s if lapsed else 0.0
+
+    def _suspend(self, wanted: bool) -> None:
+        """A stopped process writes no checkpoint, and loses nothing if it was only the network."""
+        if self._child and wanted != self._status.suspended:
+            for _ in range(2):  # again for a process that was forked meanwhile
+                self._child.tree.send_signal(signal.SIGSTOP if wanted else signal.SIGCONT)
+            self._change(suspended=wanted)
+
+    def _final_status(self) -> int | None:
+        """Return the status for the launcher; None while the job runs or may run again."""
+        status, contacts = self._status, self._peers.contacts
+        if self._end:
+            return self._end.status if self._in_state_s > _TICK_S * 4 else None
+        if self._signal and (self._child is None or status.rank < 0 or status.parking):
+            ended = -self._signal if status.state == "cancelled" and status.rank >= 0 else 0
+            return ended if self._exit_status is None else self._exit_status
+        if status.borrowed and status.state == "idle" and not self._child:
+            return 0 if self._has_served or self._in_state_s > _UNUSED_S else None
+        done = [c.view and c.view.state in ("finished", "idle") for c in contacts]
+        if status.state == "finished":
+            waits = status.launch and (self._in_state_s < _LINGER_S or not all(done))
+            return None if waits and self._alone_s < hold_s() else 0
+        if status.state == "idle" and all(done) and any(c.view and c.view.state != "idle" for c in contacts):
+            return 0
+        if status.failure and not (status.launch or self._link.connected.is_set() or self._in_state_s < 1):
+            return status.failure.status
+        waited_s = {"idle": self._alone_s, "running": self._suspended_s}.get(status.state, self._in_state_s)
+        if waited_s <= hold_s() or status.state == "cancelled":
+            return None
+        self._log(f"gives up: gridctl has not restarted the job within {hold_s():g} s")
+        return (
+            status.failure.status
+            if status.failure
+            else EXIT_LEFT
+            if REPORT_TO in os.environ
+            else EXIT_REQUEUE
+        )
+
+    # ------------------------------------------------------------------------------------ its commands
+
+    def _in_loop(self, work: Callable[[T], Any], order: T) -> Any:
+        """Run a command in the main thread, which alone changes the state and starts processes."""
+        result: Future[Any] = Future()
+
+        def call() -> None:
+            try:
+                if self._signal or self._end:
+                    raise LinkError("this runner is exiting")
+                value = work(order)
+                self._publish()
+                result.set_result(value or {})
+            except (LaunchError, LinkError, OSError) as error:
+                result.set_exception(error)
+
+        self._calls.put(call)
+        return result.result()
+
+    def _set_roster(self, roster: Roster, *, afresh: bool = False) -> None:
+        if self._status.state != "idle" and roster.attempt != self._status.attempt:
+            raise LinkError(f"this runner is in attempt {self._status.attempt}, not {roster.attempt}")
+        self._peers.set(roster.node, roster.peers, afresh=afresh)
+        self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
+
+    def _await_checkpoint(self, order: AwaitCheckpoint) -> Any:
+        """Return whether one was seen. It ends early once the rank has: the restart is due anyway."""
+        began_s, before_unix_s = time.monotonic(), self._monitor.activity.checkpoint_unix_s
+        if order.signal and (number := self._options.checkpoint_signal) and (child := self._child):
+            self._asked_to_save = True
+            self._asked_to_save = child.tree.ask(number)
+        self._monitor.urgent, wrote_s = True, began_s
+        try:
+            while self._status.state == "running" and (now_s := time.monotonic()) < began_s + order.wait_s:
+                activity = self._monitor.activity
+                if activity.saving or activity.checkpoint_unix_s != before_unix_s:
+                    if order.next:
+                        return {"seen": True}
+                    before_unix_s, wrote_s = activity.checkpoint_unix_s, now_s
+                is_due = now_s - wrote_s > _SAVED_S or now_s - began_s > _SAVED_S_MAX
+                if is_due and not (order.next or activity.saving):
+                    return {"seen": True}
+                time.sleep(_TICK_S)
+        finally:
+            self._monitor.urgent = False
+        return {"seen": self._status.state == "stopped"}
+
+    def _stop(self, order: Stop) -> Any:
+        rendezvous = self._in_loop(self._stop_rank, order)
+        time.sleep(max(0.0, self._peers.fenced_at_s(order.silent) - time.monotonic()))
+        return rendezvous
+
+    def _stop_rank(self, order: Stop) -> Any:
+        if order.attempt < self._status.attempt + (self._status.state == "running"):
+            raise LinkError(f"this runner is in attempt {self._status.attempt} already")
+        self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
+        self._epoch = 0
+        if not self._kill(self._child):
+            raise LinkError(
+                f"a process of rank {self._status.rank} cannot be killed: it is stuck in the kernel"
+            )
+        if not order.master:
+            return {}
+        self._release_port()
+        self._reserved = socket.socket(self._peers.family)
+        self._reserved.bind(("", 0))  # torch's store binds every address
+        return wire.plain(Rendezvous(self._master or self._config.host, self._reserved.getsockname()[1]))
+
+    def _release_port(self) -> None:
+        if self._reserved:
+            self._reserved.close()
+        self._reserved = None
+
+    def _start(self, order: Start) -> None:
+        if (self._status.state, self._status.attempt) != ("stopped", order.roster.attempt):
+            raise LinkError(f"this runner is {self._status.state} in attempt {self._status.attempt}")
+        self._set_roster(order.roster, afresh=True)
+        self._release_port()
+        self._has_served = True
+        if order.rank < 0:
+            self._enter("idle", rank=-1, failure=None)
+            return
+        os.environ.update(place.rendezvous_variables(os.environ, order.rendezvous, order.roster.attempt))
+        try:
+            self._run_rank(order.rank, resume=order.resume)
+        except LaunchError as error:
+            self._change(rank=order.rank, started_unix_s=time.time())
+            self._fail(Failure("status", str(error), 1, time.time()))
+        self._log(f"starts again, as attempt {order.roster.attempt}")
+
+    def _finish(self, order: End) -> None:
+        if order.status:
+            self._log(f"exits with status {order.status}: {order.why}")
+        self._end = order
+        self._kill(self._child)
+        self._enter("finished" if self._status.state == "finished" else "ended")
+        if self._store and order.node_ranks and not order.status:
+            launchers = int(os.environ.get("GROUP_WORLD_SIZE", "0"))
+            for node_rank in set(range(launchers)).difference(order.node_ranks):
+                with contextlib.suppress(RuntimeError, ImportError):  # without its store no launcher waits
+                    check_in((self._store.host, self._store.port), node_rank, launchers)
+
+    def _describe(self) -> wire.SessionReport:
+        status = self._status
+        return wire.SessionReport(
+            "rank", status.job, status.rank, status.world_size, 0, 0, os.getpid(), blockers=[_NO_SESSION]
+        )
+
+    def _on_signal(self, number: int, _frame: object) -> None:
+        if number in _TERMINATING_SIGNALS:
+            self._signal, self._stop_note = number, self._stop_note or notes.stop_note(number)
+        by_slurm = self._launcher == "srun" and number not in _TERMINATING_SIGNALS  # it signals each process
+        if (child := self._child) and not (self._status.parking or by_slurm):
+            with contextlib.suppress(OSError):
+                (os.killpg if number in _TERMINATING_SIGNALS else os.kill)(child.pid, number)
+
+    # -------------------------------------------------------------------------------------- its status
+
+    def _change(self, **changes: Any) -> None:
+        self._status = replace(self._status, **changes)
+
+    def _enter(self, state: str, **changes: Any) -> None:
+        self._in_state_s = self._suspended_s = 0.0
+        self._change(state=state, changed_unix_s=time.time(), **changes)
+
+    def _hello(self) -> wire.Hello:
+        status = replace(self._published or self._status, activity=self._monitor.of(self._child))
+        return wire.Hello(
+            "runner", self._id, os.getpid(), status.job, status.rank, status.world_size, runner=status
+        )
+
+    def _publish(self) -> None:
+        contacts = self._peers.contacts
+        status = replace(
+            self._status,
+            peers=[replace(contact.peer, excused=contact.excused) for contact in contacts],
+            missing={c.peer.node: c.silent_unix_s for c in contacts if c.silent_unix_s},
+        )
+        if status != self._published or time.monotonic() - self._published_s > _PUBLISH_S:
+            self._published, self._published_s = status, time.monotonic()
+            self._link.send(self._hello())
+
+    def _log(self, text: str) -> None:
+        who = f"rank {self._status.rank}" if self._status.rank >= 0 else "a spare"
+        with contextlib.suppress(OSError):  # a launcher that is gone has closed the pipe
+            print(f"gridagent: {who} of {self._status.job} {text}", file=sys.stderr, flush=True)

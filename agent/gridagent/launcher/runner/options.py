@@ -1,0 +1,90 @@
+"""The options of `gridagent exec` and `gridagent pod` for restarts. They travel as variables."""
+
+import argparse
+import signal
+from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass
+
+from gridagent import duration
+from gridagent.errors import AgentError
+from gridagent.wire.quorum import is_wanted
+from gridagent.wire.runner import MAX_RESTARTS
+
+_HANG, _SIGNAL = "GRIDAGENT_HANG_TIMEOUT", "GRIDAGENT_CHECKPOINT_SIGNAL"
+_FOLDER, _WARM = "GRIDAGENT_CHECKPOINT_DIR", "GRIDAGENT_KEEP_WARM"
+#: Option -> its variable, value and help.
+_OPTIONS = {
+    "--max-restarts": (MAX_RESTARTS, "N", "after a failure, start all ranks again, up to N times"),
+    "--hang-timeout": (_HANG, "DURATION", "so long idle without progress is a hang (default: 5m)"),
+    "--checkpoint-signal": (_SIGNAL, "SIGNAL", "makes the script save, before a planned restart"),
+    "--checkpoint-dir": (_FOLDER, "FOLDER", "where the script saves (default: found out)"),
+    "--keep-warm": (_WARM, "yes|no", "keep a Python with the script's libraries imported (default: yes)"),
+}
+VARIABLES = tuple(variable for variable, _, _ in _OPTIONS.values())
+_RESTARTS_MAX, _HANG_S_MAX = 1_000_000, 30 * 86_400
+
+
+@dataclass(frozen=True)
+class Options:
+    """The same on all ranks."""
+
+    restarts_max: int
+    hang_s: float = 0.0
+    checkpoint_signal: signal.Signals | None = None
+    checkpoint_folder: str = ""
+    keeps_warm: bool = True
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options, each stored under its variable's name."""
+    group = parser.add_argument_group(
+        "restarts", "Restart any command in place. It resumes from its own checkpoint, or from gridctl's."
+    )
+    for option, (variable, value, text) in _OPTIONS.items():
+        group.add_argument(option, dest=variable, metavar=value, help=text)
+
+
+def apply_options(arguments: argparse.Namespace, environ: MutableMapping[str, str]) -> Options | None:
+    """Set the variables and return them as `read_options` does. Raises `AgentError`."""
+    given = {o: name for o, (name, *_) in _OPTIONS.items() if getattr(arguments, name) is not None}
+    for option, variable in given.items():
+        environ[variable] = getattr(arguments, variable).strip()
+        if not environ[variable]:
+            raise AgentError(f"{option} is empty: give it {_OPTIONS[option][1]}, or omit it")
+    options = read_options(environ)
+    if given and options is None:
+        raise AgentError(f"{next(iter(given))} has no effect without restarts: add `--max-restarts N`")
+    if options and is_wanted(environ):
+        raise AgentError("a job with quorum steps replaces its replicas as it trains: omit --max-restarts")
+    return options
+
+
+def read_options(environ: Mapping[str, str]) -> Options | None:
+    """Return None for a job without restarts. Raises `AgentError`."""
+    if not (count := environ.get(MAX_RESTARTS)):
+        return None
+    if not (count.isascii() and count.isdecimal() and len(count) < 10 and int(count) <= _RESTARTS_MAX):
+        raise AgentError(f"--max-restarts must be a whole number from 0 to {_RESTARTS_MAX}, not {count!a}")
+    if (warm := environ.get(_WARM, "yes").lower()) not in ("yes", "no"):
+        raise AgentError(f"--keep-warm must be yes or no, not {warm!a}")
+    hang_s = _hang_s(environ[_HANG]) if _HANG in environ else 0.0
+    asks = _signal(environ[_SIGNAL]) if _SIGNAL in environ else None
+    return Options(int(count), hang_s, asks, environ.get(_FOLDER, ""), warm == "yes")
+
+
+def _hang_s(text: str) -> float:
+    try:
+        hang_s = float(duration.parse_s(text, "s"))
+    except ValueError as error:
+        raise AgentError(f"--hang-timeout: {error}") from None
+    if not 1 <= hang_s <= _HANG_S_MAX:
+        raise AgentError(f"--hang-timeout must be between 1 second and 30 days, not {text!a}")
+    return hang_s
+
+
+def _signal(text: str) -> signal.Signals:
+    name = text.upper().removeprefix("SIG")
+    found = next((s for s in signal.Signals if name in (s.name.removeprefix("SIG"), str(s.value))), None)
+    if found is None or found in (signal.SIGKILL, signal.SIGSTOP):
+        raise AgentError(f"--checkpoint-signal must be one that can be caught, such as USR1, not {text!a}")
+    return found

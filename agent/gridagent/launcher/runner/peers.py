@@ -1,0 +1,115 @@
+"""Runners vouch for each other, so that one that is cut off knows it without a controller.
+
+A runner answers anybody with its `View` and takes no orders this way. It believes only the answers from the
+addresses that the controller has given it.
+"""
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import msgspec
+
+from gridagent.wire.runner import FENCE_S, End, Peer
+
+_ROUND_S, _TIMEOUT_S = 1.0, 2.0
+_LINE_BYTES_MAX, _ASKERS_MAX, _THREADS = 4096, 1024, 8
+
+
+class View(msgspec.Struct, frozen=True):
+    """What a runner tells its peers."""
+
+    runner: str
+    state: str
+    attempt: int
+    epoch: int  #: the generation of its rank's `Session`; 0 without one
+    end: End | None = None
+
+
+@dataclass
+class Contact:
+    """What is known of one peer. Times are monotonic."""
+
+    peer: Peer
+    vouched_s: float  #: when the last question was sent to which it answered as a member of our generation
+    view: View | None = None
+    silent_unix_s: float = 0.0  #: since when it has not answered
+    excused: bool = False
+
+    def is_ahead(self, own: View) -> bool:
+        """Return whether the job has gone on without this runner's process."""
+        return self.view is not None and (self.view.attempt, self.view.epoch) > (own.attempt, own.epoch)
+
+    def has_lapsed(self, now_s: float) -> bool:
+        """Return whether this peer may by now be training with a successor of this runner's process."""
+        has_left = self.view is not None and self.view.state in ("idle", "finished", "cancelled", "ended")
+        return not (self.excused or has_left) and now_s - self.vouched_s > FENCE_S
+
+
+class Peers:
+    """Listens on `host`, and asks its peers every second. Raises `OSError`."""
+
+    def __init__(self, host: str, view: Callable[[], View]) -> None:
+        self.family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
+        self._listener = socket.create_server((host, 0), family=self.family)
+        self.port: int = self._listener.getsockname()[1]
+        self.contacts: list[Contact] = []
+        self._view, self._node = view, ""
+        self._asked_s: dict[str, float] = {}  #: node -> when this runner last vouched for it
+        self._pool = ThreadPoolExecutor(_THREADS)
+        for work in (self._serve, self._keep_asking):
+            threading.Thread(target=work, daemon=True).start()
+
+    def set(self, node: str, peers: Sequence[Peer], *, afresh: bool = False) -> None:
+        """Ask these from now on. `afresh`: what they have said so far was about an earlier attempt."""
+        known = {} if afresh else {contact.peer.runner: contact for contact in self.contacts}
+        contacts = [known.get(peer.runner) or Contact(peer, time.monotonic()) for peer in peers]
+        for contact, peer in zip(contacts, peers, strict=True):
+            contact.peer, contact.excused = peer, peer.excused
+        self._node, self.contacts = node, contacts
+
+    def fenced_at_s(self, nodes: Iterable[str]) -> float:
+        """Return by when the runners of these nodes will have missed this one, if it vouches no more."""
+        return max((self._asked_s.get(node, 0.0) + FENCE_S + _ROUND_S for node in nodes), default=0.0)
+
+    def _keep_asking(self) -> None:
+        with contextlib.suppress(RuntimeError):  # Python is exiting, and has closed the pool
+            while True:
+                list(self._pool.map(self._ask, self.contacts))
+                time.sleep(_ROUND_S)
+
+    def _ask(self, contact: Contact) -> None:
+        sent_s, sent_unix_s, view = time.monotonic(), time.time(), None
+        with (
+            contextlib.suppress(OSError, ValueError, msgspec.MsgspecError),
+            socket.create_connection((contact.peer.host, contact.peer.port), _TIMEOUT_S) as connection,
+            connection.makefile("rb") as answer,
+        ):
+            connection.sendall(f"{self._node}\n".encode())
+            view = msgspec.json.decode(answer.read(_LINE_BYTES_MAX), type=View)
+        if view is None or view.runner != contact.peer.runner:
+            contact.silent_unix_s = contact.silent_unix_s or sent_unix_s
+            return
+        contact.view, contact.silent_unix_s = view, 0.0
+        if not contact.is_ahead(self._view()):
+            contact.vouched_s, contact.excused = sent_s, False
+
+    def _serve(self) -> None:
+        while True:
+            try:  # a thread each: a client that says nothing must not make this runner seem silent
+                threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
+            except (OSError, RuntimeError):  # out of descriptors or threads: the others ask again
+                time.sleep(_ROUND_S)
+
+    def _answer(self, connection: socket.socket) -> None:
+        with connection, connection.makefile("rb") as lines, contextlib.suppress(OSError):
+            connection.settimeout(_TIMEOUT_S)
+            node = lines.readline(_LINE_BYTES_MAX).decode(errors="replace").strip()
+            is_peer = any(contact.peer.node == node for contact in self.contacts)
+            if is_peer or node in self._asked_s or len(self._asked_s) < _ASKERS_MAX:
+                self._asked_s[node] = time.monotonic()
+            connection.sendall(msgspec.json.encode(self._view()))

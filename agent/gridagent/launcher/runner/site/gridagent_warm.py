@@ -1,0 +1,88 @@
+"""`python gridagent_warm.py FD SCRIPT ...`: import a script's libraries, wait, and then run a command.
+
+Only the imports at the very top of the script run early, in their order, up to the first statement that is
+none or that imports the user's own code. So whatever the script sets up before an import still comes first.
+It runs in the user's Python, which may lack gridagent: the standard library only.
+"""
+
+import ast
+import contextlib
+import importlib
+import importlib.machinery
+import json
+import os
+import runpy
+import site
+import sys
+import sysconfig
+import types
+from collections.abc import Iterator
+
+#: The first optimizer and the first checkpoint import these, which takes seconds.
+_LATER = ("torch._dynamo", "torch.distributed.checkpoint")
+
+
+def leading_imports(source: bytes) -> Iterator[tuple[str, ast.stmt]]:
+    """Yield the top-level package and a statement for each of the imports with which a script begins."""
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield alias.name.partition(".")[0], ast.copy_location(ast.Import([alias]), node)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0], node
+        elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+            return
+
+
+def _is_library(package: str) -> bool:
+    spec = importlib.machinery.PathFinder.find_spec(package)
+    if spec is None or spec.origin is None or package == "gridagent":
+        return package in sys.stdlib_module_names or package == "gridagent"
+    roots = (*site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("stdlib"))
+    return spec.origin.startswith(tuple(os.path.join(root, "") for root in roots))
+
+
+def _set_path(words: list[str]) -> None:
+    if not getattr(sys.flags, "safe_path", False):
+        sys.path[0] = os.getcwd() if words[0] == "-m" else os.path.dirname(os.path.realpath(words[0]))
+
+
+def _preload(words: list[str]) -> None:
+    _set_path(words)
+    stems = [os.path.join(entry, *words[1].split(".")) for entry in sys.path] if words[0] == "-m" else []
+    files = [f"{stem}{end}" for stem in stems for end in ("/__main__.py", ".py")] or words[:1]
+    with open(next(filter(os.path.isfile, files)), "rb") as file:
+        source = file.read()
+    for package, statement in leading_imports(source):
+        if not _is_library(package):
+            break
+        exec(compile(ast.Module([statement], []), file.name, "exec"), {})
+    if "torch" in sys.modules and b"TORCH" not in source:  # these read TORCH* variables as they load
+        for name in _LATER:
+            importlib.import_module(name)
+
+
+def _run(words: list[str]) -> None:
+    """Run `SCRIPT ARGS` or `-m MODULE ARGS` as Python does: `__main__` lasts until the process ends."""
+    _set_path(words)
+    sys.modules["gridagent_warm"] = sys.modules["__main__"]
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    if words[0] == "-m":
+        sys.argv[:] = ["-m", *words[2:]]
+        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+        return
+    sys.argv[:], main.__file__ = words, os.path.abspath(words[0])
+    with open(main.__file__, "rb") as file:
+        code = compile(file.read(), main.__file__, "exec")
+    exec(code, vars(main))
+
+
+if __name__ == "__main__":
+    with open(int(sys.argv[1]), "rb") as _orders:
+        sys.argv[:] = sys.argv[2:]
+        with contextlib.suppress(Exception):  # the script meets the same error, and may handle it
+            _preload(list(sys.argv))
+        _order = json.loads(_orders.read() or "null")
+    if _order is not None:
+        os.environ.update(_order["variables"])
+        _run(_order["words"])

@@ -1,0 +1,126 @@
+"""A rank's processes, as /proc shows them."""
+
+import contextlib
+import os
+import re
+import signal
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+_KILL_POLL_S = 0.01
+
+
+class Process(NamedTuple):
+    """One line of /proc/PID/stat."""
+
+    pid: int
+    state: str
+    parent: int
+    cpu_s: float
+
+
+def read_process(pid: int) -> Process | None:
+    """Return None if it has exited. A zombie has, unless one of its threads still holds its memory."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        state, threads = fields[0].decode(), int(fields[17])
+    except (OSError, IndexError):
+        return None
+    return None if state in "ZX" and threads <= 1 else Process(pid, state, int(fields[1]), cpu_s)
+
+
+class Tree:
+    """A process and its descendants, and the orphans that this process has inherited as their subreaper.
+
+    `others` are this process's own further children.
+    """
+
+    def __init__(self, root: int, others: Collection[int] = ()) -> None:
+        self._others = others
+        self._members = [root]  #: parents first
+        self._outsiders = {os.getpid()}
+
+    def processes(self) -> list[Process]:
+        """Return the live members. Only processes that are new since the last call are read besides."""
+        pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
+        members = list(self._members)
+        new = list(filter(None, map(read_process, pids.difference(self._outsiders, members))))
+        new = [process for process in new if process.pid not in self._others]
+        while born := [p for p in new if p.parent == os.getpid() or p.parent in members]:
+            members += [process.pid for process in born]
+            new = [process for process in new if process not in born]
+        found = list(filter(None, map(read_process, members)))
+        self._members, self._outsiders = [process.pid for process in found], pids.difference(members)
+        return found
+
+    def send_signal(self, number: int) -> list[Process]:
+        """Signal all members, and return them."""
+        found = self.processes()
+        for process in found:
+            with contextlib.suppress(OSError):
+                os.kill(process.pid, number)
+        return found
+
+    def ask(self, number: int) -> bool:
+        """Signal the topmost members that catch the signal, since a wrapping shell would die of it."""
+        below: set[int] = set()
+        for process in self.processes():
+            if process.parent in below:
+                below.add(process.pid)
+            elif _catches(process.pid, number):
+                below.add(process.pid)
+                with contextlib.suppress(OSError):
+                    os.kill(process.pid, number)
+        return bool(below)
+
+    def kill(self, timeout_s: float) -> bool:
+        """Kill all members. Returns whether they are gone: one that waits in a driver cannot be killed."""
+        until_s = time.monotonic() + timeout_s
+        while self.send_signal(signal.SIGKILL):
+            if time.monotonic() > until_s:
+                return False
+            time.sleep(_KILL_POLL_S)
+        return True
+
+
+def _catches(pid: int, number: int) -> bool:
+    with contextlib.suppress(OSError):
+        caught = re.search(rb"SigCgt:\s*([0-9a-f]+)", Path(f"/proc/{pid}/status").read_bytes())
+        return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
+    return False
+
+
+def storage_bytes(pid: int) -> tuple[int, int]:
+    """Return how much a process has read from and written to storage; zeros if the kernel does not say."""
+    with contextlib.suppress(OSError, KeyError):
+        counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+        return int(counts["read_bytes"]), int(counts["write_bytes"])
+    return 0, 0
+
+
+def written_files(pid: int) -> dict[str, tuple[int, int]]:
+    """Return path -> size and time of the files that a process has open for writing. This may block."""
+    found = {}
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                path = os.readlink(entry.path)
+                is_file = path.startswith("/") and not path.startswith(("/dev/", "/proc/", "/memfd:"))
+                if is_file and entry.stat(follow_symlinks=False).st_mode & 0o200:  # the link shows the mode
+                    found[path] = entry.stat().st_size, entry.stat().st_mtime_ns
+    return found
+
+
+def oom_kills() -> int:
+    """Return how many processes of this cgroup the kernel has killed for lack of memory; 0 if unknown."""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            _, controllers, group = line.split(":", 2)
+            file = {"": f"{group}/memory.events", "memory": f"/memory{group}/memory.oom_control"}
+            path = Path(f"/sys/fs/cgroup{file.get(controllers, '/-')}")
+            if path.exists() and (count := re.search(r"^oom_kill ([0-9]+)", path.read_text(), re.MULTILINE)):
+                return int(count[1])
+    return 0

@@ -1,0 +1,1 @@
+"""The recovery ladder, and the upkeep of jobs that run under runners."""

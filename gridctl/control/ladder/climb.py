@@ -1,0 +1,351 @@
+"""Take one job down the ladder until it trains again, or no rung is left."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder import records
+from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.rungs import Rungs, rung_of
+from gridctl.control.ladder.sights import Sights
+from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.rollout import journal_rollout
+from gridctl.detect.job import repeats, troubles
+from gridctl.detect.job.dead_ranks import RESUMED
+from gridctl.detect.job.troubles import Sight
+from gridctl.errors import GridctlError, Refused
+from gridctl.journal.recoveries import Recovery
+from gridctl.journal.state import POLICY, close_incident
+from gridctl.model.fleet import ACTIVE_STATES
+from gridctl.model.ladder import Trouble
+from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.runbooks import FENCE, RESTART
+from gridctl.model.runs import ENDS
+
+EXIT_REQUEUE = 75
+_PAUSE_S, _RETRY_S = 0.2, 2.0
+#: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
+_LAST_CHANCE_S = 60.0
+#: How often each way may be begun in one recovery.
+_TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
+#: What a refusal means if it is gone in a moment. The rung is then tried again before the next.
+_PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
+_PASSING_S = 8.0
+#: A person, another controller or a full disk is in the way, and no rung would do better.
+_HELD_BACK = ("frozen", "read-only", "fenced", "not-leader", "journal", "disk-full", "no-database")
+_Rung = Callable[[Trouble], Awaitable[Plan]]
+
+
+def is_armed(fleet: FleetState, job: str, sight: Sight, nodes: set[str]) -> bool:
+    """Return whether the ladder may act. `auto = true` arms only the restart of a job that cannot wait."""
+    waits = bool(sight.job and sight.job.attempts) and any(r.state in ACTIVE_STATES for r in sight.ranks)
+    may_act = fleet.policy.unattended or (sight.launch is not None and not waits)
+    return may_act and not fleet.state.rollout.why_not_armed(fleet.policy, job, nodes - {""})
+
+
+class Climb:
+    """Lives while its job is in trouble. What must outlive it is in the journal."""
+
+    def __init__(
+        self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager, sights: Sights, job: str
+    ) -> None:
+        self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
+        self._runs, self._sights, self._job = runs, sights, job
+        self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
+        self._stuck_s = 0.0  #: since when all are
+        self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
+        self._evicted: set[str] = set()
+        self._noted: set[tuple[str, str, str]] = set()  #: incident, way and code of the refusals so far
+
+    async def run(self) -> None:
+        """Raises `GridctlError`; the next tick then begins another."""
+        while await self._step():
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _step(self) -> bool:
+        """Do what is due, and return whether there may be more."""
+        self._note_success()
+        if run := self._unfinished_run():
+            await self._follow(run)
+            return True
+        await self._sights.refresh(self._job)
+        sight = self._sights.of(self._job)
+        recovery, trouble = (
+            self._state.recoveries.open.get(self._job),
+            troubles.find(sight, self._fleet.policy.hangs),
+        )
+        if trouble is None:
+            is_open = sight.is_stalled and not troubles.is_ending(sight)
+            if recovery and not is_open:
+                self._close(recovery, sight)
+            return is_open and is_armed(self._fleet, self._job, sight, set())
+        if troubles.is_cancelled(sight):
+            return False
+        armed = is_armed(self._fleet, self._job, sight, {trouble.node})
+        if recovery and recovery.trouble.launch != trouble.launch:
+            self._close(recovery, sight)
+        elif recovery and recovery.gave_up and not self._holds_node(trouble):
+            return False
+        if self._job not in self._state.recoveries.open:
+            if not (armed or _is_unreported(sight, trouble)):
+                return False
+            records.begin(
+                self._state, self._job, trouble, "" if armed else _advice(self._job, sight, trouble)
+            )
+        recovery = self._state.recoveries.open[self._job]
+        if await self._ended_by_script(recovery, sight, armed=armed):
+            return False
+        if not armed:
+            await self._propose(recovery, sight)
+            return False
+        return await self._next_rung(recovery, trouble, sight)
+
+    # ------------------------------------------------------------------------------------------- runs
+
+    def _unfinished_run(self) -> str:
+        state = self._state
+        runs = (run for run in state.unfinished_runs() if not state.gives_way(run))
+        return next((run for run in runs if state.plans[state.runs[run][0]].job == self._job), "")
+
+    async def _follow(self, name: str) -> None:
+        """Wait for a run, and end it if it keeps a stalled job from its recovery."""
+        await self._runs.wait(name, _PAUSE_S)
+        run, sight = self._state.run(name), self._sights.of(self._job)
+        plan, trouble = self._state.plan(run.plan), troubles.find(sight, self._fleet.policy.hangs)
+        if run.state in ENDS or not trouble or not is_armed(self._fleet, self._job, sight, {trouble.node}):
+            self._troubled_s = 0.0
+            return
+        self._troubled_s = self._troubled_s or time.monotonic()
+        step = next((step.name for step in run.steps if step.state == "started"), "")
+        only_waits = step in ("watch", "checkpoint", "saved") and not self._is_about(plan, trouble)
+        # An interrupted run is resumed once its nodes answer, and a person may be looking at a held one.
+        patience_s = {"running": _RETRY_S, "interrupted": _PASSING_S}.get(run.state, 0.0)
+        patience_s += _LAST_CHANCE_S * (run.state != "running" and run.who != POLICY)
+        if (run.state != "running" or only_waits) and time.monotonic() - self._troubled_s >= patience_s:
+            self._fleet.check_may_start(self._job)
+            await self._runs.discard(name, f"{self._job} must be recovered first: {trouble.text}")
+            self._troubled_s = 0.0
+
+    def _is_about(self, plan: Plan, trouble: Trouble) -> bool:
+        """Return whether the statuses are still those from before the plan's cutover."""
+        return plan.has_cutover and trouble.epoch < plan.epoch_to and trouble.kind != "stopped"
+
+    def _note_success(self) -> None:
+        """End the recovery once a run of the job has committed, whoever started it."""
+        if (recovery := self._state.recoveries.open.get(self._job)) is None:
+            return
+        for name in reversed(self._state.incident(recovery.incident).runs):
+            run = self._state.run(name)
+            plan = self._state.plan(run.plan)
+            last = "start" if plan.traits.restarts else "cut"
+            done = next((s for s in run.steps if s.name == last and s.state == "done" and not s.code), None)
+            if done and run.started_unix_s >= recovery.began_unix_s and plan.job == self._job:
+                stalled_s = round(max(0.0, done.ended_unix_s - recovery.trouble.since_unix_s), 2)
+                text = f"{self._job} goes on after {stalled_s:.1f} s: {rung_of(plan)}"
+                records.note(
+                    self._state,
+                    self._job,
+                    "recovered",
+                    text,
+                    rung=rung_of(plan),
+                    run=name,
+                    stalled_s=stalled_s,
+                )
+                self._refused_s, self._stuck_s, self._evicted = {}, 0.0, set()
+                return
+
+    def _close(self, recovery: Recovery, sight: Sight) -> None:
+        """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
+        runs_now = any(r.answers and r.of.state == "running" for r in sight.holders.values())
+        runs_now |= any(
+            rank.state == "training" and rank.t_step_unix_s > recovery.began_unix_s for rank in sight.ranks
+        )
+        is_new = sight.launch is not None and sight.launch.id not in ("", recovery.trouble.launch)
+        is_open = self._state.incident(recovery.incident).state == "open"
+        if recovery.gave_up and is_open and not (runs_now or is_new):
+            return
+        why = RESUMED if runs_now or is_new else "the job has ended"
+        records.note(self._state, self._job, "ended", f"{self._job}: {why}")
+        close_incident(self._state, recovery.incident, f"{self._job}: {why}")
+
+    # ------------------------------------------------------------------------------------------ rungs
+
+    async def _ended_by_script(self, recovery: Recovery, sight: Sight, *, armed: bool) -> bool:
+        """End a job that would only fail again, and return whether it is one."""
+        trouble, launch = recovery.trouble, sight.launch
+        is_faulty = bool(trouble.node) and self._monitor.verdict(trouble.node) == "faulty"
+        verdict = None if is_faulty else repeats.script_failure(trouble, recovery.earlier)
+        is_spent = launch and launch.restarts >= launch.restarts_max and not _may_go_on_live(sight)
+        if not (verdict or is_spent):
+            return False
+        first = verdict[1] if verdict else trouble
+        why = verdict[0] if verdict else f"it has used all {launch and launch.restarts_max} of its restarts"
+        lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (first is not trouble)]
+        ends = armed or is_spent
+        then = "its ranks are ended" if ends else "its ranks wait for GRIDAGENT_HOLD_S"
+        lines.append(f"{then}; no node is blamed. See the job's log, and start it again")
+        if ends:
+            self._fleet.check_may_start(self._job)
+        records.give_up(self._state, self._job, lines, by_script=bool(verdict))
+        if ends:
+            await end_job(self._fleet, self._job, sight, first.status or 1, f"{why}: {first.text}")
+        return True
+
+    async def _propose(self, recovery: Recovery, sight: Sight) -> None:
+        """Keep a restart planned, for a person to confirm."""
+        if (
+            sight.launch is None
+            or _may_go_on_live(sight)
+            or self._state.open_plan(recovery.incident, time.time())
+        ):
+            return
+        request = Request(runbook=RESTART, job=self._job, incident=recovery.incident, who=PROPOSER)
+        try:
+            plan = await self._runs.plan(
+                request, poll_only=self._sights.nodes_of(self._job, with_spares=True)
+            )
+        except Refused as error:
+            self._note_refusal(recovery, RESTART, error)
+            return
+        why = self._state.rollout.why_not_armed(self._fleet.policy, self._job, {recovery.trouble.node} - {""})
+        text = f"operator needed: {why or 'a restart is not armed'}. Run `{plan.apply_command}`"
+        self._state.append("note", {"incident": recovery.incident, "job": self._job, "text": text})
+
+    def _holds_node(self, trouble: Trouble) -> str:
+        """Return why the breaker forbids giving up the trouble's node."""
+        if trouble.kind != "lost" or trouble.node in self._evicted:
+            return ""
+        if not (why := self._monitor.why_not_evict(trouble.node)):
+            self._evicted.add(trouble.node)
+        return why
+
+    async def _next_rung(self, recovery: Recovery, trouble: Trouble, sight: Sight) -> bool:
+        self._fleet.check_may_start(self._job)
+        if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
+            self._stuck_s = self._stuck_s or time.monotonic()
+            if not recovery.gave_up and time.monotonic() - self._stuck_s > _LAST_CHANCE_S:
+                records.give_up(self._state, self._job, [trouble.text, f"it is not replaced: {why}"])
+            await asyncio.sleep(_RETRY_S)
+            return True
+        rungs = Rungs(
+            self._fleet,
+            self._runs,
+            self._sights,
+            self._job,
+            recovery.incident,
+            self._bad_node(recovery, sight),
+        )
+        for way, rung in self._ways(rungs, trouble, sight):
+            if sum(_way_of(name) == way for name, _ in recovery.tried) >= _TRIES_MAX[way]:
+                continue
+            try:
+                await self._apply(await rung(trouble), trouble)
+            except Refused as error:
+                if error.code in _HELD_BACK:
+                    raise
+                self._note_refusal(recovery, way, error)
+                since_s = self._refused_s.setdefault(way, time.monotonic())
+                if error.code not in _PASSING or time.monotonic() - since_s > _PASSING_S:
+                    continue
+            else:
+                self._refused_s, self._stuck_s = {}, 0.0
+            return True
+        self._stuck_s = self._stuck_s or time.monotonic()
+        if time.monotonic() - self._stuck_s < _LAST_CHANCE_S:
+            await asyncio.sleep(_RETRY_S)
+            return True
+        await self._requeue(recovery, sight)
+        return False
+
+    def _ways(self, rungs: Rungs, trouble: Trouble, sight: Sight) -> list[tuple[str, _Rung]]:
+        job = sight.job
+        ways: list[tuple[str, _Rung]] = []
+        is_live = self._fleet.policy.unattended and _may_go_on_live(sight) and trouble.kind != "hang"
+        waited_for = trouble.kind == "stopped" or (trouble.kind == "lost" and job and job.state != "standing")
+        if is_live and waited_for and not (trouble.kind == "lost" and sight.is_stalled and self._is_fenced()):
+            ways.append(("fence", rungs.fence))
+        ways += [("live", rungs.live)] * is_live
+        ways.append(("restart", rungs.restart))
+        ways += [("live", rungs.live_with_differences)] * is_live
+        return ways + [("shrink", rungs.shrink)] * (
+            is_live and any(r.protection.shrinks for r in sight.ranks)
+        )
+
+    def _is_fenced(self) -> bool:
+        return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
+
+    def _bad_node(self, recovery: Recovery, sight: Sight) -> str:
+        trouble = recovery.trouble
+        if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
+            return ""
+        nodes = len({rank.node for rank in (sight.job.ranks if sight.job else ())})
+        if crashes := repeats.crashes_in_a_row(trouble, recovery.earlier, nodes):
+            records.blame(self._state, self._job, trouble.node, crashes)
+        return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
+
+    async def _apply(self, plan: Plan, trouble: Trouble) -> None:
+        journal_rollout(self._fleet)
+        if why := self._state.rollout.why_plan_waits(self._fleet.policy, plan):
+            raise Refused("not-armed", why)
+        gate = Gate(digest=plan.digest, who=POLICY, reason=trouble.text, yes=True)
+        run = await self._runs.apply(plan.id, gate, just_made=True)
+        text = f"run {run.id} tries the rung {rung_of(plan)}: {plan.purpose}"
+        records.note(self._state, self._job, "tried", text, rung=rung_of(plan), run=run.id)
+        if plan.runbook == FENCE:  # until its effect shows, the job would look as before
+            await self._runs.wait(run.id, _PASSING_S)
+            await asyncio.sleep(_PAUSE_S)
+
+    def _note_refusal(self, recovery: Recovery, way: str, error: Refused) -> None:
+        rung = "replica" if way == "live" else way
+        is_repeat = (recovery.incident, way, error.code) in self._noted
+        self._noted.add((recovery.incident, way, error.code))
+        if not (is_repeat or recovery.refused.get(rung, "").endswith(f"({error.code})")):
+            text = f"no {'live recovery' if way == 'live' else way}: {error.text} ({error.code})"
+            records.note(self._state, self._job, "refused", text, rung=rung)
+
+    async def _requeue(self, recovery: Recovery, sight: Sight) -> None:
+        failed = [self._state.run(run) for _, run in recovery.tried]
+        lines = [recovery.trouble.text, "no rung is left, so its ranks exit with status 75 to be requeued"]
+        lines += [
+            *recovery.refused.values(),
+            *(f"run {r.id} is {r.state}: {r.text}" for r in failed if r.text),
+        ]
+        records.give_up(self._state, self._job, lines)
+        with contextlib.suppress(GridctlError):  # they then give up by themselves
+            await end_job(self._fleet, self._job, sight, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
+
+
+def _way_of(rung: str) -> str:
+    return rung if rung in _TRIES_MAX else "live"
+
+
+def _may_go_on_live(sight: Sight) -> bool:
+    job = sight.job
+    return bool(
+        job and job.attempts and not job.sessionless and any(r.state in ACTIVE_STATES for r in job.ranks)
+    )
+
+
+def _is_unreported(sight: Sight, trouble: Trouble) -> bool:
+    """Return whether detection opens no incident of its own for this trouble."""
+    if trouble.kind in ("stopped", "hang"):
+        return True
+    is_standing = sight.job is not None and sight.job.state == "standing"
+    return (
+        sight.launch is not None
+        and not is_standing
+        and (trouble.kind == "lost" or not _may_go_on_live(sight))
+    )
+
+
+def _advice(job: str, sight: Sight, trouble: Trouble) -> str:
+    if _may_go_on_live(sight) and trouble.kind in ("stopped", "lost"):
+        return f"`gridctl recover fence {trouble.node}` makes the other ranks stop waiting for it"
+    if sight.launch:
+        return (
+            f"`gridctl recover restart {job}` starts all ranks again; they wait for GRIDAGENT_HOLD_S (600 s)"
+        )
+    return "continue that process, or kill it and requeue the job"

@@ -1,0 +1,139 @@
+"""Watch all jobs: keep their runners' rosters, end those that are over, and recover any in trouble."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from gridagent.wire import StreamRecord, plain
+from gridagent.wire.runner import Roster
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder.climb import Climb, is_armed
+from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.sights import Sights
+from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.operations import operate
+from gridctl.detect.job import troubles
+from gridctl.detect.job.troubles import Sight
+from gridctl.errors import GridctlError, Refused
+from gridctl.journal.state import POLICY
+from gridctl.model.actions import RECOVER
+from gridctl.model.findings import Decision
+from gridctl.model.fleet import jobs_on
+from gridctl.model.launches import Runner
+from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.restart import rosters
+
+_ROSTERS_AT_ONCE = 64
+_EXIT_CANCELLED = 143
+log = logging.getLogger("gridctl.control")
+
+
+class Ladder:
+    """One per controller."""
+
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager) -> None:
+        self._fleet, self._monitor, self._runs = fleet, monitor, runs
+        self._sights = Sights(fleet, monitor)
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
+        self._errors: dict[tuple[str, str], str] = {}
+        self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
+
+    async def tick(self) -> None:
+        """Start what is due, without waiting for it."""
+        if self._fleet.read_only:
+            return
+        sights = dict(self._sights.all())
+        for job, sight in sights.items():
+            self._keep_up(job, sight)
+            if sight.is_stalled or troubles.find(sight, self._fleet.policy.hangs):
+                self._climb(job)
+        for job in self._fleet.state.recoveries.open:
+            self._climb(job)
+
+    def feed(self, record: StreamRecord) -> None:
+        """Look at once when a runner reports that its rank has ended."""
+        state, job = record.v.get("state"), record.v.get("job")
+        if record.kind != "session" or record.v.get("role") != "runner" or self._fleet.read_only:
+            return
+        if state == "failed" and isinstance(job, str):
+            self._climb(job)
+        elif state == "finished" and isinstance(job, str):
+            self._spawn(job, "look", lambda: self._look(job))
+
+    def takes(self, decision: Decision) -> bool:
+        """Return whether a decision of detection is about a stalled job that the ladder recovers."""
+        node = self._fleet.nodes.get(decision.node)
+        if node is None or self._fleet.read_only or not self._fleet.policy.unattended:
+            return False
+        sights = {job: self._sights.of(job) for job in ({decision.job} if decision.job else jobs_on(node))}
+        is_ours = decision.action == RECOVER or decision.kind == "peer_unreachable"
+        taken = [
+            job
+            for job, sight in sights.items()
+            if (is_ours or sight.is_stalled) and not (sight.job and sight.job.quorum)
+            if is_armed(self._fleet, job, sight, {node.name})
+        ]
+        for job in taken:
+            self._climb(job)
+        return bool(taken)
+
+    async def close(self) -> None:
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _climb(self, job: str) -> None:
+        self._spawn(
+            job, "recovery", lambda: Climb(self._fleet, self._monitor, self._runs, self._sights, job).run()
+        )
+
+    async def _look(self, job: str) -> None:
+        await self._sights.refresh(job)
+        self._keep_up(job, self._sights.of(job))
+
+    def _keep_up(self, job: str, sight: Sight) -> None:
+        launch, fleet = sight.launch, self._fleet
+        if launch is None or not launch.id or not launch.answering:
+            return
+        absent = sight.job.absent if sight.job and sight.ranks else []
+        states = [runner.of.state for runner in sight.holders.values()]
+        if states.count("finished") + len(absent) == launch.world_size:
+            self._spawn(job, "end", lambda: end_job(fleet, job, sight, 0, "all ranks have finished"))
+        elif troubles.is_cancelled(sight):
+            why = "its launcher or scheduler has ended the job"
+            self._spawn(job, "end", lambda: end_job(fleet, job, sight, _EXIT_CANCELLED, why))
+        elif changes := list(rosters.updates(launch, absent)):
+            self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
+
+    async def _send_rosters(self, job: str, changes: list[tuple[Runner, Roster]]) -> None:
+        async def send(runner: Runner, roster: Roster) -> None:
+            call = to_node(runner.node, "runner.roster", job, {**plain(roster), "session": runner.of.id}, 5.0)
+            async with self._sending:
+                with contextlib.suppress(Refused):  # its status has moved on; the next tick looks again
+                    await operate(self._fleet, call, POLICY)
+
+        await asyncio.gather(*(send(runner, roster) for runner, roster in changes))
+        await self._fleet.poll_now({runner.node.name for runner, _ in changes})
+
+    def _spawn(self, job: str, purpose: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        key = job, purpose
+
+        async def run() -> None:
+            try:
+                await work()
+                self._errors.pop(key, None)
+            except Exception as error:
+                if self._errors.get(key) != repr(error):
+                    log.warning(
+                        "%s of %s: %s", purpose, job, error, exc_info=not isinstance(error, GridctlError)
+                    )
+                self._errors[key] = repr(error)
+            finally:
+                del self._tasks[key]
+
+        if key not in self._tasks:
+            self._tasks[key] = asyncio.create_task(run())

@@ -1,0 +1,94 @@
+"""Journal a recovery and its incident. All raise `Refused` on a journal error."""
+
+import secrets
+import time
+from typing import Any
+
+import msgspec
+
+from gridctl.detect.job.dead_ranks import KINDS as STALLS
+from gridctl.journal.state import JournalState
+from gridctl.model import ladder
+from gridctl.model.actions import RECOVER
+from gridctl.model.findings import Decision, Finding
+from gridctl.model.ladder import LadderEvent, Trouble
+
+_KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.JOB_HUNG}
+_RULE = "job.ladder"
+
+
+def begin(state: JournalState, job: str, trouble: Trouble, advice: str = "") -> None:
+    """Begin a recovery, in the incident of the job's stall if one is open."""
+    stalls = [i for i in state.incidents.open() if i.job == job and i.kind in (*STALLS, *ladder.KINDS)]
+    if stalls:
+        incident = min(stalls, key=lambda found: found.node != trouble.node).id
+    else:
+        incident, kind = f"i-{secrets.token_hex(4)}", _KINDS.get(trouble.kind, ladder.JOB_FAILED)
+        node = trouble.node if trouble.kind == "lost" else ""
+        _open(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
+        _find(state, incident, kind, node, job, list(filter(None, (trouble.text, advice))))
+    _note(state, incident, job, trouble.node, trouble.text, LadderEvent(event="trouble", trouble=trouble))
+
+
+def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> None:
+    """Add to the job's open recovery."""
+    recovery = state.recoveries.open[job]
+    _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
+
+
+def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = False) -> None:
+    """Leave the job to a person. Its incident gets a kind that does not close when the ranks exit."""
+    recovery = state.recoveries.open[job]
+    kind = ladder.SCRIPT_FAILED if by_script else _KINDS.get(recovery.trouble.kind, ladder.JOB_FAILED)
+    title = f"the script of {job} fails" if by_script else f"{job} cannot be recovered"
+    node = state.incident(recovery.incident).node
+    _open(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
+    _find(state, recovery.incident, kind, node, job, why)
+    note(state, job, "gave-up", f"{title}: {why[1]}")
+
+
+def blame(state: JournalState, job: str, node: str, crashes: int) -> None:
+    """Journal that a node is at fault, which counts towards its quarantine."""
+    key = ["crashes", job, node, state.recoveries.open[job].trouble.since_unix_s]
+    if tuple(key) not in state.journaled_keys:
+        decision = Decision(
+            t_unix_s=time.time(),
+            node=node,
+            device="node",
+            kind="repeated_crashes",
+            severity="critical",
+            action="drain_and_diagnose",
+            when="now",
+            why=[f"the last {crashes} crashes of {job} were all on {node}"],
+            rule=_RULE,
+            decision="quarantine",
+        )
+        about = {"incident": state.recoveries.open[job].incident, "key": key}
+        state.append("decision", {**msgspec.to_builtins(decision), **about})
+
+
+def _open(state: JournalState, incident: str, kind: str, node: str, job: str, title: str) -> None:
+    about = {"incident": incident, "state": "open", "kind": kind, "node": node, "job": job}
+    state.append("incident", {**about, "title": title})
+
+
+def _find(state: JournalState, incident: str, kind: str, node: str, job: str, why: list[str]) -> None:
+    found = Finding(
+        t_unix_s=time.time(),
+        node=node,
+        device="node",
+        kind=kind,
+        severity="critical",
+        action=RECOVER,
+        why=why,
+        rule=_RULE,
+        layer="progress",
+        fault="app" if kind == ladder.SCRIPT_FAILED else "unknown",
+        job=job,
+    )
+    state.append("finding", {**msgspec.to_builtins(found), "incident": incident})
+
+
+def _note(state: JournalState, incident: str, job: str, node: str, text: str, event: LadderEvent) -> None:
+    about = {"incident": incident, "job": job, "node": node, "text": text}
+    state.append("note", {**about, "ladder": msgspec.to_builtins(event)})

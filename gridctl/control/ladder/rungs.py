@@ -1,0 +1,179 @@
+"""The rungs of the ladder. Each returns a plan to apply, or raises `Refused`."""
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+
+from msgspec.structs import replace
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.ladder.sights import Sights
+from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.operations import operate_with_lease
+from gridctl.detect.job.troubles import Sight
+from gridctl.errors import Refused
+from gridctl.journal.rollout import by_standbys
+from gridctl.journal.state import POLICY
+from gridctl.model.fleet import spares, state_of
+from gridctl.model.ladder import Trouble
+from gridctl.model.plans import PROPOSER, Plan, Request
+from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
+from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.swap.owners import park_args
+from gridctl.runbook.swap.spares import standbys_of
+
+_POLL_S = 0.1
+#: To import torch from a slow file system.
+_PARK_S = 120.0
+#: A task that parks its own spare has begun to by then.
+_PARK_BEGINS_S = 3.0
+#: The other ranks notice a death within a step.
+_STALL_S, _STALL_STEPS = 15.0, 3
+#: The state of the dead rank is complete unless the script changed something for the very first time.
+_NOT_PROVEN = "not-proven"
+
+
+class Rungs:
+    """For one trouble of one job. `bad_node`: a node that is to be left, though it answers."""
+
+    def __init__(
+        self, fleet: FleetState, runs: RunManager, sights: Sights, job: str, incident: str, bad_node: str
+    ) -> None:
+        self._fleet, self._runs, self._sights, self._job, self._bad_node = fleet, runs, sights, job, bad_node
+        self._request = Request(job=job, incident=incident, who=PROPOSER)
+
+    async def fence(self, trouble: Trouble) -> Plan:
+        """Make the other ranks stop waiting for one that is stopped, or whose node is lost."""
+        return await self._plan(runbook=FENCE, node=trouble.node, rank=trouble.rank)
+
+    async def live(self, trouble: Trouble) -> Plan:
+        """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
+        plan = await self.live_with_differences(trouble)
+        differences = [blocker.text for blocker in plan.blockers if blocker.code != _NOT_PROVEN]
+        if differences and not by_standbys(plan):
+            raise Refused("not-identical", "; ".join(differences))
+        job = self._sights.of(self._job).job
+        if plan.blockers and job and job.replication and plan.request and not by_standbys(plan):
+            with contextlib.suppress(Refused):  # a few steps are cheaper than a doubt
+                return await self._plan_request(replace(plan.request, source="memory"))
+        return plan
+
+    async def live_with_differences(self, trouble: Trouble) -> Plan:
+        """Replace the dead ranks with whatever spares there are."""
+        await self._wait_for_stall()
+        if trouble.kind == "lost" and not self._fleet.nodes[trouble.node].reachable:
+            await self._park_in_place()
+            return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True)
+        if self._bad_node:
+            with contextlib.suppress(Refused):  # a doubtful node is better than none
+                return await self._plan(runbook=RECOVER_NODE, node=self._bad_node)
+        await self._park_in_place()
+        plan = await self._plan(runbook=RECOVER_RANK)
+        moved = [
+            move for move in plan.moves if move.target.node != move.origin and not move.source.state_from
+        ]
+        if moved and trouble.kind in ("exception", "out_of_memory", "status"):
+            raise Refused("no-spare", "an error of the script gets no spare on another node")
+        return plan
+
+    async def restart(self, _trouble: Trouble) -> Plan:
+        """Start all ranks again."""
+        if (launch := self._sights.of(self._job).launch) is None:
+            raise Refused("not-possible", f"{self._job} was started without --max-restarts")
+        if launch.restarts >= launch.restarts_max:
+            raise Refused("restarts-used", f"all {launch.restarts_max} restarts of --max-restarts are used")
+        plan = None
+        if self._bad_node:
+            with contextlib.suppress(Refused):
+                plan = await self._plan(runbook=RESTART, node=self._bad_node)
+        if plan is None:
+            await self._park_for_runners()
+            plan = await self._plan(runbook=RESTART)
+        if plan.blockers:
+            raise Refused(plan.blockers[0].code, f"{plan.blockers[0].text}; see `{plan.apply_command}`")
+        return plan
+
+    async def shrink(self, trouble: Trouble) -> Plan:
+        """Go on without the dead ranks."""
+        if trouble.kind == "lost" and not self._fleet.nodes[trouble.node].reachable:
+            return await self._plan(runbook=RECOVER_NODE, node=trouble.node, assume_dead=True, shrink=True)
+        return await self._plan(runbook=RECOVER_RANK, shrink=True)
+
+    async def _plan(self, **fields: object) -> Plan:
+        return await self._plan_request(replace(self._request, **fields))
+
+    async def _plan_request(self, request: Request) -> Plan:
+        return await self._runs.plan(request, poll_only=self._sights.nodes_of(self._job, with_spares=True))
+
+    async def _wait_for_stall(self) -> None:
+        began_s = time.monotonic()
+        while (job := self._sights.of(self._job).job) and job.state != "standing":
+            step_s = max(rank.step_s_median for rank in job.ranks)
+            running = [rank for rank in job.ranks if rank.state == "training"]
+            is_stuck = any(rank.stopped_unix_s for rank in running) or job.sessionless
+            if not running or is_stuck or time.monotonic() - began_s > max(_STALL_S, _STALL_STEPS * step_s):
+                raise Refused("rank-silent", "not all other ranks wait in the aborted step")
+            await asyncio.sleep(_POLL_S)
+            await self._sights.refresh(self._job)
+
+    async def _park_in_place(self) -> None:
+        """Get a spare on the GPU of each dead rank, and wait for it. Without one, the pool serves."""
+        began_s, is_asked = time.monotonic(), False
+        while (waited_s := time.monotonic() - began_s) < _PARK_S:
+            sight = self._sights.of(self._job)
+            followed = standbys_of(sight.ranks, sight.nodes)
+            dead = [rank for rank in sight.ranks if rank.state == "lost" and rank.rank not in followed]
+            dead = [rank for rank in dead if state_of(sight.nodes[rank.node]) == "ready"]
+            parked = Counter(_parked_for(self._job, sight, {rank.node for rank in dead}))
+            lacking = []
+            for rank in dead:
+                parked[rank.node] -= 1
+                lacking += [rank] if parked[rank.node] < 0 else []
+            runners = {rank: r for rank, r in sight.holders.items() if r.answers}
+            if own := [r for r in lacking if r.rank not in runners and not r.seat.managed and not is_asked]:
+                is_asked = True
+                await self._park([(rank.node, park_args(rank.gpus, rank.owner)) for rank in own])
+            elif not any(
+                runners[rank.rank].of.parking or waited_s < _PARK_BEGINS_S
+                if rank.rank in runners
+                else bool(rank.seat.slot_of) and waited_s < _STALL_S
+                for rank in lacking
+            ):
+                return
+            await asyncio.sleep(_POLL_S)
+            await self._fleet.poll_now({rank.node for rank in lacking})
+
+    async def _park_for_runners(self) -> None:
+        """Get a spare on the GPU of each runner that was killed, unless a scheduler owns that GPU."""
+        sight = self._sights.of(self._job)
+        gone = [r for r in sight.holders.values() if r.of.gone and state_of(r.node) == "ready"]
+        gone = [r for r in gone if not (r.of.seat.allocation or r.of.seat.pod)]
+        served = set(_parked_for(self._job, sight, {runner.node.name for runner in gone}))
+        await self._park(
+            [(r.node.name, park_args(r.of.gpus, r.of.owner)) for r in gone if r.node.name not in served]
+        )
+
+    async def _park(self, wanted: list[tuple[str, dict[str, object]]]) -> None:
+        fleet = self._fleet
+        calls = (to_node(fleet.nodes[name], "spare.park", self._job, args, _PARK_S) for name, args in wanted)
+        for call in calls:  # one by one: an agent serves one caller at a time
+            with contextlib.suppress(Refused):
+                await operate_with_lease(fleet, call, POLICY)
+
+
+def _parked_for(job: str, sight: Sight, names: set[str]) -> list[str]:
+    """Return the node of each parked spare on these nodes that no other job owns."""
+    found = spares(sight.nodes[name] for name in names)
+    return [spare.node for spare in found if spare.state == "parked" and spare.seat.slot_of in ("", job)]
+
+
+def rung_of(plan: Plan) -> str:
+    """Return which of `RUNGS` a plan is, or "fence"."""
+    if plan.runbook in (FENCE, RESTART):
+        return plan.runbook
+    if plan.request and plan.request.shrink:
+        return "shrink"
+    if any(source.chosen and source.name not in ("standby", "replica") for source in plan.sources):
+        return "snapshot"
+    return "standby" if by_standbys(plan) else "replica"

@@ -1,0 +1,82 @@
+"""Gather what is known about a job, for `detect/job/troubles.py`."""
+
+import time
+from collections.abc import Iterator
+
+from gridagent.signals.values import number
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.detect.job.troubles import Sight
+from gridctl.model.fleet import Job, JobIndex, jobs_on
+from gridctl.model.launches import Launch, Runner, launches
+from gridctl.model.rehearsals import without_rehearsals
+
+_SAMPLE_AGE_MAX_S = 120.0
+_USED_PCT = 5.0
+#: A kernel that spins in a collective shows full use, and draws little more than an idle GPU.
+_WORKING_POWER_SHARE = 0.4
+
+
+class Sights:
+    """One per controller."""
+
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+        self._fleet, self._monitor = fleet, monitor
+
+    def all(self) -> Iterator[tuple[str, Sight]]:
+        """Yield each job that has a runner or an active rank."""
+        jobs = {
+            j.name: j for j in self._monitor.jobs if any(r.state in ("training", "standing") for r in j.ranks)
+        }
+        launched = launches(self._fleet.nodes.values())
+        down = self._down() if jobs or launched else set()
+        for name in sorted(jobs.keys() | launched.keys()):
+            yield name, self._sight(jobs.get(name), launched.get(name), down)
+
+    def of(self, name: str) -> Sight:
+        nodes = self._fleet.nodes.values()
+        return self._sight(JobIndex(nodes).get(name), launches(nodes).get(name), self._down())
+
+    async def refresh(self, name: str) -> None:
+        """Poll the job's nodes that answer, and let detection see them."""
+        await self._fleet.poll_now(self.nodes_of(name))
+        self._monitor.nodes_changed(without_rehearsals(self._fleet.nodes.values()))
+
+    def nodes_of(self, name: str, *, with_spares: bool = False) -> set[str]:
+        """Return the job's nodes that answer. A poll of a silent one would take its whole timeout."""
+        return {
+            node.name
+            for node in self._fleet.nodes.values()
+            if node.reachable and node.status
+            if name in jobs_on(node)
+            or any(runner.job == name for runner in node.status.runners)
+            or (with_spares and node.status.spares)
+        }
+
+    def _sight(self, job: Job | None, launch: Launch | None, down: set[str]) -> Sight:
+        nodes, gpu_state = self._fleet.nodes, self._gpu_state
+        return Sight(
+            job=job, launch=launch, nodes=nodes, now_unix_s=time.time(), down=down, gpu_state=gpu_state
+        )
+
+    def _down(self) -> set[str]:
+        return {
+            name
+            for name, node in self._fleet.nodes.items()
+            if not node.reachable
+            if any(found.kind == "peer_unreachable" for found in self._monitor.findings(name))
+            or any(entry.out and not entry.draining for entry in self._fleet.scheduling.of(name))
+        }
+
+    def _gpu_state(self, runner: Runner) -> str:
+        samples, states = self._fleet.devices.samples_for(runner.node.name), set()
+        gpus = {f"gpu:{gpu}" for gpu in runner.of.gpus} or {
+            name for name in samples if name.startswith("gpu:")
+        }
+        for sample in filter(None, map(samples.get, gpus)):
+            used, power, limit = (
+                number(sample.values.get(n)) for n in ("util_pct", "power_w", "power_limit_w")
+            )
+            if (used or 0.0) >= _USED_PCT and time.time() - runner.local(sample.t_unix_s) < _SAMPLE_AGE_MAX_S:
+                states.add("working" if power and limit and power >= _WORKING_POWER_SHARE * limit else "used")
+        return max(states, default="")

@@ -1,0 +1,122 @@
+"""Build the plan of a restart, also in place of a swap that cannot move a job live."""
+
+import contextlib
+import time
+
+from msgspec.structs import replace
+
+from gridagent.wire import LaunchSpec, Protection
+from gridctl.control.fleet.checkpoint_catalog import catalog_of
+from gridctl.control.fleet.inventory import awaits_test
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.plan_inputs import Inputs, new_id
+from gridctl.errors import Refused
+from gridctl.model.checkpoints import Catalog
+from gridctl.model.fleet import Job, JobIndex, join_names
+from gridctl.model.launches import Launch, launches
+from gridctl.model.plans import Plan, Request
+from gridctl.ports.agents import AgentRefused
+from gridctl.runbook.drains.proposals import adapt_to_drain
+from gridctl.runbook.engine import gates
+from gridctl.runbook.restart.lost_work import resume_of
+from gridctl.runbook.restart.placement import Fleet, place
+from gridctl.runbook.restart.plan import Restart
+
+#: Refusals of a live swap that lie in the script, so that a restart is the next best thing.
+NOT_LIVE = ("not-possible", "no-survivor", "unregistered-control", "agent-code-differs", "file-limit")
+
+
+def launch_on(inputs: Inputs, request: Request) -> Launch | None:
+    """Return the launch that a request to replace ranks is about, if its job has one."""
+    found = [
+        launch
+        for launch in launches(inputs.nodes.values()).values()
+        if request.job in ("", launch.job)
+        if not request.node or any(runner.node.name == request.node for runner in launch.holders.values())
+    ]
+    return found[0] if len(found) == 1 else None
+
+
+async def plan_restart(inputs: Inputs, request: Request) -> Plan:
+    """Start a job again, without the request's node or devices if it names any."""
+    fleet, nodes, now_unix_s = inputs.fleet, inputs.nodes, time.time()
+    for name in filter(None, (request.node, request.to)):
+        if name not in nodes:
+            raise Refused(
+                "unknown-node", f"the fleet has no node {name}; it has {join_names(nodes) or 'none'}"
+            )
+    launch, job = _launch(inputs, request), JobIndex(nodes.values()).get(request.job)
+    stalled = _is_stalled(launch, job) or request.job in fleet.state.recoveries.open
+    has_spares = {name for name, node in nodes.items() if node.status and node.status.spares}
+    used = has_spares | {runner.node.name for runner in launch.runners}
+    shunned = {
+        name for name in used if inputs.monitor.verdict(name) == "faulty" or awaits_test(fleet.state, name)
+    }
+    placement = place(
+        request,
+        launch,
+        Fleet(
+            nodes=nodes,
+            policy=fleet.policy,
+            tenant=job.tenant if job else Protection().tenant,
+            claims=fleet.state.claims(now_unix_s),
+            known=inputs.candidates(used),
+            shunned=shunned | fleet.scheduling.drained_by_others().keys(),
+        ),
+    )
+    saved = fleet.state.saved.get(launch.job)
+    may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
+    catalog = await catalog_of(fleet, launch.job) if may_have_ours else Catalog([])
+    resume = resume_of(launch, job, catalog, saved, now_unix_s, waits=not (stalled or request.at_once))
+    spec = await _spec(fleet, launch) if placement.spares else None
+    recovery = fleet.state.recoveries.open.get(launch.job)
+    known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
+    incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
+    restart = Restart(request, launch, job, placement, resume, nodes, stalled=stalled)
+    plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
+    return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
+
+
+def _launch(inputs: Inputs, request: Request) -> Launch:
+    known = launches(inputs.nodes.values())
+    if (launch := known.get(request.job)) is None or not launch.answering:
+        raise Refused(
+            "unknown-job",
+            f"no job {request.job} runs under `gridagent exec --max-restarts N`, which a restart needs; these"
+            f" do: {join_names(known) or 'none'}",
+        )
+    if not launch.id:
+        text = f"{len(launch.holders)} of the {launch.world_size} ranks of {launch.job} have started"
+        raise Refused("not-now", f"only {text}, as far as the agents report: see `gridctl doctor`")
+    if any(runner.of.state == "cancelled" and not runner.of.gone for runner in launch.holders.values()):
+        raise Refused("not-now", f"{launch.job} was told to end, by its launcher or scheduler")
+    if request.node and not any(r.node.name == request.node for r in launch.holders.values()):
+        raise Refused("nothing-to-move", f"no rank of {launch.job} runs on {request.node}")
+    if request.devices and not any(
+        r.node.name == request.node and f"gpu:{gpu}" in request.devices
+        for r in launch.holders.values()
+        for gpu in r.of.gpus
+    ):
+        raise Refused("nothing-to-move", f"no rank of {launch.job} runs on {', '.join(request.devices)}")
+    return launch
+
+
+def _is_stalled(launch: Launch, job: Job | None) -> bool:
+    runs = all(r.answers and r.of.state in ("running", "finished") for r in launch.holders.values())
+    absent = len(job.absent) if job else 0
+    return (
+        not runs or len(launch.holders) + absent < launch.world_size or bool(job and job.state == "standing")
+    )
+
+
+async def _spec(fleet: FleetState, launch: Launch) -> tuple[str, LaunchSpec]:
+    """Return any rank's launch spec, and its node. The launcher's own tasks know the job best."""
+    for runner in sorted(launch.answering, key=lambda runner: (runner.of.borrowed, runner.of.rank < 0)):
+        with contextlib.suppress(AgentRefused):
+            return runner.node.name, await fleet.agents.launch(runner.node.url, launch.job, runner.of.rank)
+    raise Refused("not-possible", f"no node knows how {launch.job} was started, so no spare can run it")
+
+
+def in_place_of(request: Request, launch: Launch) -> Request:
+    """Return the request for the restart that does what a swap or a live recovery was asked to."""
+    return replace(request, job=launch.job, node="" if request.traits.dead_only else request.node)

@@ -1,0 +1,1 @@
+"""A night of faults on a fleet on this machine, with nobody at the console."""

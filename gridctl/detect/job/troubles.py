@@ -1,0 +1,278 @@
+"""Find out why a job makes no progress, from what its runners and sessions report. Pure.
+
+A node's silence alone is no trouble. It is once the job has stalled, or the other ranks miss the node too.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire import RankExit
+from gridagent.wire.runner import FENCE_S
+from gridctl.detect.job.death_report import describe
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, join_names
+from gridctl.model.ladder import Trouble
+from gridctl.model.launches import Launch, Runner
+from gridctl.model.policy import Hangs
+
+#: A stalled job waits this long for a silent node, whose agent may be restarting.
+SILENT_S = 6.0
+#: By now a node that its peers miss has suspended its ranks, so waiting for a link gains little.
+MISSED_S = FENCE_S + 5.0
+#: A profiler or `kill -STOP; kill -CONT` is done by then.
+STOPPED_S = 8.0
+#: A rank that has only lost a peer waits this long for the peer's own report; so does a pod that is ended.
+SETTLE_S = 3.0
+#: A job that has paused before hangs only after a pause this many times as long.
+_PAUSE_FACTOR = 3.0
+
+
+class Sight(msgspec.Struct, frozen=True, kw_only=True):
+    """One job at one moment. `job` is None while it has no rank, and `launch` if it has no runners."""
+
+    job: Job | None
+    launch: Launch | None
+    nodes: Mapping[str, Node]
+    now_unix_s: float
+    down: Collection[str] = ()  #: nodes that a scheduler, or probes from other nodes, have found dead
+    #: Of a runner's GPUs: "working", "used" (a kernel runs, or spins), or "" (idle or unknown).
+    gpu_state: Callable[[Runner], str] = lambda _: ""
+
+    @property
+    def ranks(self) -> list[Rank]:
+        """The ranks that have a session."""
+        return [rank for rank in (self.job.ranks if self.job else ()) if not rank.protection.sessionless]
+
+    @property
+    def holders(self) -> dict[int, Runner]:
+        """The runners of the ranks, but for those whose rank lives on elsewhere or was dropped."""
+        if self.launch is None:
+            return {}
+        absent = self.job.absent if self.job and self.ranks else ()
+        live = {rank.rank: rank.session for rank in self.ranks if rank.state in ("training", "standing")}
+        return {
+            rank: runner
+            for rank, runner in self.launch.holders.items()
+            if rank not in absent
+            if rank not in live or (runner.answers and runner.of.state != "failed")
+        }
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether some rank is known not to train."""
+        states = {runner.of.state for runner in self.holders.values() if runner.answers}
+        return bool(states & {"failed", "stopped"}) or any(rank.state == "standing" for rank in self.ranks)
+
+
+def find(sight: Sight, hangs: Hangs) -> Trouble | None:
+    """Return the first cause; None if all is well, or it is too early to say (see `Sight.is_stalled`)."""
+    launch, job = sight.launch, sight.job
+    if (launch and not launch.id) or (job and job.quorum) or is_ending(sight):
+        return None
+    causes = (_lost(sight), _failed(sight), _stopped(sight), _consequences(sight), _hung(sight, hangs))
+    if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
+        return None
+    if job and sight.ranks:
+        found = replace(found, epoch=job.epoch, step=job.step)
+    if launch is None:
+        return found
+    return replace(
+        found,
+        launch=launch.id,
+        attempt=launch.attempt,
+        ran_s=max(0.0, found.since_unix_s - launch.started_unix_s),
+        checkpoint_unix_s=launch.checkpoint_unix_s,
+    )
+
+
+def is_ending(sight: Sight) -> bool:
+    """Return whether a launcher has told a rank to end, and it is not known yet whether the job goes on."""
+    return any(
+        runner.of.state == "cancelled"
+        and runner.node.reachable
+        and (not runner.of.gone or _age_s(sight, runner, runner.of.changed_unix_s) < SILENT_S)
+        for runner in sight.holders.values()
+    )
+
+
+def is_cancelled(sight: Sight) -> bool:
+    """Return whether somebody has ended the job, and not merely a pod of it or a node's operating system."""
+    if sight.launch is None or is_ending(sight):
+        return False
+    own = [r for r in sight.launch.runners if r.node.reachable and not r.of.borrowed]
+    cancelled = [runner for runner in own if runner.of.state == "cancelled"]
+    # A launcher also ends its other tasks when one has been killed.
+    broken = {r.node.name for r in own if r.of.gone and r.of.state not in ("cancelled", "finished")}
+    by_person = [r for r in cancelled if r.of.rank >= 0 and not r.of.seat.pod and r.node.name not in broken]
+    return bool(by_person or (cancelled and not any(runner.answers for runner in own)))
+
+
+def _age_s(sight: Sight, runner: Runner, t_unix_s: float) -> float:
+    return sight.now_unix_s - runner.local(t_unix_s)
+
+
+def _lost(sight: Sight) -> Iterator[Trouble]:
+    """A node that has never answered this controller, or has rebooted, is known only from its peers."""
+    missed: dict[str, float] = {}
+    for runner in sight.holders.values():
+        for name, since_unix_s in runner.of.missing.items() if runner.answers else ():
+            missed[name] = max(missed.get(name, 0.0), runner.local(since_unix_s))
+    silent = {r.node.name for r in sight.holders.values() if not r.node.reachable}
+    silent |= {rank.node for rank in sight.ranks if rank.state == "unknown"}
+    if sight.launch:
+        known = {
+            *sight.holders,
+            *(rank.rank for rank in sight.ranks),
+            *(sight.job.absent if sight.job else ()),
+        }
+        silent |= missed.keys() if len(known) < sight.launch.world_size else set()
+    stepped_unix_s = max((r.t_step_unix_s - sight.nodes[r.node].skew_s for r in sight.ranks), default=0.0)
+    for name in sorted(silent & sight.nodes.keys()):
+        node = sight.nodes[name]
+        since_unix_s = missed.get(name) or node.seen_unix_s
+        silent_s = sight.now_unix_s - since_unix_s
+        is_missed = name in missed and silent_s > MISSED_S and sight.now_unix_s - stepped_unix_s > SETTLE_S
+        is_down = name in sight.down and stepped_unix_s < since_unix_s + SILENT_S
+        if is_missed or (silent_s > SILENT_S and (is_down or sight.is_stalled)):
+            how = "has lost its ranks" if node.reachable else "does not answer"
+            yield Trouble(kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name)
+
+
+def _waits_for_node(sight: Sight) -> bool:
+    return any(r.of.missing or not r.node.reachable for r in sight.holders.values()) or any(
+        rank.state == "unknown" for rank in sight.ranks
+    )
+
+
+def _failures(sight: Sight) -> list[Trouble]:
+    found = [
+        _of_runner(sight, rank, runner) for rank, runner in sight.holders.items() if runner.node.reachable
+    ]
+    if sight.is_stalled:
+        dead = (rank for rank in sight.ranks if rank.state in GIVEN_UP and rank.rank not in sight.holders)
+        found += [_of_session(sight, rank) for rank in dead]
+    return sorted(filter(None, found), key=lambda trouble: trouble.since_unix_s)
+
+
+def _of_runner(sight: Sight, rank: int, runner: Runner) -> Trouble | None:
+    status, name = runner.of, runner.node.name
+    about = Trouble(
+        kind="signal", text="", since_unix_s=runner.local(status.changed_unix_s), node=name, rank=rank
+    )
+    if status.state == "failed" and (how := status.failure):
+        signature = f"{how.text.partition(':')[0]} at {how.where}" if how.kind == "exception" else ""
+        text = f"rank {rank} on {name}: {how.text}" + f" (at {how.where})" * bool(how.where)
+        return replace(about, kind=how.kind, text=text, status=how.status, signature=signature)
+    if status.gone and status.state != "finished":
+        what = "was told to end" if status.state == "cancelled" else "has exited"
+        return replace(about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=sight.now_unix_s)
+    return None
+
+
+def _of_session(sight: Sight, rank: Rank) -> Trouble:
+    status = sight.nodes[rank.node].status
+    exits: list[RankExit] = [e for e in (status.exits if status else ()) if e.session == rank.session]
+    text = f"rank {rank.rank} on {rank.node}: {describe(exits[-1]) if exits else 'its process has exited'}"
+    detail = exits[-1].detail if exits and exits[-1].how == "failed" else ""
+    raised = detail.partition(":")[0]
+    return Trouble(
+        kind="out_of_memory" if "MemoryError" in raised else "exception" if raised else "signal",
+        text=f"{text}: {detail}" if detail else text,
+        since_unix_s=exits[-1].t_unix_s - sight.nodes[rank.node].skew_s if exits else sight.now_unix_s,
+        node=rank.node,
+        rank=rank.rank,
+        signature=raised,
+    )
+
+
+def _failed(sight: Sight) -> Iterator[Trouble]:
+    """A rank may fail in any way when its peer's node is lost, so the script is not blamed too early."""
+    for trouble in _failures(sight):
+        is_early = _waits_for_node(sight) and sight.now_unix_s - trouble.since_unix_s < MISSED_S
+        if trouble.kind != "connection" and not is_early:
+            yield trouble
+
+
+def _stopped(sight: Sight) -> Iterator[Trouble]:
+    since = {r.rank: (r.node, r.stopped_unix_s) for r in sight.ranks if r.state == "training"}
+    for rank, runner in sight.holders.items():
+        runs = runner.answers and runner.of.state == "running" and not runner.of.suspended
+        since[rank] = runner.node.name, runner.of.activity.stopped_unix_s if runs else 0.0
+    stopped = {rank: found for rank, found in since.items() if found[1]}
+    if len(stopped) == len(since) > 1 and not sight.is_stalled:  # somebody has paused the whole job
+        return
+    for rank, (name, t_unix_s) in sorted(stopped.items()):
+        node = sight.nodes[name]
+        if node.status and node.status.now_unix_s - t_unix_s > STOPPED_S:
+            text = f"rank {rank} on {name} is stopped by a signal"
+            yield Trouble(
+                kind="stopped", text=text, since_unix_s=t_unix_s - node.skew_s, node=name, rank=rank
+            )
+
+
+def _consequences(sight: Sight) -> Iterator[Trouble]:
+    """Yield what is left if no cause turns up."""
+    wait_s = MISSED_S if _waits_for_node(sight) else SETTLE_S
+    if any(r.stopped_unix_s for r in sight.ranks) or any(
+        r.of.activity.stopped_unix_s for r in sight.holders.values() if r.of.state == "running"
+    ):
+        wait_s = max(wait_s, STOPPED_S + SETTLE_S)
+    yield from (found for found in _failures(sight) if sight.now_unix_s - found.since_unix_s > wait_s)
+    for runner in sight.holders.values():
+        is_left = runner.answers and runner.of.state == "stopped"
+        if is_left and _age_s(sight, runner, runner.of.changed_unix_s) > SETTLE_S:
+            since_unix_s = runner.local(runner.of.changed_unix_s)
+            yield Trouble(kind="interrupted", text="a restart did not finish", since_unix_s=since_unix_s)
+    if sight.ranks and all(rank.state == "standing" for rank in sight.ranks):
+        since_unix_s = max(rank.t_step_unix_s - sight.nodes[rank.node].skew_s for rank in sight.ranks)
+        if sight.now_unix_s - since_unix_s > SETTLE_S:
+            yield Trouble(
+                kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s
+            )
+
+
+def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
+    """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
+    runners = {rank: r for rank, r in sight.holders.items() if r.of.state == "running"}
+    seen = [runner.of.activity for runner in runners.values()]
+    if (
+        not runners
+        or any(a.traced or not a.progress_unix_s for a in seen)
+        or all(a.stopped_unix_s for a in seen)
+    ):
+        return
+    if any(not runner.answers or runner.of.suspended for runner in runners.values()):
+        return
+    steps = (rank.t_step_unix_s - sight.nodes[rank.node].skew_s for rank in sight.ranks)
+    marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners.values())
+    since_unix_s = max([*steps, *marks, sight.launch.checkpoint_unix_s if sight.launch else 0.0])
+    # By the oldest report, so that a controller that lags does not take that for the job's silence.
+    quiet_s = min(runner.node.seen_unix_s for runner in runners.values()) - since_unix_s
+    paused_s = _PAUSE_FACTOR * min(activity.longest_quiet_s for activity in seen)
+    idle_s = max(max(runner.of.hang_s for runner in runners.values()) or hangs.idle_s, paused_s)
+    if quiet_s <= idle_s:
+        return
+    # A rank that waits for NCCL keeps a CPU and its GPU busy.
+    awake = [r for r in runners.values() if not (r.of.activity.in_collective and r.of.gpus)]
+    if any(sight.gpu_state(runner) == "working" for runner in awake):
+        return
+    busy = [r for r in awake if sight.gpu_state(r) or _age_s(sight, r, r.of.activity.busy_unix_s) < idle_s]
+    if busy and quiet_s <= max(hangs.busy_s, idle_s):
+        return
+    counts = {rank: runner.of.activity.collectives for rank, runner in runners.items()}
+    behind = [rank for rank, count in counts.items() if 0 <= count < max(counts.values())]
+    text = f"no rank has printed, written or finished a collective for {quiet_s:.0f} s"
+    text += (
+        f", though rank {join_names(str(r.of.rank) for r in busy)} is busy" if busy else ", and none computes"
+    )
+    if behind:
+        text += f"; the others wait for rank {join_names(map(str, behind))}"
+    blamed = runners[behind[0]] if len(behind) == 1 else None
+    yield Trouble(
+        kind="hang",
+        text=text,
+        since_unix_s=since_unix_s,
+        node=blamed.node.name if blamed else "",
+        rank=blamed.of.rank if blamed else -1,
+    )

@@ -1,0 +1,56 @@
+"""Fold the ladder's notes: which jobs it is recovering, what it has tried, and what failed before. Pure."""
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from gridctl.model.ladder import LadderEvent, Trouble
+
+_EARLIER_MAX = 32
+
+
+@dataclass
+class Recovery:
+    """From a job's trouble until it trains again or has ended."""
+
+    incident: str
+    trouble: Trouble
+    began_unix_s: float
+    earlier: list[Trouble]  #: of the same launch, oldest first
+    tried: list[tuple[str, str]] = field(default_factory=list)  #: rung and run
+    refused: dict[str, str] = field(default_factory=dict)  #: rung -> why, the last time
+    gave_up: bool = False
+
+
+class Recoveries:
+    """A controller that starts goes on from here, so no cap begins anew."""
+
+    def __init__(self) -> None:
+        self.open: dict[str, Recovery] = {}  #: by job
+        self._troubles: dict[str, deque[Trouble]] = {}
+
+    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+        """Fold in one record."""
+        if kind != "note" or "ladder" not in data:
+            return
+        job, event = data["job"], msgspec.convert(data["ladder"], LadderEvent)
+        if event.trouble:
+            known = self._troubles.setdefault(job, deque(maxlen=_EARLIER_MAX))
+            earlier = [found for found in known if found.launch == event.trouble.launch]
+            self.open[job] = Recovery(data["incident"], event.trouble, t_unix_s, earlier)
+            known.append(event.trouble)
+        elif (recovery := self.open.get(job)) is None:
+            return
+        elif event.event == "tried":
+            recovery.tried.append((event.rung, event.run))
+        elif event.event == "refused":
+            recovery.refused[event.rung] = data["text"]
+        elif event.event == "gave-up":
+            recovery.gave_up = True
+        else:
+            del self.open[job]
+            if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
+                del self._troubles[job]

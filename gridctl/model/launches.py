@@ -1,0 +1,110 @@
+"""Jobs that were started with --max-restarts: their runners, and which of them holds each rank."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import msgspec
+
+from gridagent.wire.runner import RunnerStatus
+from gridctl.model.fleet import Node
+
+
+class Runner(msgspec.Struct, frozen=True):
+    """A runner as its node last reported it."""
+
+    node: Node
+    of: RunnerStatus
+
+    @property
+    def answers(self) -> bool:
+        """Whether it can be given an order."""
+        status = self.of
+        return self.node.reachable and status.connected and status.state not in ("cancelled", "ended")
+
+    def local(self, t_unix_s: float) -> float:
+        """Convert one of its times to the controller's clock. 0, for never, stays."""
+        return t_unix_s and t_unix_s - self.node.skew_s
+
+
+class Launch(msgspec.Struct, frozen=True, kw_only=True):
+    """All attempts of a job under one run of its launcher."""
+
+    job: str
+    id: str  #: "": not all ranks have started yet
+    world_size: int
+    attempt: int
+    restarts: int
+    restarts_max: int
+    runners: list[Runner]
+    holders: dict[int, Runner]  #: rank -> where it runs or last ran. No node may know of a rank
+
+    @property
+    def answering(self) -> list[Runner]:
+        return [runner for runner in self.runners if runner.answers]
+
+    @property
+    def checkpoint_unix_s(self) -> float:
+        """When a runner last saw the script write a checkpoint; 0: never."""
+        return max(runner.local(runner.of.activity.checkpoint_unix_s) for runner in self.runners)
+
+    @property
+    def launched_unix_s(self) -> float:
+        return min(runner.local(runner.of.launched_unix_s) for runner in self.runners)
+
+    @property
+    def started_unix_s(self) -> float:
+        """When the oldest of its present processes started."""
+        return min((r.local(r.of.started_unix_s) for r in self.holders.values()), default=0.0)
+
+
+def launches(nodes: Iterable[Node]) -> dict[str, Launch]:
+    """Return each job's newest launch of which a runner is known to be left."""
+    by_job: dict[str, list[Runner]] = defaultdict(list)
+    for node in nodes:
+        for status in node.status.runners if node.status else ():
+            by_job[status.job].append(Runner(node, status))
+    found = (_newest(job, runners) for job, runners in sorted(by_job.items()))
+    return {launch.job: launch for launch in found if launch}
+
+
+def _is_left(runner: Runner) -> bool:
+    return runner.node.reachable and not runner.of.gone and runner.of.state != "ended"
+
+
+def _newest(job: str, runners: list[Runner]) -> Launch | None:
+    by_id: dict[str, list[Runner]] = defaultdict(list)
+    for runner in runners:
+        by_id[runner.of.launch].append(runner)
+    # One that ended before any controller saw it belongs to nothing.
+    new = [r for r in by_id.pop("", []) if not r.of.gone and r.of.state != "ended"]
+    live = [(name, group) for name, group in by_id.items() if any(map(_is_left, group))]
+    name, known = max(live, key=lambda pair: min(r.of.launched_unix_s for r in pair[1]), default=("", []))
+    # A runner that has not been told its launch yet belongs to the known one, unless its rank is taken there.
+    taken = {runner.of.rank for runner in known} - {-1}
+    is_first_attempt = not any(runner.of.attempt for runner in known)
+    strangers = [r for r in new if r.of.rank >= 0 and not r.of.borrowed]
+    if known and (not strangers or (is_first_attempt and taken.isdisjoint(r.of.rank for r in strangers))):
+        return _launch(job, name, known + new)
+    if not any(map(_is_left, new)):
+        return _launch(job, name, known) if known else None
+    launch = _launch(job, "", [runner for runner in new if runner.node.reachable])
+    is_whole = len(launch.holders) == launch.world_size
+    return msgspec.structs.replace(launch, id=launch.holders[0].of.id) if is_whole else launch
+
+
+def _launch(job: str, name: str, runners: list[Runner]) -> Launch:
+    def claim(runner: Runner) -> tuple[int, bool, float]:
+        runs = runner.answers and runner.of.state == "running"
+        return runner.of.attempt, runs, runner.local(runner.of.started_unix_s)
+
+    lead = max(runners, key=claim).of
+    return Launch(
+        job=job,
+        id=name,
+        world_size=lead.world_size,
+        attempt=lead.attempt,
+        restarts=max(runner.of.restarts for runner in runners),
+        restarts_max=lead.restarts_max,
+        runners=runners,
+        holders={r.of.rank: r for r in sorted(runners, key=claim) if 0 <= r.of.rank < lead.world_size},
+    )

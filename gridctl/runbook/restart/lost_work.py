@@ -1,0 +1,79 @@
+"""What a restart resumes from, and how much work it loses. Pure."""
+
+import msgspec
+
+from gridagent.plural import plural
+from gridctl.assess.checkpoints import reason_unusable
+from gridctl.model.checkpoints import Catalog, Checkpoint
+from gridctl.model.fleet import Job, join_names
+from gridctl.model.launches import Launch
+from gridctl.model.live import Saved
+
+#: The longest wait for a checkpoint that was asked for, or whose interval is unknown; and for any.
+_WAIT_S, _WAIT_S_MAX = 600.0, 3300.0
+#: A job that has saved nothing is restarted without a person only if it is younger than this.
+_YOUNG_S = 600.0
+
+
+class Resume(msgspec.Struct, frozen=True, kw_only=True):
+    """`text` completes "Work lost: ..."."""
+
+    text: str
+    ours: bool = False  #: the ranks wait for one of gridctl's checkpoints
+    steps_lost: int = 0  #: 0: none, or unknown
+    wait_s: float = 0.0  #: for the script's next checkpoint, before the ranks are stopped
+    doubt: str = ""  #: why a person should decide
+
+
+def resume_of(
+    launch: Launch, job: Job | None, catalog: Catalog, saved: Saved | None, now_unix_s: float, *, waits: bool
+) -> Resume:
+    """`saved`: the newest checkpoint in the journal. `waits`: the job still trains, and is in no hurry."""
+    step = job.step + 1 if job and not job.sessionless else None
+    # One of an earlier submission counts only if this one was started from it.
+    since_unix_s = 0.0 if any(r.of.resumes for r in launch.runners) else launch.launched_unix_s
+    ours = [c for c in catalog.checkpoints if c.t_unix_s >= since_unix_s and c.world_size]
+    saved = saved if saved and saved.t_unix_s >= since_unix_s else None
+    told = saved if saved and saved.state == "told" else None
+    newest = next((c for c in reversed(ours) if not reason_unusable(c, launch.job)), None)
+    if newest and not (told and told.step > newest.step):
+        return _from_ours(newest, step, now_unix_s)
+    own_unix_s = max(launch.checkpoint_unix_s, told.t_unix_s if told else 0.0)
+    ran_s = now_unix_s - launch.launched_unix_s
+    if own_unix_s:
+        since = f"the {span(now_unix_s - own_unix_s)} since the script's last checkpoint"
+    else:
+        since = f"unknown, at most all {span(ran_s)} of the job: no checkpoint was seen"
+    if saved and not (told or own_unix_s):
+        blind = join_names(catalog.blind) or "see `gridctl checkpoint ls`"
+        return Resume(text=since, doubt=f"none of gridctl's checkpoints of {launch.job} can be read: {blind}")
+    if not waits:
+        lost = max(0, step - told.step) if step is not None and told else 0
+        return Resume(text=since, steps_lost=lost)
+    asks = next((r.of.checkpoint_signal for r in launch.answering if r.of.checkpoint_signal), "")
+    every_s = max(runner.of.activity.checkpoint_every_s for runner in launch.runners)
+    wait_s = _WAIT_S if asks else min(_WAIT_S_MAX, max(_WAIT_S, 1.5 * every_s))
+    how = f"saves on {asks}" if asks else "writes its next checkpoint"
+    text = f"a few seconds, if the script {how} within {span(wait_s)}; otherwise {since}, and the wait"
+    is_blind = not (own_unix_s or asks) and ran_s > _YOUNG_S
+    doubt = f"{launch.job} was never seen to save: start it with --checkpoint-dir" if is_blind else ""
+    return Resume(text=text, wait_s=wait_s, doubt=doubt)
+
+
+def _from_ours(checkpoint: Checkpoint, step: int | None, now_unix_s: float) -> Resume:
+    lost = 0 if step is None else max(0, step - checkpoint.step)
+    steps = "the steps" if step is None else plural(lost, "step")
+    text = f"{steps} since checkpoint {checkpoint.id}, {span(now_unix_s - checkpoint.t_unix_s)} old"
+    return Resume(text=text, ours=True, steps_lost=lost)
+
+
+def span(seconds: float) -> str:
+    """Format a duration roughly."""
+    seconds = max(seconds, 0.0)
+    return (
+        f"{seconds:.0f} s"
+        if seconds < 120
+        else f"{seconds / 60:.0f} min"
+        if seconds < 7200
+        else f"{seconds / 3600:.1f} h"
+    )

@@ -1,0 +1,257 @@
+"""The steps of a restart. Pure."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from gridagent.plural import plural
+from gridagent.wire import Blocker, LaunchSpec, Member, plain
+from gridagent.wire.runner import FENCE_S, AwaitCheckpoint, Roster, Stop, runner_of
+from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
+from gridctl.model.launches import Launch, Runner
+from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
+from gridctl.model.policy import Policy
+from gridctl.model.runbooks import RESTART
+from gridctl.runbook.engine import preconditions
+from gridctl.runbook.engine.calls import GONE, LEFT, to_node, to_session, with_fan_out
+from gridctl.runbook.engine.gates import with_digest
+from gridctl.runbook.engine.references import launch_reference, result_reference
+from gridctl.runbook.restart.lost_work import Resume
+from gridctl.runbook.restart.placement import Placement
+from gridctl.runbook.restart.rosters import Ring, as_peer, is_fenced
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.launchers import must_stay_up
+from gridctl.runbook.swap.selection import refuse_if_fatal
+
+_UNVERIFIED = "later losses are those of an undisturbed run only if the script resumes exactly"
+#: To kill a process with a large GPU, and to outwait a rank that is cut off.
+_STOP_S = 35.0 + 2 * FENCE_S
+#: How long a save that has begun may take.
+_SAVE_S = 1800.0
+
+
+class Restart:
+    """One plan's parts. `stalled`: the job has failed, and the restart counts against --max-restarts."""
+
+    def __init__(
+        self,
+        request: Request,
+        launch: Launch,
+        job: Job | None,
+        placement: Placement,
+        resume: Resume,
+        nodes: Mapping[str, Node],
+        *,
+        stalled: bool,
+    ) -> None:
+        self._request, self._launch, self._placement, self._resume = request, launch, placement, resume
+        self._nodes, self._stalled = nodes, stalled
+        self._runners = {
+            runner.of.id: self._member("survivor", runner.of.rank, runner) for runner in launch.answering
+        }
+        #: Rank -> its runner, which for a spare is yet to start.
+        self._ranks = {rank: self._runners[runner.of.id] for rank, runner in placement.runners.items()}
+        self._ranks |= {
+            rank: self._spare(rank, s, runner_of(s.session)) for rank, s in placement.spares.items()
+        }
+        self._everyone = list(
+            {m.session: m for m in (self._ranks[0], *self._runners.values(), *self._ranks.values())}.values()
+        )
+        self._silent = [
+            runner for runner in launch.holders.values() if not (runner.answers or runner.of.gone)
+        ]
+        watched = {runner.of.process for runner in launch.runners if not runner.of.gone}
+        #: Ranks whose runner has died before them, or that moved to a spare too old to have one.
+        self._strays = [
+            Member("survivor", rank.rank, rank.node, nodes[rank.node].url, rank.session)
+            for rank in (job.ranks if job else ())
+            if rank.state in ACTIVE_STATES and not rank.protection.sessionless and rank.session not in watched
+        ]
+
+    def plan(
+        self, spec: tuple[str, LaunchSpec] | None, policy: Policy, ids: tuple[str, str], now_unix_s: float
+    ) -> Plan:
+        """Return the digested plan. `spec`: a node and a launch spec there, if spares are used.
+
+        `ids` is (plan, incident). Raises `Refused`.
+        """
+        request, moves = self._request, list(self._moves())
+        spares = [self._spare(rank, spare, spare.session) for rank, spare in self._placement.spares.items()]
+        members = [*self._runners.values(), *self._strays, *spares]
+        for name in sorted({member.node for member in members}):
+            refuse_if_fatal(list(preflight.node_blockers(self._nodes[name], self._launch.job, policy)))
+        ends = [
+            Call(node=name, url=self._nodes[name].url, kind="run.end", deadline_s=15.0, tolerate=LEFT)
+            for name in sorted({member.node for member in members})
+        ]
+        steps = [
+            Step(name="engage", text="reserve the nodes for this run", inverse=ends),
+            *self._cordon(),
+            *self._await_checkpoint(),
+            *self._enlist(spec),
+            self._stop(),
+            self._start(),
+            Step(name="end", text="release the nodes", calls=ends, deadline_s=30.0),
+        ]
+        cost = Cost(
+            steps_lost=self._resume.steps_lost,
+            pause_s=0.0,
+            preparation_s=self._resume.wait_s,
+            state_bytes=0,
+            basis=f"work lost: {self._resume.text}",
+        )
+        plan = Plan(
+            id=ids[0],
+            runbook=RESTART,
+            request=request,
+            incident=ids[1],
+            who=request.who,
+            node=request.node or next((move.origin for move in moves if move.origin), self._ranks[0].node),
+            job=self._launch.job,
+            devices=request.devices,
+            created_unix_s=now_unix_s,
+            expires_unix_s=now_unix_s + policy.plan_expiry_s,
+            steps=with_fan_out(steps, len(members)),
+            relied_on=preconditions.member_facts(members, self._nodes),
+            moves=moves,
+            members=members,
+            cost=cost,
+            unverified=[_UNVERIFIED],
+            standing=self._stalled,
+            blockers=list(self._blockers()),
+            notes=list(self._notes(spec)),
+        )
+        return with_digest(plan)
+
+    def _member(self, role: str, rank: int, runner: Runner) -> Member:
+        return Member(role, rank, runner.node.name, runner.node.url, runner.of.id)
+
+    def _spare(self, rank: int, spare: Spare, session: str) -> Member:
+        return Member("target", rank, spare.node, self._nodes[spare.node].url, session)
+
+    def _call(
+        self, member: Member, kind: str, args: dict[str, Any], deadline_s: float, tolerate: list[str]
+    ) -> Call:
+        return to_session(member, kind, self._launch.job, args, deadline_s, tolerate)
+
+    def _moves(self) -> Iterator[Move]:
+        for rank, new in sorted(self._ranks.items()):
+            old, spare = self._launch.holders.get(rank), self._placement.spares.get(rank)
+            if old is None or old.of.id != new.session:
+                source = self._member("source", rank, old) if old else Member("source", rank, "", "", "")
+                target = Member("target", rank, new.node, new.url, spare.session if spare else new.session)
+                yield Move(
+                    rank=rank,
+                    source=source,
+                    target=target,
+                    origin=source.node,
+                    origin_url=source.url,
+                    gpus=old.of.gpus if old else [],
+                    allocation=old.of.seat.allocation if old else "",
+                )
+
+    def _cordon(self) -> Iterator[Step]:
+        node = self._nodes.get(self._request.node)
+        if node and state_of(node) == "ready" and not self._request.devices:
+            reason = {"reason": f"gridctl restart of {self._launch.job}"}
+            yield Step(
+                name="cordon",
+                text=f"cordon {node.name}: no new ranks are placed on it; it stays cordoned afterwards",
+                calls=[to_node(node, "node.cordon", "", reason)],
+                verify="cordoned",
+                inverse=[to_node(node, "node.uncordon", "", {}, 15.0)],
+            )
+
+    def _await_checkpoint(self) -> Iterator[Step]:
+        """Rank 0 sees any rank's files, if they share a file system; each rank sees what it has open."""
+        if not (wait_s := self._resume.wait_s):
+            return
+        holders = [self._runners[r.of.id] for _, r in sorted(self._launch.holders.items()) if r.answers]
+        orders = {
+            "checkpoint": ("wait for the script's next checkpoint; training continues", wait_s),
+            "saved": ("wait until all ranks have written it", _SAVE_S),
+        }
+        for name, (text, limit_s) in orders.items():
+            begins = name == "checkpoint"
+            calls = [
+                self._call(
+                    member,
+                    "runner.checkpoint",
+                    plain(AwaitCheckpoint(begins, limit_s * (not begins or member is holders[0]), begins)),
+                    limit_s + 15.0,
+                    [],
+                )
+                for member in holders
+            ]
+            yield Step(name=name, text=text, calls=calls, deadline_s=limit_s + 30.0, hasty=True)
+
+    def _enlist(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[Step]:
+        if spec and (spares := self._placement.spares):
+            args = {"launch": launch_reference(*spec)}
+            calls = [
+                self._call(self._spare(rank, spare, spare.session), "spare.enlist", args, 30.0, [])
+                for rank, spare in spares.items()
+            ]
+            text = f"take {plural(len(calls), 'spare')} out of the pool, until the job no longer needs them"
+            yield Step(name="enlist", text=text, calls=calls, deadline_s=45.0, hasty=True)
+
+    def _stop(self) -> Step:
+        missed = {name for runner in self._launch.answering for name in runner.of.missing}
+        silent = sorted(missed | {runner.node.name for runner in self._silent})
+        calls = [
+            self._call(
+                member,
+                "runner.stop",
+                plain(Stop(self._launch.attempt + 1, silent, master=member is self._everyone[0])),
+                _STOP_S,
+                [] if member in self._ranks.values() else GONE,
+            )
+            for member in self._everyone
+        ]
+        calls += [self._call(member, "rank.kill", {"step": -1}, 15.0, GONE) for member in self._strays]
+        text = "kill all ranks"
+        if silent:
+            text += f", and wait until those on {join_names(silent)} must have stopped themselves"
+        return Step(name="stop", text=text, calls=calls, deadline_s=_STOP_S + 15.0, commits=True)
+
+    def _start(self) -> Step:
+        launch, rank_of = self._launch, {member.session: rank for rank, member in self._ranks.items()}
+        # A spare's runner has no address yet. The controller adds it to the rosters a moment later.
+        ring = Ring(as_peer(runner) for _, runner in sorted(self._placement.runners.items()))
+        calls = []
+        for member in self._everyone:
+            peers = ring.peers_of(member.node, member.session)
+            roster = Roster(
+                launch.id, member.node, launch.attempt + 1, launch.restarts + self._stalled, peers
+            )
+            order = {"roster": plain(roster), "rank": rank_of.get(member.session, -1)}
+            order |= {"rendezvous": result_reference("stop"), "resume": self._resume.ours}
+            if member.session in rank_of or member.session in self._runners:
+                calls.append(self._call(member, "runner.start", order, 15.0, LEFT))
+        text = (
+            f"start all ranks as attempt {launch.attempt + 1}, with a new rendezvous on {self._ranks[0].node}"
+        )
+        return Step(name="start", text=text, calls=calls, verify="started", deadline_s=30.0)
+
+    def _blockers(self) -> Iterator[Blocker]:
+        if doubt := self._resume.doubt:
+            yield Blocker("no-checkpoint", doubt, fatal=False)
+        if unfenced := {r.node.name for r in self._silent if r.of.peers and not is_fenced(r, self._runners)}:
+            text = (
+                f"ranks on {join_names(unfenced)} may not notice that they are replaced, and may still write"
+            )
+            yield Blocker("not-fenced", f"{text} a checkpoint: make sure that they are gone", fatal=False)
+
+    def _notes(self, spec: tuple[str, LaunchSpec] | None) -> Iterator[str]:
+        launch = self._launch
+        if self._stalled:
+            yield f"restart {launch.restarts + 1} of the {launch.restarts_max} that --max-restarts allows"
+        yield "the job pauses for as long as its script takes to start and to load its checkpoint"
+        yield from self._placement.notes
+        if spec:
+            yield (
+                "ranks on spares get the command line, folder and listed variables of the job, and otherwise"
+                " the spare's environment; their output goes where the spare's does"
+            )
+        node = self._nodes.get(self._request.node)
+        if node and node.status and (why := must_stay_up(node.status)):
+            yield f"keep {node.name} up: {why}"

@@ -1,0 +1,59 @@
+"""Who vouches for whom among a job's runners. Pure.
+
+Nodes form a ring. A runner asks its two neighbours and the nodes opposite, so that a rack which is cut off
+as a whole notices it too, at a cost that does not grow with the job.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator
+
+from msgspec.structs import replace
+
+from gridagent.wire.runner import Peer, Roster
+from gridctl.model.launches import Launch, Runner
+
+
+class Ring:
+    """`holders` are the runners that hold ranks, lowest rank first."""
+
+    def __init__(self, holders: Iterable[Peer]) -> None:
+        self._by_node: dict[str, list[Peer]] = {}
+        for peer in holders:
+            self._by_node.setdefault(peer.node, []).append(peer)
+        self._nodes = sorted(self._by_node)
+
+    def peers_of(self, node: str, runner: str) -> list[Peer]:
+        """Return those that this runner asks. In a job of one node it only learns how the job ends."""
+        at, count = bisect_left(self._nodes, node), len(self._nodes)
+        near = {self._nodes[(at + step) % count] for step in (1, -1, count // 2, -(count // 2)) if count}
+        others = [self._by_node[name][0] for name in sorted(near - {node})]
+        return others or [peer for peer in self._by_node.get(node, []) if peer.runner != runner][:1]
+
+
+def as_peer(runner: Runner) -> Peer:
+    """Return where a runner answers."""
+    return Peer(runner.node.name, runner.of.id, runner.of.host, runner.of.port)
+
+
+def updates(launch: Launch, absent: Collection[int] = ()) -> Iterator[tuple[Runner, Roster]]:
+    """Yield the rosters that differ from what the runners have.
+
+    While a rank's runner is unknown, the peers stay: that they miss it is all that is known of its node.
+    """
+    holders = [runner for rank, runner in sorted(launch.holders.items()) if rank not in absent]
+    is_whole = len(holders) + len(absent) == launch.world_size
+    ring = Ring(as_peer(runner) for runner in holders if not runner.of.gone)
+    for runner in launch.answering:
+        status = runner.of
+        if status.state != "idle" and status.attempt != launch.attempt:
+            continue
+        peers = ring.peers_of(runner.node.name, status.id) if is_whole or not status.peers else status.peers
+        peers = [replace(peer, excused=peer.node in status.missing) for peer in peers]
+        wanted = Roster(launch.id, runner.node.name, launch.attempt, launch.restarts, peers)
+        if wanted != Roster(status.launch, wanted.node, status.attempt, status.restarts, status.peers):
+            yield runner, wanted
+
+
+def is_fenced(silent: Runner, stopped: Collection[str]) -> bool:
+    """Return whether a runner that cannot be reached suspends its rank once these runners are stopped."""
+    return any(peer.runner in stopped and not peer.excused for peer in silent.of.peers)
