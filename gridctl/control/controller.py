@@ -142,7 +142,7 @@ class Controller:
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
-        self.protector = Protector(fleet, self.monitor, self.runs)
+        self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""

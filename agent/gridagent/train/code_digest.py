@@ -15,6 +15,8 @@ from types import ModuleType
 #: generates modules, and `__mp_main__` is whatever started this process.
 _NON_SCRIPT_MODULES = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__"}
 _STDLIB = Path(os.__file__).parent
+#: A runner loads modules from here, under other names, into some processes only.
+_OWN = Path(__file__).parent.parent
 
 
 def _digest(contents: Iterable[tuple[str, bytes]]) -> str:
@@ -61,5 +63,7 @@ def _source(name: str, module: ModuleType) -> str:
     if not isinstance(file, str):
         return ""
     path = Path(file)
-    installed = {"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(_STDLIB)
+    installed = {"site-packages", "dist-packages"} & set(path.parts) or any(
+        map(path.is_relative_to, (_STDLIB, _OWN))
+    )
     return file if name == "__main__" or (path.suffix == ".py" and not installed) else ""

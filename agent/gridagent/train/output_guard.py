@@ -160,3 +160,9 @@ def _called_by_script(frame: FrameType | None) -> bool:
 OUTPUTS = Outputs()
 # A loader's workers outlive the warm-up, and nothing would call `release` in them.
 os.register_at_fork(after_in_child=lambda: setattr(OUTPUTS, "held", False))
+
+
+def hold_outputs_if_resuming() -> None:
+    """Keep the warm-up of a process that waits for a checkpoint from writing the job's files."""
+    if os.environ.get("GRIDAGENT_RESUME") == "1":
+        OUTPUTS.hold(Protected.NONE)

@@ -186,7 +186,7 @@ class Session:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         recoverable = self.attempts.enabled and CONTEXT.session is self
         ranks = [runtime.rank, *runtime.absent] if has_rank else []
-        return Report(ranks, runtime.epoch, recoverable, CONTEXT.session_id)
+        return Report(ranks, runtime.epoch, recoverable, CONTEXT.session_id, runtime.aborted)
 
     # ----------------------------------------------------------------------- what a script calls
 

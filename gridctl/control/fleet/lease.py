@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from gridagent.wire import LeaseReply, LeaseRequest
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
-from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.ports.agents import AgentError, AgentRefused, Agents, AgentUnreachable
 from gridctl.runbook.engine.scope import Scope
 
 TTL_S = 15.0
@@ -64,6 +64,8 @@ class FleetLease:
         self.fence = 0  #: the highest that was asked for
         #: Called before each new fence is asked for. Raises `Refused` if this controller no longer leads.
         self.confirm: Callable[[], None] = lambda: None
+        #: Returns how long to wait for the agent at a URL; None: as long as for any call.
+        self.patience_s: Callable[[str], float | None] = lambda _: None
         #: Called with a code, a text and the user, when one loses its lease and others keep theirs.
         self.on_user_lost: Callable[[str, str, str], None] = lambda *_: None
 
@@ -241,10 +243,13 @@ class FleetLease:
         async def request(ask: _Ask) -> None:
             sent_s, wanted = time.monotonic(), LeaseRequest(holder=self.holder, fence=ask.fence, ttl_s=ttl_s)
             try:
-                ask.reply = await self._agents.lease(ask.url, wanted)
+                async with asyncio.timeout(self.patience_s(ask.url)):
+                    ask.reply = await self._agents.lease(ask.url, wanted)
                 ask.until_s = 0.0 if ask.denial else sent_s + ttl_s
             except AgentError as error:
                 ask.reply = error
+            except TimeoutError:
+                ask.reply = AgentUnreachable(f"{ask.url} still does not answer")
 
         await asyncio.gather(*map(request, asks))
 

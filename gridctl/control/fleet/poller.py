@@ -77,6 +77,7 @@ class Poll:
         self._pacer = Pacer()
         self.lag = Lag()
         self.judge: Callable[[Node], Node] = lambda node: node  #: sets a node's attestation
+        self.patience_s: Callable[[str], float | None] = lambda _: None  #: as in `FleetLease`
         self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
         self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
         self.label: Callable[[FleetNode, Node], Node] = lambda member, node: node  #: sets the tenants
@@ -116,11 +117,19 @@ class Poll:
         """Poll these nodes now, ignoring their backoff, and return them."""
         wanted = [self._members[name] for name in sorted(names) if name in self._members]
         before = {member.name: self.nodes[member.name] for member in wanted}
-        found = await asyncio.gather(*(self._poll_node(member) for member in wanted))
+        found = await asyncio.gather(*map(self._poll_briefly, wanted))
         for member, node in zip(wanted, found, strict=True):
             if node.reachable and not before[node.name].reachable and node.name in self._members:
                 self._start_polling(member)  # reset its backoff
         return {node.name: node for node in found}
+
+    async def _poll_briefly(self, member: FleetNode) -> Node:
+        known = self.nodes[member.name]
+        try:
+            async with asyncio.timeout(self.patience_s(member.url)):
+                return await self._poll_node(member)
+        except TimeoutError:
+            return self.nodes.get(member.name, known)
 
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """Poll `names` and every node that has ever answered, then return all nodes.

@@ -30,6 +30,7 @@ from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.trust import IdentityError
 
+_SILENT_NODE_S = 0.5
 log = logging.getLogger("gridctl.control")
 
 
@@ -74,6 +75,7 @@ class FleetState:
         self.paths = PathLog()
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.devices, self.kubernetes)
+        self.poll.patience_s = self.lease.patience_s = self._patience_s
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
         self.tenancy.define(tenants, self.policy)
         self.attestor = Attestor(
@@ -175,6 +177,11 @@ class FleetState:
         """Hold the lease on `scope`, or else the fleet, for `user` until `lease.drop`. Raises `Refused`."""
         highest = max((node.status.fence for node in self.nodes.values() if node.status), default=0)
         await self.lease.take(user, max(highest, self.role.fence_min), scope)
+
+    def _patience_s(self, url: str) -> float | None:
+        """A recovery asks a dead node several times, and must not wait out each timeout."""
+        node = self.nodes.get(self._addresses()[1].get(url, ""))
+        return _SILENT_NODE_S if self.policy.unattended and node and node.error else None
 
     def _check_peer(self, url: str, tls: Any) -> None:
         """Raise `AgentRefused` unless the peer is the node that fleet.toml lists at `url`."""

@@ -239,8 +239,9 @@ class Climb:
             self._bad_node(recovery, sight),
         )
         for way, rung in self._ways(rungs, trouble, sight):
-            if sum(_way_of(name) == way for name, _ in recovery.tried) >= _TRIES_MAX[way]:
-                continue
+            tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == way]
+            if len(tried) >= _TRIES_MAX[way] or sum(run.code == "not-possible" for run in tried) > 1:
+                continue  # it may have been the spare once, but twice it is the script
             try:
                 await self._apply(await rung(trouble), trouble)
             except Refused as error:

@@ -128,7 +128,9 @@ class Trial:
 
     async def _plan(self, request: Request) -> Plan:
         self.job.waits_for = f"a plan for {request.runbook}"
-        plan = await self._planner.plan_rehearsed(replace(request, job=self.job.name, who=self._gate.who))
+        plan = await self._planner.plan_without_incident(
+            replace(request, job=self.job.name, who=self._gate.who)
+        )
         if any(spare.seat.slot_of != self.job.name for spare in status_of(self.job.nodes[-1]).spares):
             raise Stopped(f"somebody has parked a spare on {self._spare}")  # the plan may have chosen it
         self.notes += [f"the plan warns: {blocker.text}" for blocker in plan.blockers]

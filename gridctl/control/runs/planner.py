@@ -68,8 +68,8 @@ class Planner:
                 admission.report(state, node.name, node.attestation_problem)
         return plan
 
-    async def plan_rehearsed(self, request: Request) -> Plan:
-        """Like `plan`, for a rehearsal's job. The plan has no incident, so nobody is notified."""
+    async def plan_without_incident(self, request: Request) -> Plan:
+        """Like `plan`, for a rehearsal or for routine work. Nobody is notified."""
         plan = await self._build(request, None, preview=False)
         plan = gates.with_digest(msgspec.structs.replace(plan, incident=""))
         self._fleet.state.append("plan", {"incident": "", "plan": msgspec.to_builtins(plan)})

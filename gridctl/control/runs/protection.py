@@ -11,7 +11,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import partial
 
 from gridagent.wire import LaunchSpec, SessionReport
 from gridagent.wire.rehearsal import is_rehearsal
@@ -19,7 +18,6 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.plan_inputs import describe, new_id
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.wanted import tenant_of, wanted_for
@@ -93,10 +91,16 @@ class _Watch:
 class Protector:
     """One per controller. What operators have set, and the incidents, are in the journal."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager) -> None:
+    def __init__(
+        self,
+        fleet: FleetState,
+        monitor: IncidentMonitor,
+        assessor: Assessor,
+        planner: Planner,
+        runs: RunManager,
+    ) -> None:
         self._fleet, self._monitor, self._runs = fleet, monitor, runs
-        self._assessor = assessor = Assessor(fleet, monitor)
-        self._planner = Planner(fleet, monitor, assessor, partial(candidates, fleet, monitor, assessor))
+        self._assessor, self._planner = assessor, planner
         self._watches: dict[str, _Watch] = {}
         self._tasks: dict[str, tuple[asyncio.Task[None], set[str]]] = {}  #: job -> its task and nodes
         self._ticked_s = time.monotonic()
@@ -245,7 +249,7 @@ class Protector:
         for run, other in state.claims(time.time()).runs.items():  # before a plan is journaled in vain
             if nodes & {other.node, *other.nodes}:
                 raise Refused("busy", f"run {run} has not ended: see `gridctl run show {run}`")
-        plan = await self._planner.plan_rehearsed(request)
+        plan = await self._planner.plan_without_incident(request)
         if wanted_for(self._fleet, job).get(what) != effort.wanted:
             raise Refused("stale-plan", "what is wanted has changed meanwhile")
         effort.failed_runs += 1

@@ -33,7 +33,7 @@ class NightFleet(DemoFleet):
     def start(self, policy: str = 'auto = "unattended"\n', spare_nodes: Sequence[str] = NODES[3:]) -> None:
         """Start the agents, the spares and the controller."""
         hardware = {
-            "gpus": self.ranks_per_node,
+            "gpus": 0,
             "gpu_model": "none (CPU demo)",
             "driver": "none",
             "sources": [],
@@ -145,7 +145,7 @@ class NightFleet(DemoFleet):
         return stop
 
     def differences(self, steps: int) -> list[str]:
-        """Run the same job undisturbed, and return how any loss that was logged, or the final state, differs."""
+        """Run the same job undisturbed, and return where any logged loss, or the final state, differs."""
         self.home.policy_file.write_text("")
         self._children = {name: child for name, child in self._children.items() if child.poll() is None}
         self.environ["GRIDCTL_DEMO_STEP_S"] = "0"

@@ -26,6 +26,7 @@ class Report(msgspec.Struct, frozen=True):
     epoch: int = 0
     recoverable: bool = False
     session: str = ""
+    stalled: bool = False  #: it is blocked in an aborted step
     status: int | None = None  #: it is about to exit with this
 
 

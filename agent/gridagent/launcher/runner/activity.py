@@ -27,6 +27,7 @@ class Monitor:
         self.looks = False  #: for the whole job's checkpoints: one rank is enough
         self.urgent = False
         self._checkpoints, self._look_s = checkpoints, 0.0
+        self._is_habit = False
         self._marks: tuple[object, ...] = ()
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time and bytes read
         threading.Thread(target=self._run, daemon=True).start()
@@ -70,7 +71,10 @@ class Monitor:
         reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)
         states = {process.state for process in processes}
         busy = progressed or reads or "D" in states or cpu_s > _BUSY_SHARE * SAMPLE_S
-        quiet_s = now_unix_s - before.progress_unix_s if progressed and child and not is_new else 0.0
+        # A pause in which the job was stalled is none of its habits.
+        self._is_habit &= "T" not in states and not (child and child.report.stalled)
+        quiet_s = now_unix_s - before.progress_unix_s if progressed and self._is_habit and not is_new else 0.0
+        self._is_habit |= progressed
         return Activity(
             progress_unix_s=now_unix_s if progressed else before.progress_unix_s,
             busy_unix_s=now_unix_s if busy else before.busy_unix_s,

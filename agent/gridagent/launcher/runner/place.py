@@ -46,9 +46,9 @@ def rendezvous_variables(environ: Mapping[str, str], rendezvous: Rendezvous, att
 
 
 def is_read_late(name: str) -> bool:
-    """Return whether a variable is read only when the process group is made, and not at an import."""
+    """Return whether a variable is read only once the script runs, and by no import."""
     late = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RESTART_COUNT")
-    return name in (*late, ATTEMPT)
+    return name in (*late, ATTEMPT, "GRIDAGENT_RESUME")
 
 
 def with_local_rank(argv: Sequence[str], local_rank: str) -> list[str]:

@@ -11,6 +11,7 @@ import importlib
 import importlib.machinery
 import json
 import os
+import re
 import runpy
 import site
 import sys
@@ -20,6 +21,7 @@ from collections.abc import Iterator
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
+_SETS_VARIABLES = re.compile(rb"environ\[[^]]*\]\s*=[^=]|environ\.(setdefault|update)|putenv|load_dotenv")
 
 
 def leading_imports(source: bytes) -> Iterator[tuple[str, ast.stmt]]:
@@ -53,13 +55,20 @@ def _preload(words: list[str]) -> None:
     files = [f"{stem}{end}" for stem in stems for end in ("/__main__.py", ".py")] or words[:1]
     with open(next(filter(os.path.isfile, files)), "rb") as file:
         source = file.read()
+    if os.environ.get("GRIDAGENT_AUTO") == "1":  # which comes before the script in a cold start too
+        importlib.import_module("gridagent.train")
+    names: dict[str, object] = {}
     for package, statement in leading_imports(source):
         if not _is_library(package):
             break
-        exec(compile(ast.Module([statement], []), file.name, "exec"), {})
-    if "torch" in sys.modules and b"TORCH" not in source:  # these read TORCH* variables as they load
-        for name in _LATER:
-            importlib.import_module(name)
+        exec(compile(ast.Module([statement], []), file.name, "exec"), names)
+    if _SETS_VARIABLES.search(source):  # what is imported later may read them as it loads
+        return
+    for name in _LATER if "torch" in sys.modules else ():
+        importlib.import_module(name)
+    for node in ast.walk(ast.parse(source)):  # `transformers.Trainer` is imported at its first use
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in names:
+            getattr(names[node.value.id], node.attr, None)
 
 
 def _run(words: list[str]) -> None:
@@ -85,4 +94,6 @@ if __name__ == "__main__":
         _order = json.loads(_orders.read() or "null")
     if _order is not None:
         os.environ.update(_order["variables"])
+        if _guard := sys.modules.get("gridagent.train.output_guard"):
+            _guard.hold_outputs_if_resuming()
         _run(_order["words"])
