@@ -34,11 +34,14 @@ LAUNCHER_VARIABLES = (
     *("SLURM_STEP_TASKS_PER_NODE", "SLURM_DISTRIBUTION"),
     "JOB_COMPLETION_INDEX",
 )
+#: Counts the restarts of the job's ranks from 0.
+ATTEMPT = "GRIDAGENT_ATTEMPT"
 #: Per-job settings: a spare drops its own values and takes the rank's.
 JOB_VARIABLES = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     "GRIDAGENT_RECOVERY",
     *RESTART_VARIABLES,
+    ATTEMPT,
     "GRIDAGENT_QUORUM",
     *(
         f"GRIDAGENT_QUORUM_{name}"

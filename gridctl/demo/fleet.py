@@ -130,11 +130,14 @@ class DemoFleet:
 
     def start_controller(self) -> Client:
         """Start the controller without changing this process's home. Raises `DemoError`."""
+        self._spawn_controller()
+        self.wait(lambda: is_listening(self.home), "the controller", job="controller")
+        return Client(self.home)
+
+    def _spawn_controller(self) -> None:
         self.home.make_state()
         argv = [sys.executable, "-m", "gridctl.control", str(self.home.config), str(self.home.state)]
         self._spawn("controller", argv, "operator")
-        self.wait(lambda: is_listening(self.home), "the controller", job="controller")
-        return Client(self.home)
 
     def start_spares(self, count: int, node: str = SPARE) -> None:
         for index in range(count):

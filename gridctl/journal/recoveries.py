@@ -30,6 +30,7 @@ class Recoveries:
 
     def __init__(self) -> None:
         self.open: dict[str, Recovery] = {}  #: by job
+        self.restarted_unix_s: dict[str, float] = {}  #: job -> when its ranks were last started again
         self._troubles: dict[str, deque[Trouble]] = {}
 
     def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
@@ -52,5 +53,7 @@ class Recoveries:
             recovery.gave_up = True
         else:
             del self.open[job]
+            if event.event == "recovered" and event.rung == "restart":
+                self.restarted_unix_s[job] = recovery.trouble.since_unix_s + event.stalled_s
             if event.event == "ended" and recovery.gave_up:  # whoever starts it again may have fixed it
                 del self._troubles[job]

@@ -89,6 +89,10 @@ def demo(
             "--quorum", help="Take quorum steps: kill a replica, see it replaced, and replay the run."
         ),
     ] = False,
+    night: Annotated[
+        bool,
+        typer.Option("--night", help="Leave the job alone with a dozen faults, and read the morning digest."),
+    ] = False,
     yes: Yes = False,
     reason: Reason = "",
     output: Output = Format.table,
@@ -101,6 +105,19 @@ def demo(
     """
     from gridctl.demo import Options, run
 
+    if night:
+        if (
+            quorum
+            or console
+            or evacuate
+            or sabotage
+            or ranks_per_node > 1
+            or framework not in (None, "trainer")
+        ):
+            raise typer.BadParameter("--night has faults of its own; add only --fsdp or --framework trainer")
+        _check_options(fsdp=fsdp, framework=framework, ranks_per_node=1, evacuate="")
+        _night_demo(framework.value if framework else "fsdp" if fsdp else "ddp", output)
+        return
     if console:
         require_terminal()
     if quorum:
@@ -129,6 +146,22 @@ def demo(
     report = run(options, apply_plan)
     present(_page(report), output)
     if not _identical(report):
+        raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _night_demo(script: str, output: Format) -> None:
+    from gridctl.demo.night import run
+    from gridctl.notify.digest import lines
+
+    report, digest = run(script)
+    if output.is_table:
+        losses = f"NOT identical: {', '.join(report['differences'])}"
+        losses = "bit-identical to an undisturbed run" if report["identical"] else losses
+        print(f"{report['steps']} steps; losses and final state are {losses}", "", *lines(digest), sep="\n")
+    else:
+        columns = [Column(name, itemgetter(name)) for name in ("fault", "acted_s", "lost_s")]
+        present(Page(data=report, columns=columns, items=report["faults"]), output)
+    if not report["identical"]:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 

@@ -48,6 +48,8 @@ class JobDeaths:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
         nodes, now_s = self._fleet.nodes.values(), time.monotonic()
         new = [ending for ending in dead_jobs.endings(nodes) if not self._state.job_ends.is_known(ending)]
+        restarted_unix_s = self._state.recoveries.restarted_unix_s
+        new = [ending for ending in new if ending.ended_unix_s > restarted_unix_s.get(ending.job, 0.0)]
         launched = launches(nodes) if new else {}
         new = [ending for ending in new if ending.job not in launched]  # its runners may start it again
         finished = {ending.job for ending in new if dead_jobs.outcome(ending) == "finished"}
@@ -68,6 +70,7 @@ class JobDeaths:
         return any(
             ending.job == job
             and job not in launches(nodes)
+            and ending.ended_unix_s > self._state.recoveries.restarted_unix_s.get(job, 0.0)
             and not self._state.job_ends.is_known(ending)
             and dead_jobs.outcome(ending) != "finished"
             for ending in dead_jobs.endings(nodes)

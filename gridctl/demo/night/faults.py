@@ -131,7 +131,7 @@ def controller_down(fleet: NightFleet, rng: Random) -> None:
     fleet.kill_controller()
     rng.choice((crash, lost_node))(fleet, rng)
     time.sleep(rng.uniform(1, 12))
-    fleet.start_controller().close()
+    fleet.revive_controller()
 
 
 def controller_dies(fleet: NightFleet, rng: Random) -> None:
@@ -140,7 +140,7 @@ def controller_dies(fleet: NightFleet, rng: Random) -> None:
     crash(fleet, rng)
     _next_run(fleet, now_unix_s)
     fleet.kill_controller()
-    fleet.start_controller().close()
+    fleet.revive_controller()
 
 
 FAULTS: dict[str, Callable[[NightFleet, Random], None]] = {

@@ -5,11 +5,12 @@ import json
 import os
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from gridctl.client.api import Client
+from gridctl.client.api import Client, is_listening
 from gridctl.demo.errors import DemoError
 from gridctl.demo.fleet import POLL_S, READY_S, DemoFleet, read_log
 from gridctl.errors import GridctlError
@@ -19,18 +20,23 @@ JOB = "night"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 #: Script -> the framework whose demo script it is, and its options.
 SCRIPTS = {"ddp": ("", ()), "fsdp": ("", ()), "trainer": ("trainer", ("--auto",)), "plain": ("plain", ())}
+#: Months of faults come within minutes here, which would rightly trip the breaker and quarantine every node.
+POLICY = 'auto = "unattended"\ncaps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n'
+#: Steps are so short that a hang need not last five minutes.
+OPTIONS = ("--max-restarts=1000", "--hang-timeout=10")
 
 
 class NightFleet(DemoFleet):
     """Three nodes of a job, and two of spares. `step_s` is how long a step takes at least."""
 
-    def __init__(self, root: Path, script: str, step_s: float = 0.1) -> None:
-        super().__init__(root, 2 if script == "fsdp" else 1, NODES)
+    def __init__(self, root: Path, script: str, step_s: float = 0.1, nodes: tuple[str, ...] = NODES) -> None:
+        super().__init__(root, 2 if script == "fsdp" else 1, nodes)
         self.script, self.client = script, Client(self.home)
         self.environ["GRIDCTL_DEMO_STEP_S"] = str(step_s)
+        self.environ.pop("PYTHONDONTWRITEBYTECODE")  # or each restart would compile what it imports
         self.off: set[str] = set()  #: nodes without power
 
-    def start(self, policy: str = 'auto = "unattended"\n', spare_nodes: Sequence[str] = NODES[3:]) -> None:
+    def start(self, policy: str = POLICY, spare_nodes: Sequence[str] = NODES[3:]) -> None:
         """Start the agents, the spares and the controller."""
         hardware = {
             "gpus": 0,
@@ -50,11 +56,20 @@ class NightFleet(DemoFleet):
             self.start_spares(self.ranks_per_node, node)
         self.start_controller().close()
 
-    def launch(self, options: Sequence[str], job: str = JOB) -> None:
+    def launch(self, options: Sequence[str] = OPTIONS, job: str = JOB) -> None:
         """Start the script with these options of `gridagent exec`, and wait for its first steps."""
         framework, own = SCRIPTS[self.script]
         self.start_job(job, fsdp=self.script == "fsdp", framework=framework, options=[*own, *options])
         self.wait(lambda: self.step(job) >= 5, "the job's first steps", 240.0, job)
+
+    def launch_by_torchrun(self) -> None:
+        """Start the plain script without gridctl, as a peer to compare with."""
+        (folder := self.root / JOB).mkdir()
+        argv = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=3"]
+        argv += ["--max-restarts=1000", "-m", "gridctl.demo.train_plain", str(folder), str(folder / "stop")]
+        # With one store for all attempts, new gloo workers read the addresses of dead ones.
+        self._spawn("torchrun", argv, NODES[0], {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
+        self.wait(lambda: self.step(JOB) >= 5, "the job's first steps", 240.0, "torchrun")
 
     def until(self, ready: Callable[[], object], what: str, timeout_s: float = READY_S) -> None:
         """Like `wait`, but processes may die meanwhile, and so may the controller. Raises `DemoError`."""
@@ -125,6 +140,10 @@ class NightFleet(DemoFleet):
         child = self._children.pop("controller")
         child.kill()
         child.wait()
+
+    def revive_controller(self) -> None:
+        self._spawn_controller()
+        self.until(lambda: is_listening(self.home), "the controller")
 
     def pids(self) -> dict[str, int]:
         """Return the controller's and the agents' processes, by name."""

@@ -55,6 +55,21 @@ def ends_exactly(it: Drill, first: int = 0, unwritten: int = -1) -> None:
         assert found in (wanted, [share for share in wanted if share[0] != unwritten])
 
 
+@pytest.mark.matrix
+def test_unattended_a_job_without_a_spare_shrinks(crashing: CrashFleet) -> None:
+    with drill(
+        crashing, job_of(3), spares=0, policy=f'{POLICY}auto = "unattended"\npool.enabled = false'
+    ) as it:
+        wait_for("it is known to train", lambda: (job := it.job_view()) and job.state == "training")
+        it.hold()
+        agent = it.run.ranks[2].agent
+        agent.end(signal.SIGKILL)
+        it.kill(2)
+        it.release()
+        wait_for("it has shrunk", lambda: (job := it.job_view()) and job.absent == [2])
+        ends_exactly(it)
+
+
 def test_adopters_die_down_to_the_floor(crashing: CrashFleet) -> None:
     with drill(crashing, job_of(4), "late:1", spares=0, policy=POLICY) as it:
         lose(it, 0)

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import msgspec
 
-from gridagent.environment import become_rank_of
+from gridagent.environment import ATTEMPT, become_rank_of
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox
 from gridagent.wire import LaunchSpec
 from gridagent.wire.runner import RunnerStatus
@@ -70,6 +70,7 @@ def _main() -> None:
     assert options is not None
     os.chdir(launch.cwd)
     status = RunnerStatus(launch.job, launch.world_size, "idle", local_rank=loan.local_rank, borrowed=True)
+    status = msgspec.structs.replace(status, attempt=int(os.environ.get(ATTEMPT, "0")))
     runner = Runner(home, home.config(), launch.argv, options, status, loan.runner)
     runner.run(-1, spare)
     # A swap that is rolled back parks another spare by itself.

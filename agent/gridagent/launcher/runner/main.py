@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.agent_link import Link, LinkError
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
+from gridagent.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
@@ -76,7 +76,7 @@ class Runner:
 
     Args:
         argv: the command as the user wrote it.
-        status: `job`, `world_size`, `local_rank`, `resumes` and `borrowed`.
+        status: `job`, `world_size`, `local_rank`, `resumes`, `borrowed` and `attempt`.
         name: its id, if the controller knows that in advance.
     """
 
@@ -92,7 +92,7 @@ class Runner:
         self._home, self._config, self._argv, self._options = home, config, argv, options
         self._id = name or session_of(own_uid(), secrets.token_hex(8))
         os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
-        os.environ.setdefault(place.ATTEMPT, "0")
+        os.environ[ATTEMPT] = str(status.attempt)
         self._command = command_to_run(argv)
         self._launcher, self._store = launcher_name(os.environ), find_store(os.environ)
         self._epoch = 0

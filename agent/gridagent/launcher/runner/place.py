@@ -3,11 +3,9 @@
 import re
 from collections.abc import Mapping, Sequence
 
-from gridagent.environment import ranks_per_node
+from gridagent.environment import ATTEMPT, ranks_per_node
 from gridagent.wire.runner import Rendezvous
 
-#: Counts all starts of the job's ranks from 0, for scripts that want to know.
-ATTEMPT = "GRIDAGENT_ATTEMPT"
 _RANK = ("ROLE_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")
 _LOCAL_RANK = ("SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 _NODE_RANK = ("GROUP_RANK", "NODE_RANK", "CROSS_RANK", "SLURM_NODEID")

@@ -1,0 +1,87 @@
+"""Jobs live through a night with `auto = "unattended"`. benchmarks/endurance.py is the long form."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from random import Random
+
+import pytest
+
+from gridctl.demo.night.faults import FAULTS, suffer
+from gridctl.demo.night.fleet import NightFleet
+from support.fleets.restarting import RestartFleet, restart_fleet
+
+matrix = pytest.mark.matrix
+
+
+class Ranks(RestartFleet):
+    exit_statuses = NightFleet.exit_statuses
+
+
+def test_a_short_night():
+    rng = Random(3)
+    with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
+        fleet.launch()
+        for fault in ("crash_after_step", "all_crash", "lost_node", "crash"):
+            suffer(fleet, fault, rng)
+        rungs = fleet.rungs()
+        assert [rung == "restart" for rung in rungs] == [False, True, False, False]
+        steps = fleet.finish()
+        assert fleet.digest().waiting == []
+        assert fleet.differences(steps) == []
+
+
+@matrix
+@pytest.mark.parametrize("script", ["ddp", "fsdp", "trainer", "plain"])
+def test_every_fault(script):
+    rng = Random(4)
+    with restart_fleet(spares=2, script=script, kind=Ranks) as fleet:
+        fleet.launch()
+        for fault in rng.sample(list(FAULTS), len(FAULTS)):
+            suffer(fleet, fault, rng)
+        assert fleet.digest().waiting == []
+        assert fleet.differences(fleet.finish()) == []
+
+
+@matrix
+def test_a_job_without_restarts_is_recovered_live():
+    rng = Random(5)
+    with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
+        fleet.launch(())
+        for fault in ("crash", "stopped", "lost_node"):
+            suffer(fleet, fault, rng)
+        assert set(fleet.rungs()) <= {"replica", "snapshot"}
+        assert fleet.differences(fleet.finish()) == []
+
+
+@matrix
+def test_a_node_that_is_lost_while_no_controller_runs_is_replaced_live():
+    with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
+        fleet.launch(())
+        fleet.until(fleet.parked, "the spare")
+        fleet.trains_on()
+        fleet.kill_controller()
+        fleet.signal_node("n2", signal.SIGKILL)
+        fleet.revive_controller()
+        fleet.trains_on()
+        assert fleet.nodes_of_ranks() == ["n1", "n4", "n3"]
+
+
+@matrix
+def test_a_stopped_rank_opens_an_incident_without_telemetry_or_auto():
+    with restart_fleet("", script="ddp", kind=Ranks) as fleet:
+        fleet.launch(())
+        os.kill(pid := fleet.pid_of(1), signal.SIGSTOP)
+        fleet.until(lambda: fleet.digest().waiting, "an incident")
+        assert "rank 1 on n2 is stopped" in fleet.digest().waiting[0].title
+        os.kill(pid, signal.SIGCONT)
+        fleet.until(lambda: not fleet.digest().waiting, "it to close")
+
+
+@matrix
+def test_the_demo():
+    command = [sys.executable, "-m", "gridctl", "demo", "--night", "-o", "json"]
+    report = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    assert (report["identical"], len(report["faults"]), report["digest"]["waiting"]) == (True, 12, [])

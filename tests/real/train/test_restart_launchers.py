@@ -1,0 +1,103 @@
+"""A torch script that does not know gridctl is restarted under real launchers, which see one run."""
+
+import base64
+import json
+import os
+import shutil
+import signal
+import sys
+from contextlib import closing
+from importlib.util import find_spec
+
+import pytest
+
+from gridctl.demo.fleet import address, free_port, read_log
+from support.fleets.launched import c10d, static
+from support.fleets.restarting import PLAIN, restart_fleet
+from support.services.slurm import Cluster, missing
+
+pytestmark = pytest.mark.matrix
+RESTARTS = "--max-restarts=9"
+
+
+def script(fleet):
+    return [*PLAIN, str(fleet.folder), str(fleet.folder / "stop")]
+
+
+def survives_a_kill(fleet):
+    fleet.until(lambda: fleet.step("night") > 22, "a checkpoint")
+    os.kill(fleet.pid_of(1), signal.SIGKILL)
+    fleet.trains_on()
+    assert fleet.exit_statuses() == [None] * len(fleet.launchers)
+
+
+def ends_identical(fleet, statuses):
+    fleet.finish()
+    assert fleet.ended() == statuses
+    for rank in range(3):
+        rows = read_log(fleet.folder, rank)
+        assert len({(row[0], row[1]) for row in rows}) == len({row[0] for row in rows}), (
+            "a step redone differs"
+        )
+    assert fleet.digest().waiting == []
+
+
+@pytest.mark.parametrize("line", [static(), c10d()], ids=["static", "c10d"])
+def test_torchrun(line):
+    """With a static rendezvous even the node of the launchers' store may be lost."""
+    with restart_fleet(spares=1) as fleet:
+        port, nodes = free_port(), ("n1", "n2", "n3")
+        launchers = [line(at, (1, 1, 1), port) for at in range(3)]
+        fleet.run(
+            *(
+                (node, [*launcher, "-m", *fleet.execute(node, RESTARTS), *script(fleet)], {})
+                for node, launcher in zip(nodes, launchers, strict=True)
+            )
+        )
+        survives_a_kill(fleet)
+        lost = "n3" if "--rdzv-backend=c10d" in launchers[0] else "n1"
+        fleet.signal_node(lost, signal.SIGKILL)
+        fleet.trains_on()
+        ends_identical(fleet, [-9 if node == lost else 0 for node in nodes])
+
+
+@pytest.mark.skipif(not shutil.which("mpirun"), reason="apt-get install openmpi-bin")
+def test_mpirun():
+    with restart_fleet() as fleet:
+        mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "3"]
+        meet = {"MASTER_ADDR": address("n1"), "MASTER_PORT": str(free_port())}
+        fleet.run(
+            ("n1", [*mpirun, sys.executable, "-m", *fleet.execute("n1", RESTARTS), *script(fleet)], meet)
+        )
+        survives_a_kill(fleet)
+        ends_identical(fleet, [0])
+
+
+@pytest.mark.skipif(not find_spec("deepspeed"), reason="pip install deepspeed")
+def test_deepspeed():
+    with restart_fleet() as fleet:
+        world = base64.urlsafe_b64encode(json.dumps({"localhost": [0, 1, 2]}).encode()).decode()
+        launcher = [sys.executable, "-m", "deepspeed.launcher.launch", f"--world_info={world}"]
+        launcher += [f"--master_port={free_port()}", "--module"]
+        # The launcher adds --local_rank=N, which this script does not take.
+        command = ["sh", "-c", f"exec {' '.join(script(fleet))}"]
+        fleet.run(("n1", [*launcher, *fleet.execute("n1", RESTARTS), *command], {}))
+        survives_a_kill(fleet)
+        ends_identical(fleet, [0])
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing())
+def test_srun_with_a_spare_task():
+    with closing(Cluster()) as cluster, restart_fleet(spares=1) as fleet:
+        cluster.up()
+        home = f"{fleet.root}/$SLURMD_NODENAME"
+        execute = f"{sys.executable} -m gridagent exec --job night {RESTARTS} --spares 1"
+        cluster.hook("rank", f"GRIDAGENT_HOME={home} exec {execute} -- {' '.join(script(fleet))}")
+        meet = {"MASTER_ADDR": address("n1"), "MASTER_PORT": str(free_port())}
+        srun = ["srun", "-N4", "--no-kill", "--wait=0", "--kill-on-bad-exit=1", str(cluster.root / "rank")]
+        fleet.run(("operator", srun, {"SLURM_CONF": str(cluster.root / "slurm.conf"), **meet}))
+        survives_a_kill(fleet)
+        assert "Work lost" in fleet.do("swap", "n1")
+        fleet.trains_on()
+        assert fleet.nodes_of_ranks() == ["n4", "n2", "n3"]
+        ends_identical(fleet, [0])

@@ -1,0 +1,116 @@
+"""The pure parts of `gridagent exec --max-restarts`."""
+
+import argparse
+import signal
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gridagent.errors import AgentError
+from gridagent.launcher.runner import failure, options, place
+from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
+from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.site.gridagent_warm import leading_imports
+
+
+def raised(error, prefix=""):
+    lines = [
+        "Traceback (most recent call last):",
+        '  File "train.py", line 7, in <module>',
+        "    step()",
+        error,
+    ]
+    return "".join(f"{prefix}{line}\n" for line in lines)
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank3]: ", "[default0]:[rank0]: ", "[1,2]<stderr>:", "\x1b[31m"])
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        ("ValueError: bad batch", "exception"),
+        ("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB", "out_of_memory"),
+        ("RuntimeError: CUDA error: uncorrectable ECC error encountered", "device"),
+        ("torch.distributed.DistBackendError: NCCL error in: ProcessGroupNCCL.cpp", "connection"),
+    ],
+)
+def test_a_traceback_is_read_under_any_launchers_prefix(prefix, error, kind):
+    ignored = "Exception ignored in: <function>\n" + raised("OSError: closed")
+    found = failure.describe(1, f"step 5\n{raised(error, prefix)}{ignored}".replace("\n", "\r\n"), 0.0)
+    assert (found.kind, found.text, found.where) == (kind, error, "train.py:7")
+
+
+def test_a_kill_is_not_blamed_on_an_exception_that_the_script_has_handled():
+    assert failure.describe(-9, raised("ValueError: x"), 0.0).text == "killed by SIGKILL"
+    assert failure.describe(137, "", 0.0, oom_killed=True).kind == "out_of_memory"
+
+
+@given(st.integers(-64, 255).filter(bool), st.text(max_size=2000))
+def test_any_output_gives_one_short_printable_line(status, output):
+    text = failure.describe(status, output + raised(f"E: {output}"), 0.0).text
+    assert text.isprintable()
+    assert 0 < len(text) < 400
+
+
+@given(st.integers(1, 8), st.integers(1, 5), st.data())
+def test_a_rank_that_moves_gets_the_numbers_of_its_new_place(per_node, nodes, data):
+    before, rank = (data.draw(st.integers(0, per_node * nodes - 1)) for _ in range(2))
+    numbers = {"RANK": before, "SLURM_PROCID": before, "GROUP_RANK": before // per_node}
+    numbers |= {"WORLD_SIZE": per_node * nodes, "LOCAL_WORLD_SIZE": per_node, "LOCAL_RANK": before % per_node}
+    environ = {name: str(value) for name, value in numbers.items()}
+    after = environ | place.rank_variables(environ, rank, -1)
+    assert (
+        int(after["GROUP_RANK"]) * per_node + int(after["LOCAL_RANK"]) == int(after["SLURM_PROCID"]) == rank
+    )
+
+
+def parse(*words):
+    options.add_options(parser := argparse.ArgumentParser())
+    return options.apply_options(parser.parse_args(words), {})
+
+
+def test_options_take_their_usual_spellings():
+    found = parse("--max-restarts= 3", "--hang-timeout=5m", "--checkpoint-signal=sigusr1", "--keep-warm=No")
+    assert found == options.Options(3, 300.0, signal.SIGUSR1, "", False)
+    assert parse() is None
+
+
+@pytest.mark.parametrize(
+    "word", ["--hang-timeout=0", "--hang-timeout=x", "--checkpoint-signal=9", "--keep-warm="]
+)
+def test_a_bad_option_is_named(word):
+    with pytest.raises(AgentError, match=word.partition("=")[0]):
+        parse("--max-restarts=1", word)
+    with pytest.raises(AgentError, match="--max-restarts"):
+        parse("--hang-timeout=5m")
+
+
+def test_checkpoints_are_told_from_logs(tmp_path):
+    saved = ["iter_0000100/common.bin", "global_step7/mp_rank_00.pt", "checkpoint-500/x.json", "a/last.ckpt"]
+    assert all(map(is_checkpoint, saved))
+    assert not any(map(is_checkpoint, ["checkpoints/train.log", "ckpt/events.out.tfevents.1", "a/loss.txt"]))
+    watch = CheckpointWatch("", ["python", "train.py", f"--out={tmp_path}"])
+    (tmp_path / "train.log").touch()
+    watch.look()
+    assert not watch.written_unix_s
+
+
+def test_only_the_imports_before_the_first_statement_are_loaded_early():
+    source = b'"""Doc."""\nimport os, a.b\nfrom c import d\nos.environ["X"] = "1"\nimport torch\n'
+    assert [package for package, _ in leading_imports(source)] == ["os", "a", "c"]
+
+
+def test_a_warm_python_runs_the_script_as_a_cold_one_does(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import os, sys\nprint(__name__, __file__, sys.argv, sys.path[0], os.environ['MASTER_PORT'])"
+    )
+    command, outputs = [sys.executable, str(script), "--lr", "1"], []
+    warm = Child.warm_up(command, {"MASTER_PORT": "1"}, ())
+    assert not warm.become(command, {"MASTER_PORT": "2", "OMP_NUM_THREADS": "2"})
+    assert warm.become(command, {"MASTER_PORT": "2"})
+    for child in (warm, Child.start(command, {"MASTER_PORT": "2"})):
+        assert child._process.wait() == 0
+        outputs.append(child.close())
+    assert outputs[0] == outputs[1] != ""
