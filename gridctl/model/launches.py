@@ -21,6 +21,12 @@ class Runner(msgspec.Struct, frozen=True):
         status = self.of
         return self.node.reachable and status.connected and status.state not in ("cancelled", "ended")
 
+    @property
+    def gpus(self) -> list[int]:
+        """Those of its rank. Without CUDA_VISIBLE_DEVICES, as under torchrun, LOCAL_RANK selects one."""
+        count = self.node.status.gpus if self.node.status else 0
+        return self.of.gpus or [self.of.local_rank] * (0 <= self.of.local_rank < count)
+
     def local(self, t_unix_s: float) -> float:
         """Convert one of its times to the controller's clock. 0, for never, stays."""
         return t_unix_s and t_unix_s - self.node.skew_s

@@ -5,6 +5,7 @@ from datetime import datetime, timedelta
 
 from gridagent.plural import plural
 from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
+from gridctl.model.runbooks import RESTART
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
@@ -49,11 +50,17 @@ def _losses(faults: Sequence[Entry]) -> str:
     steps = [fault.steps_lost for fault in faults if fault.steps_lost is not None]
     if not (times_s or steps):
         return "the time and steps lost are unknown"
-    time_text = "at least " * (len(times_s) < len(faults)) + _duration(sum(times_s))
+    is_more = len(times_s) < len(faults) or any(map(_awaits_script, faults))
+    time_text = "at least " * is_more + _duration(sum(times_s))
     steps_text = "at least " * (len(steps) < len(faults)) + plural(sum(steps), "step")
     if len(steps) < len(faults) and not sum(steps):
         steps_text = "an unknown number of steps"
     return f"{time_text if times_s else 'an unknown time'} and {steps_text} lost"
+
+
+def _awaits_script(entry: Entry) -> bool:
+    """A restart ends when the command starts: nobody reports when it has loaded its checkpoint."""
+    return entry.rung == RESTART and entry.stalled_s is not None
 
 
 def _duration(time_s: float | None) -> str:
@@ -100,7 +107,7 @@ def _row(entry: Entry, outcome: str) -> list[str]:
         _time(entry.t_unix_s),
         entry.job,
         entry.rung,
-        _duration(entry.stalled_s),
+        _duration(entry.stalled_s) + " + start" * _awaits_script(entry),
         steps,
         outcome,
         entry.what,

@@ -95,7 +95,9 @@ def delays(
     if theirs and visit.work != "none":
         yield f"it is in someone else's reservation {theirs.name}"
     yield from _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
-    for name in sorted({rank.job for rank in active_ranks(node)}) if terms.checkpoint_age_s else ():
+    # The restart that moves any other job waits for its next checkpoint anyway.
+    moved_live = {rank.job for rank in active_ranks(node) if not rank.protection.sessionless}
+    for name in sorted(moved_live) if terms.checkpoint_age_s else ():
         last = fleet.saved.get(name)
         usable = last and last.state in ("told", "written", "verified")
         if not (last and usable and fleet.now_unix_s - last.t_unix_s <= terms.checkpoint_age_s):
@@ -306,6 +308,8 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
     if any(v.jobs and v.at_unix_s for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
+        if any(job.sessionless for v in maintenance.visits for job in fleet.jobs_on[v.node]):
+            yield "a job that cannot move live is restarted without the node, after its next checkpoint"
     powered_off = (v.node for v in maintenance.visits if v.work in POWERS_OFF)
     if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"

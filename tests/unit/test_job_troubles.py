@@ -10,7 +10,7 @@ from gridagent.wire.runner import Activity, Failure, Peer, RunnerStatus
 from gridctl.detect.job import repeats, troubles
 from gridctl.model.fleet import Node
 from gridctl.model.ladder import Trouble
-from gridctl.model.launches import launches
+from gridctl.model.launches import Runner, launches
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy
 from gridctl.runbook.restart.placement import Fleet, place
@@ -80,6 +80,12 @@ def test_a_hang_needs_silence_and_no_work(quiet_s, busy, gpu, waits, hangs):
     activity = Activity(NOW - quiet_s, NOW - quiet_s * (not busy), in_collective=waits)
     found = cause(*(runner(rank, activity=activity, gpus=[0]) for rank in range(3)), gpu=gpu)
     assert found == (("hang", "") if hangs else None)
+
+
+def test_without_visible_devices_the_local_rank_selects_the_gpu():
+    node = sight(runner(0)).nodes["n0"]
+    eight = replace(node, status=replace(node.status, gpus=8))
+    assert [Runner(on, runner(5, local_rank=5)).gpus for on in (node, eight)] == [[], [5]]
 
 
 def test_the_flight_recorder_names_the_rank_that_the_others_wait_for():

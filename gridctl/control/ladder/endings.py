@@ -22,11 +22,10 @@ async def end_job(fleet: FleetState, job: str, sight: Sight, status: int, why: s
     """
     runners = sight.launch.answering if sight.launch else []
     node_ranks = sorted({runner.of.node_rank for runner in runners} - {-1})
-    # One of them checks in at torchrun's exit barrier for the launchers that are gone.
-    first = min(runners, key=lambda runner: (runner.of.node_rank < 0, runner.of.node_rank), default=None)
     calls: list[Call] = []
-    for runner in runners:
-        order = plain(End(status, why, node_ranks if runner is first else []))
+    # The first checks in at torchrun's exit barrier for the launchers that are gone.
+    for runner in sorted(runners, key=lambda runner: (runner.of.node_rank < 0, runner.of.node_rank)):
+        order = plain(End(status, why, [] if calls else node_ranks))
         calls.append(to_node(runner.node, "runner.end", job, {**order, "session": runner.of.id}, 45.0))
     watched = {runner.of.process for runner in runners}
     for rank in sight.ranks if status else ():
@@ -37,6 +36,7 @@ async def end_job(fleet: FleetState, job: str, sight: Sight, status: int, why: s
     user = f"o-{secrets.token_hex(8)}"
     await fleet.take_lease(user, Scope.of_nodes(call.node for call in calls))
     try:
-        await asyncio.gather(*(operate(fleet, call, POLICY, user) for call in calls), return_exceptions=True)
+        for some in (calls[:1], calls[1:]):  # or the first might hear of the end from a peer
+            await asyncio.gather(*(operate(fleet, c, POLICY, user) for c in some), return_exceptions=True)
     finally:
         await fleet.lease.drop(user)

@@ -151,7 +151,7 @@ class Rungs:
         gone = [r for r in gone if not (r.of.seat.allocation or r.of.seat.pod)]
         served = set(_parked_for(self._job, sight, {runner.node.name for runner in gone}))
         await self._park(
-            [(r.node.name, park_args(r.of.gpus, r.of.owner)) for r in gone if r.node.name not in served]
+            [(r.node.name, park_args(r.gpus, r.of.owner)) for r in gone if r.node.name not in served]
         )
 
     async def _park(self, wanted: list[tuple[str, dict[str, object]]]) -> None:

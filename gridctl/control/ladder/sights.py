@@ -70,9 +70,7 @@ class Sights:
 
     def _gpu_state(self, runner: Runner) -> str:
         samples, states = self._fleet.devices.samples_for(runner.node.name), set()
-        gpus = {f"gpu:{gpu}" for gpu in runner.of.gpus} or {
-            name for name in samples if name.startswith("gpu:")
-        }
+        gpus = {f"gpu:{gpu}" for gpu in runner.gpus} or {name for name in samples if name.startswith("gpu:")}
         for sample in filter(None, map(samples.get, gpus)):
             used, power, limit = (
                 number(sample.values.get(n)) for n in ("util_pct", "power_w", "power_limit_w")

@@ -95,7 +95,7 @@ def _launch(inputs: Inputs, request: Request) -> Launch:
     if request.devices and not any(
         r.node.name == request.node and f"gpu:{gpu}" in request.devices
         for r in launch.holders.values()
-        for gpu in r.of.gpus
+        for gpu in r.gpus
     ):
         raise Refused("nothing-to-move", f"no rank of {launch.job} runs on {', '.join(request.devices)}")
     return launch

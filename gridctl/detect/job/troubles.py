@@ -254,7 +254,7 @@ def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
     if quiet_s <= idle_s:
         return
     # A rank that waits for NCCL keeps a CPU and its GPU busy.
-    awake = [r for r in runners.values() if not (r.of.activity.in_collective and r.of.gpus)]
+    awake = [r for r in runners.values() if not (r.of.activity.in_collective and r.gpus)]
     if any(sight.gpu_state(runner) == "working" for runner in awake):
         return
     busy = [r for r in awake if sight.gpu_state(r) or _age_s(sight, r, r.of.activity.busy_unix_s) < idle_s]

@@ -52,7 +52,7 @@ def place(request: Request, launch: Launch, fleet: Fleet) -> Placement:
 
 def _place(request: Request, launch: Launch, fleet: Fleet, closed: set[str], left: set[str]) -> Placement:
     def must_leave(runner: Runner) -> bool:
-        gpus = {f"gpu:{gpu}" for gpu in runner.of.gpus}
+        gpus = {f"gpu:{gpu}" for gpu in runner.gpus}
         return runner.node.name == request.node and (not request.devices or bool(gpus & {*request.devices}))
 
     stay = {
@@ -99,7 +99,7 @@ def _spares(
             epoch=0,
             step=0,
             state="lost",
-            gpus=was.of.gpus,
+            gpus=was.gpus,
             protection=Protection(tenant=fleet.tenant),
             seat=like.of.seat,
             owner=like.of.owner,

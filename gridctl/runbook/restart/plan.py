@@ -145,7 +145,7 @@ class Restart:
                     target=target,
                     origin=source.node,
                     origin_url=source.url,
-                    gpus=old.of.gpus if old else [],
+                    gpus=old.gpus if old else [],
                     allocation=old.of.seat.allocation if old else "",
                 )
 

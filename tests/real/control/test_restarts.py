@@ -20,7 +20,7 @@ RESTARTS = "--max-restarts=9"
 
 
 def cordoned(fleet):
-    return [node["name"] for node in fleet.data("nodes") if node["state"] == "cordoned"]
+    return [status.node for status in fleet.statuses() if status.cordoned]
 
 
 @pytest.mark.quick
@@ -65,7 +65,8 @@ def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
         os.kill(old := fleet.pid_of(2), signal.SIGKILL)
         fleet.until(lambda: "operator needed" in fleet.notes(), "a proposal")
         assert (fleet.pid_of(2), fleet.exit_statuses()) == (old, [None] * 3)
-        assert "since the script's last checkpoint" in fleet.do("recover", "restart", JOB)
+        assert "since the script's last checkpoint" in fleet.cli("recover", "restart", JOB).stdout
+        fleet.do("recover", "apply", fleet.data("recover", "restart", JOB)["id"])
         fleet.trains_on()
         assert fleet.data("incidents") == []
 
@@ -115,7 +116,7 @@ def test_a_job_that_a_person_ends_is_not_restarted_and_pages_nobody():
         fleet.run_one_by_one(RESTARTS)
         fleet.launchers[1].terminate()
         assert fleet.ended() == [143] * 3
-        assert (fleet.data("runs"), fleet.digest().waiting) == ([], [])
+        assert (fleet.data("run", "list"), fleet.digest().waiting) == ([], [])
 
 
 @matrix
@@ -172,9 +173,9 @@ def test_a_node_is_left_after_the_next_checkpoint(words, options, save_steps):
         if words[0] == "maintain":
             window = ("--window=now+1h", "--nodes=n2", "--work=none", "--soak=1s")
             words = (*words, fleet.data("maintain", "plan", *window)["id"])
-        said = fleet.do(*words)
+        assert "work lost" in fleet.cli("swap", "plan", "n2").stdout
+        fleet.do(*words)
         fleet.until(lambda: fleet.nodes_of_ranks() == ["n1", "n4", "n3"], "rank 1 to move")
-        assert "Work lost" in said or words[0] != "swap"
         resumed = next(row[0] for row in read_log(fleet.folder, 1) if row[3] == fleet.pid_of(1))
         assert resumed > 12
         fleet.finish()

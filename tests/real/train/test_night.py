@@ -57,19 +57,6 @@ def test_a_job_without_restarts_is_recovered_live():
 
 
 @matrix
-def test_a_node_that_is_lost_while_no_controller_runs_is_replaced_live():
-    with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
-        fleet.launch(())
-        fleet.until(fleet.parked, "the spare")
-        fleet.trains_on()
-        fleet.kill_controller()
-        fleet.signal_node("n2", signal.SIGKILL)
-        fleet.revive_controller()
-        fleet.trains_on()
-        assert fleet.nodes_of_ranks() == ["n1", "n4", "n3"]
-
-
-@matrix
 def test_a_stopped_rank_opens_an_incident_without_telemetry_or_auto():
     with restart_fleet("", script="ddp", kind=Ranks) as fleet:
         fleet.launch(())

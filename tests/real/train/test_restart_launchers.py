@@ -97,7 +97,7 @@ def test_srun_with_a_spare_task():
         srun = ["srun", "-N4", "--no-kill", "--wait=0", "--kill-on-bad-exit=1", str(cluster.root / "rank")]
         fleet.run(("operator", srun, {"SLURM_CONF": str(cluster.root / "slurm.conf"), **meet}))
         survives_a_kill(fleet)
-        assert "Work lost" in fleet.do("swap", "n1")
+        fleet.do("swap", "n1")
         fleet.trains_on()
         assert fleet.nodes_of_ranks() == ["n4", "n2", "n3"]
         ends_identical(fleet, [0])

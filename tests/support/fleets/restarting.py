@@ -8,11 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from gridagent.journal import read
+from gridagent.wire import NodeStatus
+from gridagent.wire.runner import RunnerStatus
 from gridctl.client.digest import fetch_digest
 from gridctl.demo import in_temporary_folder
 from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet
 from gridctl.model.digest import Digest
+from gridctl.model.fleet import Node
 
 LOCKSTEP = [sys.executable, str(Path(__file__).parents[1] / "jobs/lockstep.py")]
 PLAIN = [sys.executable, "-m", "gridctl.demo.train_plain"]
@@ -34,11 +37,18 @@ class RestartFleet(NightFleet):
     def run(self, *lines: tuple[str, Sequence[str], dict[str, str]]) -> None:
         """Start (node, command, variables) each, and wait until the controller has sent the rosters."""
         self.folder.mkdir(exist_ok=True)
+        self.environ["CUDA_VISIBLE_DEVICES"] = "0"  # as the spares have one
         for number, (node, command, variables) in enumerate(lines):
             self._spawn(f"{JOB} launcher {number}", list(command), node, variables)
         self.launchers = [self._children[f"{JOB} launcher {number}"] for number in range(len(lines))]
         self.wait(lambda: self.step(JOB) >= 12, "the job's first checkpoint", 240.0, JOB)
-        self.until(lambda: len(self.job().ranks) == self.world_size, "the controller to know the job")
+        self.until(lambda: sum(bool(r.peers) for r in self.runners()) >= self.world_size, "the rosters")
+
+    def runners(self) -> list[RunnerStatus]:
+        return [runner for node in self.statuses() for runner in node.runners]
+
+    def statuses(self) -> list[NodeStatus]:
+        return [node.status for node in self.client.view("nodes", Node) if node.status]
 
     def run_one_by_one(self, *options: str, command: Sequence[str] = LOCKSTEP, **variables: str) -> None:
         variables |= {"WORLD_SIZE": "3", "MASTER_ADDR": address("n1"), "MASTER_PORT": str(free_port())}
@@ -94,7 +104,7 @@ class RestartFleet(NightFleet):
 
     def notes(self) -> str:
         records = (record.data for record in read(self.home.journal))
-        return "\n".join(str(data.get("text") or data.get("title")) for data in records if "incident" in data)
+        return "\n".join(str(text) for data in records if (text := data.get("text") or data.get("title")))
 
 
 @contextmanager
