@@ -36,7 +36,7 @@ def main() -> None:
         torch.set_rng_state(saved["rng"])
     for batch in text:
         loss = record.compute_loss(model, batch)
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
         if record.step_done(step, loss.item()):

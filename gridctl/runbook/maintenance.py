@@ -308,7 +308,10 @@ def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
         yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
     if any(v.jobs and v.at_unix_s for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
-        if any(job.sessionless for v in maintenance.visits for job in fleet.jobs_on[v.node]):
+        ranks = (
+            r for v in maintenance.visits if v.node in fleet.nodes for r in active_ranks(fleet.nodes[v.node])
+        )
+        if any(rank.protection.sessionless for rank in ranks):
             yield "a job that cannot move live is restarted without the node, after its next checkpoint"
     powered_off = (v.node for v in maintenance.visits if v.work in POWERS_OFF)
     if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):
