@@ -71,6 +71,7 @@ class RolloutRecords:
             state="disarmed" if tripped else "armed" if policy.auto else "off",
             stage=rollout.stage if rollout else "",
             scope=scope(rollout),
+            unattended=policy.unattended,
             why=tripped or ("" if policy.auto else "policy.toml does not set auto = true"),
             incident=self.incident,
             criteria=counted,

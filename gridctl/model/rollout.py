@@ -45,3 +45,4 @@ class RolloutStatus(msgspec.Struct, frozen=True, kw_only=True):
     config_error: str = ""  #: if set, stage and criteria are those of the last valid configuration
     criteria: list[Criterion] = []
     swaps: list[Swap] = []  #: those that are counted, oldest first
+    unattended: bool = False

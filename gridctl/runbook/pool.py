@@ -18,6 +18,7 @@ TRIES_MAX = 6
 #: A spare that has lived this long was parked successfully.
 LASTED_S = 60.0
 _BACK_OFF_S = 4.0
+_RETURN_S = 120.0
 
 
 @dataclass(frozen=True)
@@ -91,6 +92,11 @@ def occupants_of(status: NodeStatus) -> list[Occupant]:
         if not (is_child or (process.pid and process.pid in pids)):
             managed = seat.managed or seat.pod is not None
             found.append(Occupant(process.gpus, process.owner, job, process.session, managed))
+    for runner in status.runners:  # one that was borrowed parks again by itself, once it has imported torch
+        returns = runner.borrowed and runner.gone and runner.state in ("finished", "ended", "idle")
+        is_recent = status.now_unix_s - runner.changed_unix_s < _RETURN_S
+        if returns and is_recent and all(other.gpus != runner.gpus for other in found):
+            found.append(Occupant(runner.gpus, runner.owner, "", "", runner.seat.allocation != ""))
     return found
 
 

@@ -1,6 +1,7 @@
 """The pure parts of `gridagent exec --max-restarts`."""
 
 import argparse
+import os
 import signal
 import sys
 
@@ -92,8 +93,15 @@ def test_checkpoints_are_told_from_logs(tmp_path):
     assert not any(map(is_checkpoint, ["checkpoints/train.log", "ckpt/events.out.tfevents.1", "a/loss.txt"]))
     watch = CheckpointWatch("", ["python", "train.py", f"--out={tmp_path}"])
     (tmp_path / "train.log").touch()
-    watch.look()
+    watch.look(lambda: 1000)
+    (tmp_path / "of-another-job.pt").write_bytes(bytes(9000))
+    os.utime(tmp_path / "of-another-job.pt", (4e9, 4e9))
+    watch.look(lambda: 1100)
     assert not watch.written_unix_s
+    (tmp_path / "own.pt").write_bytes(bytes(9000))
+    os.utime(tmp_path / "own.pt", (5e9, 5e9))
+    watch.look(lambda: 10_100)
+    assert watch.written_unix_s
 
 
 def test_only_the_imports_before_the_first_statement_are_loaded_early():

@@ -108,7 +108,7 @@ def _status_page(found: RolloutStatus) -> Page:
     if found.config_error:
         stage = f"{found.stage or 'none'} in the last valid configuration"
     facts = [
-        ("auto", found.state),
+        ("auto", found.state + ", unattended" * found.unattended),
         ("why", found.why),
         ("incident", found.incident),
         ("error", "" if found.config_error in found.why else found.config_error),

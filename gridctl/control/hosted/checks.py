@@ -172,6 +172,7 @@ def _ha(home: Home) -> Iterator[Check]:
 
 
 def _people(home: Home) -> Iterator[Check]:
+    from gridctl.config import load_policy
     from gridctl.notify.config import load
 
     file = home.notify_file
@@ -180,7 +181,11 @@ def _people(home: Home) -> Iterator[Check]:
         text = f"{plural(len(config.receiver), 'receiver')}, {plural(len(config.route), 'route')} in {file}"
     else:
         text = f"no incident notifications are sent: no route in {file} (see docs/notify.md)"
-    yield Check(what="people", state="ok", text=text)
+    is_unheard = False
+    with contextlib.suppress(GridctlError):  # another check reports it
+        is_unheard = not config.route and load_policy(home).unattended
+    text += "; a job that cannot be recovered would page nobody" * is_unheard
+    yield Check(what="people", state="warn" if is_unheard else "ok", text=text)
 
 
 def _backup(home: Home) -> Iterator[Check]:

@@ -47,9 +47,7 @@ class JobDeaths:
     async def tick(self) -> None:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
         nodes, now_s = self._fleet.nodes.values(), time.monotonic()
-        new = [ending for ending in dead_jobs.endings(nodes) if not self._state.job_ends.is_known(ending)]
-        restarted_unix_s = self._state.recoveries.restarted_unix_s
-        new = [ending for ending in new if ending.ended_unix_s > restarted_unix_s.get(ending.job, 0.0)]
+        new = [ending for ending in self._endings() if not self._state.job_ends.is_known(ending)]
         launched = launches(nodes) if new else {}
         new = [ending for ending in new if ending.job not in launched]  # its runners may start it again
         finished = {ending.job for ending in new if dead_jobs.outcome(ending) == "finished"}
@@ -70,16 +68,18 @@ class JobDeaths:
         return any(
             ending.job == job
             and job not in launches(nodes)
-            and ending.ended_unix_s > self._state.recoveries.restarted_unix_s.get(job, 0.0)
             and not self._state.job_ends.is_known(ending)
             and dead_jobs.outcome(ending) != "finished"
-            for ending in dead_jobs.endings(nodes)
+            for ending in self._endings()
         )
 
     async def close(self) -> None:
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    def _endings(self) -> list[Ending]:
+        return dead_jobs.endings(self._fleet.nodes.values(), self._state.recoveries.restarted_unix_s)
 
     def _close_resolved(self, finished: set[str]) -> None:
         for incident in self._state.incidents.open():

@@ -44,7 +44,7 @@ def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = 
     node = state.incident(recovery.incident).node
     _open(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
     _find(state, recovery.incident, kind, node, job, why)
-    note(state, job, "gave-up", f"{title}: {why[1]}")
+    note(state, job, "gave-up", why[1])
 
 
 def blame(state: JournalState, job: str, node: str, crashes: int) -> None:

@@ -5,7 +5,7 @@ exits look the same whatever the cause.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -46,8 +46,11 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
         return self.exits[-1].of.t_unix_s
 
 
-def endings(nodes: Iterable[Node]) -> list[Ending]:
-    """Return the jobs that have ended, in any way. A job known only from unreachable nodes has not."""
+def endings(nodes: Iterable[Node], restarted_unix_s: Mapping[str, float] | None = None) -> list[Ending]:
+    """Return the jobs that have ended, in any way. A job known only from unreachable nodes has not.
+
+    Exits from before a job's last restart in place did not end it.
+    """
     exits: dict[str, list[Exit]] = defaultdict(list)
     silent: dict[str, list[tuple[Node, RankStatus]]] = defaultdict(list)
     running = set()
@@ -58,7 +61,8 @@ def endings(nodes: Iterable[Node]) -> list[Ending]:
             elif rank.state in ACTIVE_STATES:
                 silent[rank.job].append((node, rank))
         for ended in node.status.exits if node.status else []:
-            exits[ended.job].append(Exit(node.name, _by_our_clock(ended, node.skew_s)))
+            if ended.t_unix_s - node.skew_s > (restarted_unix_s or {}).get(ended.job, float("-inf")):
+                exits[ended.job].append(Exit(node.name, _by_our_clock(ended, node.skew_s)))
     found = (_ending(exits[job], silent[job]) for job in sorted(exits.keys() - running))
     return [ending for ending in found if ending]
 

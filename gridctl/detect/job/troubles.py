@@ -246,7 +246,7 @@ def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
         return
     steps = (rank.t_step_unix_s - sight.nodes[rank.node].skew_s for rank in sight.ranks)
     marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners.values())
-    since_unix_s = max([*steps, *marks, sight.launch.checkpoint_unix_s if sight.launch else 0.0])
+    since_unix_s = max([*steps, *marks])
     # By the oldest report, so that a controller that lags does not take that for the job's silence.
     quiet_s = min(runner.node.seen_unix_s for runner in runners.values()) - since_unix_s
     paused_s = _PAUSE_FACTOR * min(activity.longest_quiet_s for activity in seen)

@@ -120,6 +120,18 @@ def test_a_job_that_a_person_ends_is_not_restarted_and_pages_nobody():
 
 
 @matrix
+def test_a_killed_runner_is_replaced_and_does_not_count_against_the_jobs_end():
+    with restart_fleet() as fleet:
+        fleet.run_one_by_one(RESTARTS)
+        fleet.launchers[1].kill()
+        fleet.trains_on()
+        assert "1 of 9 used" in fleet.cli("jobs", JOB).stdout
+        fleet.launchers[0].terminate()
+        fleet.until(lambda: "nobody is notified" in fleet.notes(), "the verdict on its end")
+        assert fleet.digest().waiting == []
+
+
+@matrix
 def test_with_no_rung_left_the_job_is_requeued_and_a_person_is_paged():
     with restart_fleet() as fleet:
         fleet.run_one_by_one(RESTARTS)

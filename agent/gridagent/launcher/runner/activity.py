@@ -47,10 +47,17 @@ class Monitor:
             time.sleep(SAMPLE_S / 4 if self.urgent else SAMPLE_S)
             if self.looks and (self.urgent or time.monotonic() >= self._look_s):
                 began_s = time.monotonic()
-                self._checkpoints.look()
+                self._checkpoints.look(self._written_bytes)
                 self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
             child = self.child
             self._latest = child, self._sample(child, time.time())
+
+    def _written_bytes(self) -> int | None:
+        """Return how much the rank has written, other than its output; None if that is unknown."""
+        child = self.child
+        total = sum(tree.written_bytes(process.pid) for process in child.tree.processes()) if child else 0
+        is_known = child is None or os.access(f"/proc/{child.pid}/io", os.R_OK)
+        return total - (child.output_bytes if child else 0) if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before, is_new = self.activity, child is not self._latest[0]

@@ -5,7 +5,7 @@ import heapq
 import os
 import re
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 _NAME = re.compile(
     r"(ckpt|checkpoint|snapshot|global_step[0-9]|iter_[0-9])"
@@ -33,7 +33,7 @@ class CheckpointWatch:
         paths = [folder] if folder else [*(word for word in named if word and word[0] != "-"), "."]
         self._given = os.path.abspath(folder) if folder else ""
         self._folders = [os.path.abspath(path) for path in paths]
-        self._newest_ns = self._scan()
+        self._newest_ns, self._own_bytes = self._scan()[0], 0
         self.written_unix_s = 0.0  #: by this node's clock: the file server has its own
         self.every_s = 0.0
 
@@ -51,17 +51,25 @@ class CheckpointWatch:
             if folder not in self._folders:
                 self._folders = [folder, *self._folders][: _FOLDERS_MAX + len(self._folders) // 2]
 
-    def look(self) -> None:
-        """Update `written_unix_s` and `every_s`. This may block."""
-        if (newest_ns := self._scan()) > self._newest_ns:
+    def look(self, written_bytes: Callable[[], int | None]) -> None:
+        """Update `written_unix_s` and `every_s`. This may block.
+
+        Other jobs may save below the same folder, so a file counts only if the rank wrote about as much.
+        """
+        before_bytes = written_bytes() or 0
+        (newest_ns, size_bytes), own_bytes = self._scan(), written_bytes()
+        is_new, self._newest_ns = newest_ns > self._newest_ns, max(newest_ns, self._newest_ns)
+        if not is_new or before_bytes < self._own_bytes:  # the latter after a restart
+            self._own_bytes = 0 if is_new else before_bytes
+        if is_new and (self._given or own_bytes is None or own_bytes - self._own_bytes > size_bytes / 4):
             now_unix_s = time.time()
             if self.written_unix_s and now_unix_s - self.written_unix_s > _TOGETHER_S:
                 self.every_s = now_unix_s - self.written_unix_s
-            self._newest_ns, self.written_unix_s = newest_ns, now_unix_s
+            self.written_unix_s = now_unix_s
 
-    def _scan(self) -> int:
-        """Return the newest time of a checkpoint's file. Folders that have changed last are read first."""
-        newest_ns, left, seen = 0, _ENTRIES_MAX, set()
+    def _scan(self) -> tuple[int, int]:
+        """Return the newest checkpoint file's time and size. Folders that changed last are read first."""
+        newest, left, seen = (0, 0), _ENTRIES_MAX, set()
         pending = [(-(2**63) + at, 0, folder) for at, folder in enumerate(self._folders)]
         while pending and left > 0:
             _, depth, folder = heapq.heappop(pending)
@@ -72,10 +80,11 @@ class CheckpointWatch:
                 left -= 1
                 with contextlib.suppress(OSError):
                     if not entry.is_dir():
-                        newest_ns = max(newest_ns, entry.stat().st_mtime_ns if self.holds(entry.path) else 0)
+                        if self.holds(entry.path):
+                            newest = max(newest, (entry.stat().st_mtime_ns, entry.stat().st_size))
                     elif depth < _DEPTH_MAX and entry.name[0] != "." and entry.name not in _SKIPPED:
                         heapq.heappush(pending, (-entry.stat().st_mtime_ns, depth + 1, entry.path))
-        return newest_ns
+        return newest
 
 
 def _entries(folder: str) -> list[os.DirEntry[str]]:

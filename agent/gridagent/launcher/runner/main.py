@@ -71,6 +71,10 @@ _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIG
 _NO_SESSION = wire.Blocker("not-possible", "its script has no Session, or none yet", fatal=True)
 
 
+def _for_shell(status: int) -> int:
+    return 128 - status if status < 0 else status
+
+
 class Runner:
     """One for each rank and spare of a job. `os.environ` is that of its command. Raises `LaunchError`.
 
@@ -180,7 +184,7 @@ class Runner:
         if rank >= 0 and has_node_pid:
             notes.write_child(notes.folder_of(self._home.socket), os.getpid(), status, self._stop_note)
         Path(entry.name).unlink(missing_ok=True)
-        return 128 - status if status < 0 else status
+        return _for_shell(status)
 
     def _loop(self) -> int:
         ticked_s = time.monotonic()
@@ -481,7 +485,7 @@ class Runner:
 
     def _finish(self, order: End) -> None:
         if order.status:
-            self._log(f"exits with status {order.status}: {order.why}")
+            self._log(f"exits with status {_for_shell(order.status)}: {order.why}")
         self._end = order
         self._kill(self._child)
         self._enter("finished" if self._status.state == "finished" else "ended")

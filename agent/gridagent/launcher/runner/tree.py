@@ -95,10 +95,20 @@ def _catches(pid: int, number: int) -> bool:
 
 def storage_bytes(pid: int) -> tuple[int, int]:
     """Return how much a process has read from and written to storage; zeros if the kernel does not say."""
-    with contextlib.suppress(OSError, KeyError):
-        counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-        return int(counts["read_bytes"]), int(counts["write_bytes"])
-    return 0, 0
+    counts = _io_counts(pid)
+    return counts.get("read_bytes", 0), counts.get("write_bytes", 0)
+
+
+def written_bytes(pid: int) -> int:
+    """Return how much a process has written to any file, pipe or socket; 0 if the kernel does not say."""
+    return _io_counts(pid).get("wchar", 0)
+
+
+def _io_counts(pid: int) -> dict[str, int]:
+    with contextlib.suppress(OSError):
+        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+        return {name: int(count) for name, count in (line.split(": ") for line in lines)}
+    return {}
 
 
 def written_files(pid: int) -> dict[str, tuple[int, int]]:
