@@ -43,7 +43,7 @@ def test_a_night_is_reported_by_the_next_controller(tmp_path, monkeypatch, capsy
         client = controller_of(home)
         wait_for("both notices are closed", lambda: len(received) == 4)
         assert {body["severity"] for _, body, *_ in received} == {"info"}
-        summary = "2 faults in 2 jobs, all recovered without a person; 41 s and 18 steps lost"
+        summary = "2 faults in 2 jobs, all recovered without a person; at least 41 s and 18 steps lost"
         assert printed("digest").splitlines()[0] == digest_lines(client)[0] == summary
         (fault,) = json.loads(printed("digest", "--job", "llm", "-o", "json"))["faults"]
         assert fault["steps_lost"] == 6

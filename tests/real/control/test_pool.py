@@ -60,7 +60,8 @@ def spares(site: Site, node: str) -> list[int]:
 
 def loss(node: str) -> tuple[str, dict[str, Any]]:
     trouble = Trouble(kind="lost", text=f"{node} is lost", since_unix_s=time.time(), node=node)
-    return "note", {"ladder": msgspec.to_builtins(LadderEvent(event="trouble", trouble=trouble))}
+    event = msgspec.to_builtins(LadderEvent(event="trouble", trouble=trouble))
+    return "note", {"ladder": event, "job": f"on-{node}", "incident": f"i-{node}"}
 
 
 def restart_with(site: Site, *records: tuple[str, dict[str, Any]]) -> None:
