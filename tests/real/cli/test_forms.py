@@ -65,7 +65,7 @@ ELSEWHERE = {
     "policy rearm",
     "rehearse",
     "rehearsals",
-    *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
+    *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "restart", "apply")),
     *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
     *(f"slurm {what}" for what in ("nodes", "jobs", "reservations")),
     "keys status",
