@@ -58,6 +58,7 @@ class CheckpointManager:
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._last_progress: dict[str, set[tuple[str, int]]] = {}
+        self._resuming: set[str] = set()  #: jobs with a rank that waits for a checkpoint
         self._rotation = Rotation(fleet)
         self.custody = Custody(fleet, on_unlocked=self._last_progress.clear)  # a job may wait for the key
 
@@ -105,6 +106,7 @@ class CheckpointManager:
                     progress[rank.job].add((rank.session, protection.saving.step + protection.saving.missed))
                 elif protection.resuming and node.reachable and rank.connected:  # a return counts as news
                     progress[rank.job].add((rank.session, -1))
+        self._resuming = {job for job, latest in progress.items() if any(step < 0 for _, step in latest)}
         for job in self._last_progress.keys() - progress.keys():
             del self._last_progress[job]
         for job, latest in progress.items():
@@ -134,7 +136,10 @@ class CheckpointManager:
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
-        await asyncio.sleep(max(_PAUSE_S, _PAUSE_FACTOR * took_s))
+        until_s = time.monotonic() + _PAUSE_FACTOR * took_s
+        await asyncio.sleep(_PAUSE_S)
+        while time.monotonic() < until_s and name not in self._resuming:  # such a job is stalled meanwhile
+            await asyncio.sleep(_PAUSE_S)
         del self._tasks[name]
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:

@@ -118,13 +118,16 @@ class Climb:
         if run.state in ENDS or not trouble or not is_armed(self._fleet, self._job, sight, {trouble.node}):
             self._troubled_s = 0.0
             return
-        self._troubled_s = self._troubled_s or time.monotonic()
         step = next((step.name for step in run.steps if step.state == "started"), "")
         only_waits = step in ("watch", "checkpoint", "saved") and not self._is_about(plan, trouble)
+        if run.state == "running" and not only_waits:
+            self._troubled_s = 0.0
+            return
+        self._troubled_s = self._troubled_s or time.monotonic()
         # An interrupted run is resumed once its nodes answer, and a person may be looking at a held one.
         patience_s = {"running": _RETRY_S, "interrupted": _PASSING_S}.get(run.state, 0.0)
         patience_s += _LAST_CHANCE_S * (run.state != "running" and run.who != POLICY)
-        if (run.state != "running" or only_waits) and time.monotonic() - self._troubled_s >= patience_s:
+        if time.monotonic() - self._troubled_s >= patience_s:
             self._fleet.check_may_start(self._job)
             await self._runs.discard(name, f"{self._job} must be recovered first: {trouble.text}")
             self._troubled_s = 0.0

@@ -238,6 +238,7 @@ def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
     seen = [runner.of.activity for runner in runners.values()]
     if (
         not runners
+        or (sight.job and sight.job.state == "resuming")  # it waits for gridctl, and gives up by itself
         or any(a.traced or not a.progress_unix_s for a in seen)
         or all(a.stopped_unix_s for a in seen)
     ):
