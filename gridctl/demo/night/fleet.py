@@ -131,6 +131,7 @@ class NightFleet(DemoFleet):
         """Boot a node: nothing of its processes or its memory is left, and only its agent starts."""
         self.signal_node(node, signal.SIGKILL)
         self.until(lambda: not list(self._live_pids(node)), f"the processes of {node} to end")
+        self._children[f"agent {node}"].wait()
         shutil.rmtree(self._memory(node))
         self._memory(node).mkdir()
         self._start_agent(node)
