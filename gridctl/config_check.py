@@ -11,6 +11,7 @@ from gridctl import toml_file
 from gridctl.config import PLACES, Fleet, check_fleet, check_policy, check_tenants, load_tenants
 from gridctl.errors import ConfigError
 from gridctl.home import CONFIG_ENDINGS, Home
+from gridctl.model import ladder
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.policy import Policy
 from gridctl.notify.check import route_warnings
@@ -69,7 +70,7 @@ def incident_kinds() -> set[str]:
     """Return every kind that an incident can have."""
     from gridctl.rules.listing import all_rows  # reads every table
 
-    return {*(row.kind for row in all_rows()), *TICKETS, *_OTHER_KINDS}
+    return {*(row.kind for row in all_rows()), *TICKETS, *ladder.KINDS, *_OTHER_KINDS}
 
 
 def _attestation_warnings(home: Home, policy: Policy) -> Iterator[str]:

@@ -49,7 +49,8 @@ class Marks:
         elif kind == "audit" and data.get("what") == "key-retired":
             self.retired.update(data["keys"])
         elif kind == "plan" and data["plan"]["runbook"] == "checkpoint":
-            self.rewinds.setdefault(data["plan"]["steps"][-1]["calls"][0]["args"]["series"], [])
+            for call in data["plan"]["steps"][-1].get("calls", [])[:1]:  # none if they only stay off
+                self.rewinds.setdefault(call["args"]["series"], [])
 
     def _state(self, name: str, state: str, data: Mapping[str, Any]) -> None:
         if state == "written":

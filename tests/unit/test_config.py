@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from gridctl.config import load_fleet, load_policy
 from gridctl.config_check import config_problems, config_warnings, incident_kinds
 from gridctl.home import Home
+from gridctl.model import ladder
 from gridctl.model.policy import Policy
 from gridctl.notify.config import load
 
@@ -165,7 +166,8 @@ def test_warnings(tmp_path: Path, file: str, text: str, says: str) -> None:
         ("policy", "[policy]\nauto = true", "its key 'auto' belongs at the top of the file"),
         ("policy", "node_day = 2", "it belongs under [caps]"),
         ("policy", "readonly = true", "'read_only' belongs under [fleet] in fleet.toml"),
-        ("policy", "auto = 'yes'", "auto must be true or false, not text in quotes"),
+        ("policy", "auto = 'yes'", 'auto must be true, false or "unattended", not'),
+        ("policy", "require_same_rack = 'yes'", "must be true or false, not text in quotes"),
         ("policy", "window_h = '1:30'", "window_h: ambiguous duration"),
         ("policy", "[history]\nminutes_d = -1", "line 2: minutes_d in [history] must be above 0, not -1"),
         ("notify", ROUTE.replace("[[route]]", "[[routes]]"), "did you mean [[route]]?"),
@@ -256,10 +258,12 @@ def test_a_rack_is_unknown_only_if_every_nodes_rack_is_known(tmp_path: Path) -> 
 
 def test_no_kind_that_a_detector_names_counts_as_unknown() -> None:
     root, named = Path(__file__).parents[2], set()
-    for path in (root / "gridctl/detect").rglob("*.py"):
+    troubles = root / "gridctl/detect/job/troubles.py"  # the ladder maps its kinds to those of incidents
+    for path in set((root / "gridctl/detect").rglob("*.py")) - {troubles}:
         module = importlib.import_module(".".join(path.relative_to(root).with_suffix("").parts))
         for word, constant in re.findall(r'\bkind=(?:"(\w+)"|([A-Z_]+)\b)', path.read_text()):
             named.add(word or getattr(module, constant))
+    named |= {*ladder.KINDS, "protection_lost"}
     assert "job_died" in named
     assert named - incident_kinds() <= {"healthy", "suspect", "faulty", "blind"}, "only verdicts may be left"
 

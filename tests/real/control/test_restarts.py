@@ -62,6 +62,7 @@ def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node
 def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
     with restart_fleet("") as fleet:
         fleet.run_one_by_one(RESTARTS)
+        fleet.until(lambda: any(r.activity.checkpoint_unix_s for r in fleet.runners()), "a checkpoint")
         os.kill(old := fleet.pid_of(2), signal.SIGKILL)
         fleet.until(lambda: "operator needed" in fleet.notes(), "a proposal")
         assert (fleet.pid_of(2), fleet.exit_statuses()) == (old, [None] * 3)

@@ -178,3 +178,9 @@ def test_what_is_written_after_the_boundary_is_in_no_checkpoint(written: str) ->
         assert torch.equal(staged.result()["model/weight"].tensor, before)
     else:
         assert isinstance(staged.exception(), TornCopyError)
+
+
+def test_a_plan_that_only_keeps_checkpoints_off_starts_no_series() -> None:
+    marks = Marks()
+    marks.take("plan", {"plan": {"runbook": "checkpoint", "steps": [{"name": "remember", "calls": []}]}})
+    assert marks.rewinds == {}
