@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from gridctl.demo.fleet import free_port, read_log
+from gridctl.demo.fleet import address, free_port, read_log
 from gridctl.demo.night import faults
 from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import LOCKSTEP, restart_fleet
@@ -167,6 +167,39 @@ def test_a_spare_task_of_the_job_replaces_a_lost_node_and_ends_with_the_job():
         assert fleet.nodes_of_ranks() == ["n1", "n3", "n3"]
         fleet.finish()
         assert fleet.ended() == [0, -9, 0, 0]
+
+
+POD = """
+import sys
+from gridagent.home import Home
+from gridagent.launcher.pod.layout import Layout
+from gridagent.launcher.pod.main import PodLauncher
+hosts, index, port = [f"127.0.0.{10 + at}" for at in range(4)], int(sys.argv[1]), int(sys.argv[2])
+layout = Layout("night", "uid", index, hosts[index], hosts, 1, 1, port + 1)
+sys.exit(PodLauncher(Home(sys.argv[3]), layout, ["exec", f"--home={sys.argv[3]}", "--", *sys.argv[4:]]).run())
+"""
+
+
+@matrix
+def test_pods_survive_a_crash_and_the_loss_of_index_0():
+    with restart_fleet(spares=1) as fleet:
+        port, script = str(free_port()), [*LOCKSTEP, str(fleet.folder)]
+        fleet.run(
+            *(
+                (
+                    node,
+                    [sys.executable, "-c", POD, str(index), port, str(fleet.root / node), *script],
+                    {"POD_NAME": f"night-{index}", "POD_IP": address(node), "GRIDAGENT_MAX_RESTARTS": "9"},
+                )
+                for index, node in enumerate(fleet.nodes)
+            )
+        )
+        faults.suffer(fleet, "crash", Random(1))
+        fleet.signal_node("n1", signal.SIGKILL)
+        fleet.trains_on()
+        assert fleet.nodes_of_ranks() == ["n4", "n2", "n3"]
+        fleet.finish()
+        assert fleet.ended() == [-9, 0, 0, 0]
 
 
 @matrix

@@ -80,7 +80,7 @@ SAME_TOO = {
 #: These succeed for an operator, in this order. "> name" keeps the printed id, and "!" confirms.
 SUCCEED = """
     fleet; nodes; jobs; spares; topology; latency; rehearsals; standby list; checkpoint ls; policy status
-    digest; checkpoint advise {job} --stall 1s; checkpoint start {job} --every 5 --dry-run
+    digest; spares slots; checkpoint advise {job} --stall 1s; checkpoint start {job} --every 5 --dry-run
     replicate {job} --every 5 --dry-run; record --out live.jsonl --for 0.1s
     swap plan n2 > plan; swap apply {plan} ! > run; run list; run show {run}; run attach {run}
     incidents --all > incident; incident show {incident}; incident reopen {incident} !

@@ -14,7 +14,6 @@ from gridagent.wire import Cadence
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Request
-from support.fleets.restarting import LOCKSTEP
 from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import Cluster
 from support.kubernetes.node_agents import apply, in_state, node_agents, plan_when_possible, ready, spare_pod
@@ -71,24 +70,6 @@ def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster,
         assert "starts its ranks" not in cluster.kubectl("logs", job.place(0)[0])
         apply(client, client.plan(Request(node=job.place(1)[1], to=to)))
         job.finish(lines_lost_max=1)
-
-
-def test_any_command_is_restarted_in_its_pods_after_a_crash_and_a_deleted_pod(cluster, client, tmp_path):
-    job = Training(cluster, tmp_path, "any")
-    job.container["command"][-5:] = ["--max-restarts=3", "--", "python", LOCKSTEP[1], str(tmp_path)]
-    restart = Request(runbook="restart", job=job.name)
-    with job:
-        job.trains(20)
-        in_state(client, "training")
-        (tmp_path / "once-1").write_text("os._exit(1)")
-        in_state(client, "standing")
-        apply(client, plan_when_possible(client, restart))
-        job.trains(20)
-        cluster.kubectl("delete", "pod", job.place(0)[0])
-        apply(client, plan_when_possible(client, restart))
-        job.trains(20)
-        job.stop()
-        assert wait_for("the Job ends", job.outcome) == "Complete"
 
 
 def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, client, tmp_path):

@@ -268,7 +268,9 @@ def test_the_digest_counts_each_fault_once_and_keeps_the_unknown_unknown(play):
         assert text()[0] == "no faults"
         site.night.recovery("i-1", 11, 6)
         Night(site.fleet.state, "bert").recovery("i-2", 30, 12)
-        assert text()[0] == "2 faults in 2 jobs, all recovered without a person; at least 41 s and 18 steps lost"
+        assert (
+            text()[0] == "2 faults in 2 jobs, all recovered without a person; at least 41 s and 18 steps lost"
+        )
         site.night.recovery("i-3", 2)
         site.night.hardware("i-4")
         site.night.end("i-4", site.night.run("i-4", "hot-swap"))
