@@ -13,7 +13,7 @@ import pytest
 from gridctl.demo.fleet import address, free_port, read_log
 from gridctl.demo.night import faults
 from gridctl.demo.night.fleet import JOB
-from support.fleets.restarting import LOCKSTEP, restart_fleet
+from support.fleets.restarting import LOCKSTEP, RestartFleet, restart_fleet
 
 matrix = pytest.mark.matrix
 RESTARTS = "--max-restarts=9"
@@ -176,13 +176,23 @@ from gridagent.launcher.pod.layout import Layout
 from gridagent.launcher.pod.main import PodLauncher
 hosts, index, port = [f"127.0.0.{10 + at}" for at in range(4)], int(sys.argv[1]), int(sys.argv[2])
 layout = Layout("night", "uid", index, hosts[index], hosts, 1, 1, port + 1)
-sys.exit(PodLauncher(Home(sys.argv[3]), layout, ["exec", f"--home={sys.argv[3]}", "--", *sys.argv[4:]]).run())
+words = ["exec", f"--home={sys.argv[3]}", "--job=night", "--", *sys.argv[4:]]
+sys.exit(PodLauncher(Home(sys.argv[3]), layout, words).run(restarts=True))
 """
+
+
+class PodNodes(RestartFleet):
+    def _start_agent(self, node, *more):
+        (self.root / node / "pods").mkdir(exist_ok=True)
+        super()._start_agent(node, *more)
+
+    def start_spares(self, *_):
+        """The last pod is the spare."""
 
 
 @matrix
 def test_pods_survive_a_crash_and_the_loss_of_index_0():
-    with restart_fleet(spares=1) as fleet:
+    with restart_fleet(spares=1, kind=PodNodes) as fleet:
         port, script = str(free_port()), [*LOCKSTEP, str(fleet.folder)]
         fleet.run(
             *(
