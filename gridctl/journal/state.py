@@ -305,6 +305,11 @@ class JournalState:
         elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:
             self.operator_runs.add(audit["run"])
 
+    def run_holding(self, job: str) -> str:
+        """Return the job's unfinished run that gives way to no other, or ""."""
+        runs = (run for run in self.unfinished_runs() if not self.gives_way(run))
+        return next((run for run in runs if self.plans[self.runs[run][0]].job == job), "")
+
     def gives_way(self, run: str) -> bool:
         """Return whether the controller began the run only to protect a job. It can do that again later."""
         plan, state = self.runs[run]

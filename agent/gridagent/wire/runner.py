@@ -13,8 +13,6 @@ from gridagent.wire.owner import Owner
 
 #: A runner suspends its rank once a peer has not vouched for it for this long.
 FENCE_S = 10.0
-#: States of a runner whose rank has, or last had, its process there.
-HOLDING = ("running", "failed", "finished", "stopped")
 #: The variable that marks the launch spec of a rank with a runner.
 MAX_RESTARTS = "GRIDAGENT_MAX_RESTARTS"
 _Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
@@ -61,7 +59,7 @@ class RunnerStatus(Message):
 
     job: str
     world_size: int
-    #: One of `HOLDING` (stopped: by a restart); idle (no rank); cancelled (by its launcher); ended
+    #: running, failed, finished, stopped (by a restart); idle (no rank); cancelled (by its launcher); ended
     state: str
     rank: int = -1
     local_rank: int = -1  #: selects its GPU; -1: any will do

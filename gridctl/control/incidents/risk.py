@@ -266,9 +266,7 @@ class _FleetView:
         return "; ".join(filter(None, why))
 
     def _run_on(self, job: str) -> str:
-        state = self._fleet.state
-        runs = (run for run in state.unfinished_runs() if not state.gives_way(run))
-        return next((run for run in runs if state.plans[state.runs[run][0]].job == job), "")
+        return self._fleet.state.run_holding(job)
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return the largest job with ranks on the node, and those ranks, including dead ones."""

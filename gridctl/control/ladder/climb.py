@@ -68,7 +68,7 @@ class Climb:
     async def _step(self) -> bool:
         """Do what is due, and return whether there may be more."""
         self._note_success()
-        if run := self._unfinished_run():
+        if run := self._state.run_holding(self._job):
             await self._follow(run)
             return True
         await self._sights.refresh(self._job)
@@ -104,11 +104,6 @@ class Climb:
         return await self._next_rung(recovery, trouble, sight)
 
     # ------------------------------------------------------------------------------------------- runs
-
-    def _unfinished_run(self) -> str:
-        state = self._state
-        runs = (run for run in state.unfinished_runs() if not state.gives_way(run))
-        return next((run for run in runs if state.plans[state.runs[run][0]].job == self._job), "")
 
     async def _follow(self, name: str) -> None:
         """Wait for a run, and end it if it keeps a stalled job from its recovery."""

@@ -12,6 +12,7 @@ from gridctl.model import ladder
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision, Finding
 from gridctl.model.ladder import LadderEvent, Trouble
+from gridctl.model.pool import REPEATED_CRASHES
 
 _KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.JOB_HUNG}
 _RULE = "job.ladder"
@@ -55,7 +56,7 @@ def blame(state: JournalState, job: str, node: str, crashes: int) -> None:
             t_unix_s=time.time(),
             node=node,
             device="node",
-            kind="repeated_crashes",
+            kind=REPEATED_CRASHES,
             severity="critical",
             action="drain_and_diagnose",
             when="now",
