@@ -23,9 +23,10 @@ from gridctl.demo import DemoError, in_temporary_folder
 from gridctl.demo.fleet import read_log
 from gridctl.demo.night.faults import FAULTS, Outcome, suffer
 from gridctl.demo.night.fleet import JOB, SCRIPTS, NightFleet
-from gridctl.demo.train_plain import SAVE_STEPS
 
-STEP_S = 0.1
+#: Beside torchrun, short steps keep those that are redone from hiding the rest. In a night, longer ones leave
+#: the cores to the recoveries, as training on a GPU does.
+STEP_S, NIGHT_STEP_S = 0.1, 0.5
 #: Faults are hours apart in a real job, so what is kept warm has loaded by then.
 SETTLE_S = 25.0
 
@@ -45,7 +46,7 @@ def night(script: str, count: int, seed: int) -> bool:
     """Return whether the job needed no person, and computed what an undisturbed one does."""
     rng, outcomes, sizes = Random(seed), defaultdict(list), []
     faults = [name for _ in range(count // len(FAULTS) + 1) for name in rng.sample(list(FAULTS), len(FAULTS))]
-    with in_temporary_folder(partial(NightFleet, script=script, step_s=STEP_S)) as fleet:
+    with in_temporary_folder(partial(NightFleet, script=script, step_s=NIGHT_STEP_S)) as fleet:
         fleet.start()
         fleet.launch()
         for number, fault in enumerate(faults[:count], 1):
@@ -80,7 +81,7 @@ def print_outcomes(outcomes: dict[str, list[Outcome]]) -> None:
 def kill_and_time(fleet: NightFleet, rank: int, phase: int) -> float:
     """Kill a rank `phase` steps after the script's checkpoint; return how much later the next steps end."""
     time.sleep(SETTLE_S)
-    while (step := fleet.last_step(JOB, rank)) % SAVE_STEPS != phase:
+    while (step := fleet.last_step(JOB, rank)) % fleet.save_steps != phase:
         time.sleep(0.005)
     time.sleep(STEP_S * 1.05)  # into the next step: the scripts sleep after they have logged
     os.kill(fleet.pid_of(rank), signal.SIGKILL)
@@ -94,8 +95,6 @@ def kill_and_time(fleet: NightFleet, rank: int, phase: int) -> float:
 
 def beside_torchrun(count: int, seed: int) -> None:
     """Each system has the machine to itself, and no spare node."""
-    rng = Random(seed)
-    kills = [(rng.randrange(3), rng.randrange(1, SAVE_STEPS - 2)) for _ in range(count)]
     floor_s = 0.0
     for system, script in (("torchrun", "plain"), ("restart in place", "plain"), ("live recovery", "ddp")):
         with in_temporary_folder(partial(NightFleet, script=script, step_s=STEP_S)) as fleet:
@@ -104,6 +103,8 @@ def beside_torchrun(count: int, seed: int) -> None:
             else:
                 fleet.start(spare_nodes=())
                 fleet.launch()
+            rng = Random(seed)
+            kills = [(rng.randrange(3), rng.randrange(1, fleet.save_steps - 2)) for _ in range(count)]
             lost = [kill_and_time(fleet, rank, phase) for rank, phase in kills]
         median_s = statistics.median(lost)
         floor_s = floor_s or median_s

@@ -1,6 +1,7 @@
 """The `gridagent` command line. Each command imports its own heavy dependencies."""
 
 import argparse
+import gc
 import json
 import os
 import re
@@ -245,6 +246,7 @@ def _park(arguments: argparse.Namespace) -> int:
     place = "in pod" if REPORT_TO in os.environ else "on node"
     print(f"gridagent: spare {place} {config.node}, {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
+    gc.disable()  # until `park.main` has imported all: collections would take a fifth of that time
     from gridagent.train import park
     from gridagent.train.supervisors import REPORTER
 

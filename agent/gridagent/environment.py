@@ -18,9 +18,7 @@ from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.redact import is_secret, redacted_text
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
 
-#: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
-EXIT_REQUEUE = 75
-EXIT_LEFT = exits.EXIT_LEFT
+EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
 _HOLD_S = 600.0
 #: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
 LAUNCHER_VARIABLES = (

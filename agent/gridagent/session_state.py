@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.users.rights import guest_uid
 from gridagent.wire import Hello, Owner, Protection, RankStatus, SpareStatus, StepEntry
+from gridagent.wire.protection import Restarts
 from gridagent.wire.runner import RunnerStatus
 
 MEDIAN_STEPS = 50
@@ -104,6 +105,16 @@ class Session:
         )
 
 
+def _restarts_of(runner: RunnerStatus) -> Restarts:
+    return Restarts(runner.restarts, runner.restarts_max, runner.attempt)
+
+
+def with_restarts(rank: RankStatus, runner: RunnerStatus) -> RankStatus:
+    """Add what only the runner above a rank's process knows."""
+    protection = replace(rank.protection, restarts=_restarts_of(runner))
+    return replace(rank, protection=protection)
+
+
 def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
     """Return the rank of a runner whose command has no session to report itself."""
     if runner.process or runner.rank < 0 or (runner.gone and runner.state in ("cancelled", "ended")):
@@ -120,7 +131,7 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
         connected=runs and runner.connected,
         state="training" if runs else "finished" if runner.state == "finished" else "lost",
         gpus=runner.gpus,
-        protection=Protection(sessionless=True),
+        protection=Protection(sessionless=True, restarts=_restarts_of(runner)),
         seat=runner.seat,
         owner=runner.owner,
     )

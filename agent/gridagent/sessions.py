@@ -20,7 +20,7 @@ from gridagent.exits.notes import Note, folder_of, remove
 from gridagent.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import SESSION_ID, job_name_error
-from gridagent.session_state import Session, sessionless_rank
+from gridagent.session_state import Session, sessionless_rank, with_restarts
 from gridagent.telemetry.spool import Spool
 from gridagent.users import allowance
 from gridagent.users.accounts import Account, Accounts
@@ -147,7 +147,10 @@ class Sessions:
             if session.role == "rank"
         ]
         live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
-        others = filter(None, map(sessionless_rank, self.runners()))
+        runners = self.runners()
+        by_process = {runner.process: runner for runner in runners}
+        found = [with_restarts(r, by_process[r.session]) if r.session in by_process else r for r in found]
+        others = filter(None, map(sessionless_rank, runners))
         found += [rank for rank in others if (rank.job, rank.rank) not in live]
         return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
 

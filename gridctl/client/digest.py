@@ -5,7 +5,6 @@ from urllib.parse import urlencode
 
 from gridctl.client.api import Client
 from gridctl.model.digest import Digest
-from gridctl.notify.digest import lines
 
 NIGHT_S = 12 * 3600.0
 
@@ -14,8 +13,3 @@ def fetch_digest(client: Client, last_s: float = NIGHT_S, job: str = "") -> Dige
     """Return the digest of the last `last_s` seconds, of one job or of all. Raises what `Client` raises."""
     query = urlencode({"last_s": ceil(last_s), "job": job}, errors="replace")
     return client.call("GET", f"/v1/digest?{query}", Digest)
-
-
-def digest_lines(client: Client, last_s: float = NIGHT_S, job: str = "") -> list[str]:
-    """Return the text of `gridctl digest`, safe for a terminal."""
-    return lines(fetch_digest(client, last_s, job))

@@ -9,10 +9,10 @@ import msgspec
 from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Entry
 from gridctl.model.drains import DRAIN_WAIT
 from gridctl.model.ladder import LadderEvent
-from gridctl.model.runbooks import traits_of
+from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 
-_POLICY, _RESTART = "policy", "restart"
+_POLICY = "policy"
 _TOGETHER_S = 1.0
 _Data = Mapping[str, Any]
 
@@ -108,14 +108,14 @@ class Handling:
     def _take_plan(self, data: _Data) -> None:
         plan = data["plan"]
         runbook, lost = plan.get("runbook", ""), plan.get("cost", {}).get("steps_lost")
-        if runbook == _RESTART or traits_of(runbook).cutover:
+        if runbook == RESTART or traits_of(runbook).cutover:
             self._plans[plan["id"]] = _Plan(
                 runbook,
                 plan["job"],
                 plan["node"],
                 data.get("tenant", ""),
                 plan.get("standing", False),
-                (lost or None) if runbook == _RESTART else lost,  # a restart's plan has 0 for unknown
+                (lost or None) if runbook == RESTART else lost,  # a restart's plan has 0 for unknown
                 {move.get("origin", "") for move in plan.get("moves", ())},
                 plan.get("assume_dead", False),
             )

@@ -144,6 +144,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return found.pop() if len(found) == 1 else UNKNOWN
 
     @property
+    def restarts_text(self) -> str:
+        """Say how many of its restarts it has used; "" if it was started without `--max-restarts`."""
+        known = filter(None, (rank.protection.restarts for rank in self.ranks))
+        last = max(known, key=attrgetter("attempt"), default=None)
+        return f"{last.used} of {last.most} used; this is attempt {last.attempt}" if last else ""
+
+    @property
     def sessionless(self) -> bool:
         """Whether a rank's script has no `Session`, or none yet, so that it can only be restarted."""
         return any(rank.protection.sessionless for rank in self.ranks)

@@ -54,10 +54,6 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         return max(runner.local(runner.of.activity.checkpoint_unix_s) for runner in self.runners)
 
     @property
-    def restarts_text(self) -> str:
-        return f"{self.restarts} of {self.restarts_max} used; this is attempt {self.attempt}"
-
-    @property
     def launched_unix_s(self) -> float:
         return min(runner.local(runner.of.launched_unix_s) for runner in self.runners)
 

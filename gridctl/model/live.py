@@ -85,6 +85,7 @@ class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     waits: bool = False  #: when a rank dies, the others keep their processes and wait for a replacement
     replicas: bool = False  #: every rank has a buddy with the same parameters and optimizer state
     snapshot_steps: int = 0  #: steps between the snapshots that all ranks are set to take; 0: none
+    restarts_left: int = 0  #: of `--max-restarts`
     node_ranks: int = 0  #: the most ranks on one node; 0: unknown
     trouble: str = ""  #: why a rank's last snapshot or checkpoint was not stored
 

@@ -168,6 +168,7 @@ def _safeguards(ranks: Sequence[Rank]) -> Safeguards:
         waits=any(report.attempts for report in reports),
         replicas=all(r.protection.buddy not in (-1, r.rank) and not r.protection.sharded for r in ranks),
         snapshot_steps=max(cadences) if all(cadences) else 0,
+        restarts_left=min(r.restarts.most - r.restarts.used if r.restarts else 0 for r in reports),
         node_ranks=max(Counter(rank.node for rank in ranks).values()),
         trouble=next(filter(None, troubles), "")[:_WHY_CHARS_MAX],
     )

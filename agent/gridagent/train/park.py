@@ -96,6 +96,7 @@ def main(wanted_gpu: str = "") -> int:
     torch.optim.SGD([torch.zeros(1)]).step()
     importlib.import_module("torch.distributed.checkpoint")
     gc.freeze()
+    gc.enable()
     request = requests.get()
     if request is None:
         return 0

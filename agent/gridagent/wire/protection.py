@@ -74,6 +74,14 @@ class SnapshotOffer(Message):
     key: SnapshotKey
 
 
+class Restarts(Message):
+    """What a rank's runner knows of `--max-restarts`."""
+
+    used: int
+    most: int
+    attempt: int  #: counts planned restarts too
+
+
 class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
@@ -99,6 +107,7 @@ class Protection(Message):
     adopted_epoch: int = 0  #: the generation in which it got the last of them; earlier snapshots lack that
     moves_shares: bool = False  #: it and its agent follow `Member.shares`
     sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
+    restarts: Restarts | None = None  #: set by its agent; None: it has no runner
 
 
 class Following(Message):

@@ -40,7 +40,6 @@ from gridctl.model.fleet import (
     user_of,
 )
 from gridctl.model.lag import lag_warning
-from gridctl.model.launches import launches
 from gridctl.model.runs import ENDS, Incident, Run
 
 _SKEWED_S = 1.0
@@ -301,8 +300,7 @@ def jobs(
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
         facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
-        if launch := launches(console.controller.view("nodes", Node)).get(job.name):
-            facts.append(("restarts", launch.restarts_text))
+        facts += [("restarts", job.restarts_text)] * bool(job.restarts_text)
         facts += [fact for found in protection_of(console.controller, job.name) for fact in found.facts()]
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)

@@ -197,15 +197,11 @@ def _jobs_of(node: Node | None) -> set[str]:
 
 
 def _is_held_back(fleet: FleetState, job: str, nodes: set[str]) -> bool:
-    state, scopes = fleet.state, {"fleet", job}
+    state = fleet.state
     return bool(
         fleet.read_only
         or fleet.config_error
         or state.damage
         or state.rollout.why_not_armed(fleet.policy, job, nodes)
-        or any(state.freezes.get(scope, {}).get("what") == "freeze" for scope in scopes)
-        or any(
-            node.status and scopes.intersection(node.status.frozen)
-            for node in filter(None, map(fleet.nodes.get, nodes))
-        )
+        or fleet.frozen_scopes(job, nodes)
     )

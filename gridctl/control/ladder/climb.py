@@ -5,6 +5,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 
+from gridagent.wire.exits import EXIT_REQUEUE
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
@@ -25,7 +26,6 @@ from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
 
-EXIT_REQUEUE = 75
 _PAUSE_S, _RETRY_S = 0.2, 2.0
 #: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
 _LAST_CHANCE_S = 60.0

@@ -23,7 +23,7 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.spares import standbys_of
 
-_POLL_S = 0.1
+_POLL_S_MIN, _POLL_S_MAX = 0.01, 0.1
 #: To import torch from a slow file system.
 _PARK_S = 120.0
 #: A task that parks its own spare has begun to by then.
@@ -114,7 +114,7 @@ class Rungs:
             is_stuck = any(rank.stopped_unix_s for rank in running) or job.sessionless
             if not running or is_stuck or time.monotonic() - began_s > max(_STALL_S, _STALL_STEPS * step_s):
                 raise Refused("rank-silent", "not all other ranks wait in the aborted step")
-            await asyncio.sleep(_POLL_S)
+            await _pause(began_s)
             await self._sights.refresh(self._job)
 
     async def _park_in_place(self) -> None:
@@ -141,7 +141,7 @@ class Rungs:
                 for rank in lacking
             ):
                 return
-            await asyncio.sleep(_POLL_S)
+            await _pause(began_s)
             await self._fleet.poll_now({rank.node for rank in lacking})
 
     async def _park_for_runners(self) -> None:
@@ -160,6 +160,11 @@ class Rungs:
         for call in calls:  # one by one: an agent serves one caller at a time
             with contextlib.suppress(Refused):
                 await operate_with_lease(fleet, call, POLICY)
+
+
+async def _pause(began_s: float) -> None:
+    """Sleep the longer, the longer the wait has been: most are short, and the job is stalled."""
+    await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (time.monotonic() - began_s) / 8)))
 
 
 def _parked_for(job: str, sight: Sight, names: set[str]) -> list[str]:

@@ -303,11 +303,7 @@ class Autopilot:
             return "disarmed", why if fleet.policy.auto else "`auto` is not armed any more"
         if why := fleet.read_only:
             return "read-only", why
-        scopes = ("fleet", run.job)
-        frozen = {scope for scope in scopes if fleet.state.freezes.get(scope, {}).get("what") == "freeze"}
-        statuses = [node.status for node in fleet.nodes.values() if node.status]
-        frozen |= {scope for status in statuses for scope in status.frozen if scope in scopes}
-        if frozen:
+        if frozen := fleet.frozen_scopes(run.job, fleet.nodes):
             return "frozen", f"{join_names(frozen)} is frozen"
         silent = self._unreachable_nodes(run)
         return ("node-unreachable", f"no answer yet from {join_names(silent)}") if silent else None

@@ -173,10 +173,7 @@ class Protector:
         return {node for plan in plans for node in plan.nodes}
 
     def _is_frozen(self, job: Job) -> bool:
-        statuses = (node.status for rank in job.ranks if (node := self._fleet.nodes.get(rank.node)))
-        on_nodes = {scope for status in statuses if status for scope in status.frozen}
-        freezes = self._fleet.state.freezes
-        return any(s in on_nodes or freezes.get(s, {}).get("what") == "freeze" for s in ("fleet", job.name))
+        return bool(self._fleet.frozen_scopes(job.name, {rank.node for rank in job.ranks}))
 
     # ----------------------------------------------------------------------------------------------
     # Turning it on

@@ -13,8 +13,6 @@ from gridctl.model.runs import Run
 
 #: A fault that is not recovered by then has needed a person.
 RECOVERY_S = 300.0
-#: Between two faults the job makes this many steps, and so at least one checkpoint of its own.
-_STEPS_BETWEEN = 25
 
 
 @dataclass(frozen=True)
@@ -190,5 +188,6 @@ def suffer(fleet: NightFleet, fault: str, rng: Random) -> Outcome:
     )
     for node in sorted(fleet.off):
         fleet.switch_on(node)
-    fleet.until(lambda: is_past(before + _STEPS_BETWEEN), "the job to train on", RECOVERY_S)
+    steps = fleet.save_steps * 5 // 4  # so that the script writes a checkpoint between two faults
+    fleet.until(lambda: is_past(before + steps), "the job to train on", RECOVERY_S)
     return outcome

@@ -24,6 +24,7 @@ SCRIPTS = {"ddp": ("", ()), "fsdp": ("", ()), "trainer": ("trainer", ("--auto",)
 POLICY = 'auto = "unattended"\ncaps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n'
 #: Steps are so short that a hang need not last five minutes.
 OPTIONS = ("--max-restarts=1000", "--hang-timeout=10")
+_SAVE_S = 2.0
 
 
 class NightFleet(DemoFleet):
@@ -33,6 +34,8 @@ class NightFleet(DemoFleet):
         super().__init__(root, 2 if script == "fsdp" else 1, nodes)
         self.script, self.client = script, Client(self.home)
         self.environ["GRIDCTL_DEMO_STEP_S"] = str(step_s)
+        self.save_steps = max(1, round(_SAVE_S / step_s))  #: of the plain script
+        self.environ["GRIDCTL_DEMO_SAVE_STEPS"] = str(self.save_steps)
         self.environ.pop("PYTHONDONTWRITEBYTECODE")  # or each restart would compile what it imports
         self.off: set[str] = set()  #: nodes without power
 

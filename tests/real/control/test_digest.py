@@ -7,7 +7,7 @@ import pytest
 
 from gridctl.cli.app import run
 from gridctl.client.api import Client
-from gridctl.client.digest import digest_lines
+from gridctl.client.digest import fetch_digest
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
@@ -44,17 +44,17 @@ def test_a_night_is_reported_by_the_next_controller(tmp_path, monkeypatch, capsy
         wait_for("both notices are closed", lambda: len(received) == 4)
         assert {body["severity"] for _, body, *_ in received} == {"info"}
         summary = "2 faults in 2 jobs, all recovered without a person; at least 41 s and 18 steps lost"
-        assert printed("digest").splitlines()[0] == digest_lines(client)[0] == summary
+        assert printed("digest").splitlines()[0] == fetch_digest(client).summary == summary
         (fault,) = json.loads(printed("digest", "--job", "llm", "-o", "json"))["faults"]
         assert fault["steps_lost"] == 6
         assert len(printed("digest", "-o", "csv").splitlines()) == 3
         for since in ("2999-01-01", "soon"):
             printed("digest", "--since", since, code=2)
         with pytest.raises(Refused):
-            digest_lines(client, 0)
-        own = digest_lines(Client(laptop(home, tmp_path / "ann", "ann", "viewer", "acme")))
-        assert own[0].startswith("1 fault in 1 job")
-        assert "secret" not in "".join(own)
+            fetch_digest(client, 0)
+        own = fetch_digest(Client(laptop(home, tmp_path / "ann", "ann", "viewer", "acme")))
+        assert own.summary.startswith("1 fault in 1 job")
+        assert "secret" not in repr(own)
 
     async def main() -> None:
         async with served() as web:

@@ -1,5 +1,6 @@
 """Kubernetes is started once for all tests of a session."""
 
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -23,6 +24,12 @@ def cluster() -> Iterator[Cluster]:
     """Three kubelets, for tests that are marked `matrix`."""
     with running_cluster() as running:
         yield running
+
+
+@pytest.fixture
+def memory() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
 
 
 @pytest.fixture(scope="session")

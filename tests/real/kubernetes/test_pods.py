@@ -3,7 +3,6 @@
 import re
 import shlex
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,12 +19,6 @@ from support.kubernetes.node_agents import apply, in_state, node_agents, plan_wh
 from support.kubernetes.training import Training
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
-
-
-@pytest.fixture
-def memory() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        yield Path(folder)
 
 
 @pytest.fixture

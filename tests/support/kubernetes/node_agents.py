@@ -22,7 +22,7 @@ YES = {"who": "ann", "reason": "a test", "yes": True}
 
 
 @contextmanager
-def node_agents(cluster: Cluster, memory: Path) -> Iterator[Client]:
+def node_agents(cluster: Cluster, memory: Path, policy: str = "") -> Iterator[Client]:
     """`memory` is an empty folder for snapshots, which pods can write only below /dev/shm."""
     with swap_fleet() as fleet:
         for name, address in cluster.nodes.items():
@@ -35,6 +35,8 @@ def node_agents(cluster: Cluster, memory: Path) -> Iterator[Client]:
             agent.within = [*cluster.on(name), "setpriv", "--pdeathsig", "KILL"]
             cluster.inside(agent.start, "--home", DEFAULT_HOME)
         fleet.write_fleet_file(f'[kubernetes]\nkubeconfig = "{cluster.kubeconfig}"\n')
+        if policy:
+            fleet.home.policy_file.write_text(policy)
         with fleet.home.log.open("ab") as log:
             argv = [*cluster.enter, sys.executable, "-m", "gridctl", "watch"]
             environment = {"PATH": os.environ["PATH"], "GRIDCTL_HOME": str(fleet.home.state)}

@@ -3,11 +3,12 @@
 import os
 import threading
 import time
+from collections.abc import Callable
 
 from gridagent.launcher.runner import tree
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
-from gridagent.wire.runner import Activity
+from gridagent.wire.runner import Activity, AwaitCheckpoint
 
 SAMPLE_S = 1.0
 #: The threads of a process that only waits use less of a core.
@@ -16,6 +17,10 @@ _BUSY_SHARE = 0.1
 _WRITERS_MAX = 4
 #: Looking for checkpoints takes at most this share of the time, unless a restart waits for one.
 _LOOK_SHARE = 0.01
+#: A checkpoint is complete once no rank has written to it for this long; or, of a script that saves all the
+#: time, at any moment after the longer time at which no file is open.
+_SAVED_S, _SAVED_S_MAX = 3.0, 10.0
+_POLL_S = 0.05
 
 
 class Monitor:
@@ -25,7 +30,7 @@ class Monitor:
         self._latest: tuple[Child | None, Activity] = None, Activity()
         self.child: Child | None = None  #: None: no rank runs, or it is suspended
         self.looks = False  #: for the whole job's checkpoints: one rank is enough
-        self.urgent = False
+        self._urgent = False
         self._checkpoints, self._look_s = checkpoints, 0.0
         self._is_habit = False
         self._marks: tuple[object, ...] = ()
@@ -42,10 +47,31 @@ class Monitor:
     def activity(self) -> Activity:
         return self._latest[1]
 
+    def await_checkpoint(
+        self, order: AwaitCheckpoint, before_unix_s: float, runs: Callable[[], bool]
+    ) -> bool:
+        """Return whether a checkpoint after that time began, or whether writing ceased, as `order` asks."""
+        self._urgent = True
+        began_s = wrote_s = time.monotonic()
+        try:
+            while runs() and (now_s := time.monotonic()) < began_s + order.wait_s:
+                activity = self.activity
+                if activity.saving or activity.checkpoint_unix_s != before_unix_s:
+                    if order.next:
+                        return True
+                    before_unix_s, wrote_s = activity.checkpoint_unix_s, now_s
+                is_due = now_s - wrote_s > _SAVED_S or now_s - began_s > _SAVED_S_MAX
+                if is_due and not (order.next or activity.saving):
+                    return True
+                time.sleep(_POLL_S)
+        finally:
+            self._urgent = False
+        return False
+
     def _run(self) -> None:
         while True:
-            time.sleep(SAMPLE_S / 4 if self.urgent else SAMPLE_S)
-            if self.looks and (self.urgent or time.monotonic() >= self._look_s):
+            time.sleep(SAMPLE_S / 4 if self._urgent else SAMPLE_S)
+            if self.looks and (self._urgent or time.monotonic() >= self._look_s):
                 began_s = time.monotonic()
                 self._checkpoints.look(self._written_bytes)
                 self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE

@@ -36,6 +36,7 @@ from gridagent.launcher.runner import failure, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.children import KILL_S, Children
 from gridagent.launcher.runner.options import Options
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.slot import FAILURES_MAX
@@ -57,13 +58,8 @@ T = TypeVar("T")
 _TICK_S, _PUBLISH_S, _PARK_PAUSE_S = 0.05, 2.0, 1.0
 #: Long enough for the peers to see how this runner ends.
 _LINGER_S = 4.0
-#: A process that has a large GPU mapped takes this long to die. One that takes longer is stuck in its driver.
-_KILL_S = 30.0
 #: Warming up waits until the rank has loaded its own libraries.
 _WARM_AFTER_S = 3.0
-#: A checkpoint is complete once no rank has written to it for this long; or, of a script that saves all the
-#: time, at any moment after the longer time at which no file is open.
-_SAVED_S, _SAVED_S_MAX = 3.0, 10.0
 #: A borrowed runner waits this long for its restart.
 _UNUSED_S = 120.0
 _PR_SET_CHILD_SUBREAPER = 36
@@ -122,8 +118,7 @@ class Runner:
         self._master = os.environ.get("MASTER_ADDR", "") if os.environ["RANK"] == "0" and not name else ""
         self._monitor = Monitor(CheckpointWatch(options.checkpoint_folder, argv))
         self._child: Child | None = None
-        self._warm: Child | None = None
-        self._pids: set[int] = set()  #: of both
+        self._children = Children()
         self._reserved: socket.socket | None = None
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._signal = 0
@@ -132,7 +127,7 @@ class Runner:
         self._asked_to_save = False
         self._has_served = False  #: a borrowed runner that has no rank then returns to the pool
         self._parks = False  #: the job can take a rank live, so a spare is of use
-        self._failures = 0  #: of spares and warm processes, in a row
+        self._failures = 0  #: of spares, in a row
         self._park_s = self._published_s = 0.0
         #: Seconds that this process has run in its state, suspended its rank, and heard from no peer. The
         #: time in which Slurm suspends the whole job does not count.
@@ -176,8 +171,8 @@ class Runner:
             self._run_rank(rank, resume=self._status.resumes)
         self._link.start()
         status = self._loop()
-        self._kill(self._warm)
-        self._kill(self._child)
+        self._children.end_warm()
+        self._kill()
         self._publish()
         self._link.wait_for_commands(1.0)
         self._link.close(wire.Farewell("finished"))
@@ -216,38 +211,26 @@ class Runner:
             }
         if resume:
             environment["GRIDAGENT_RESUME"] = "1"
-        self._spawn(place.with_local_rank(self._command, os.environ["LOCAL_RANK"]), environment)
+        command = place.with_local_rank(self._command, os.environ["LOCAL_RANK"])
+        self._child = self._children.start(command, environment)
         self._epoch, self._asked_to_save, self._failures = 0, False, 0
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())
 
-    def _spawn(self, command: list[str], environment: dict[str, str]) -> None:
-        warm, self._warm = self._warm, None
-        if warm and warm.become(command, environment):
-            self._child = warm
-            return
-        self._kill(warm)
-        try:
-            self._child = Child.start(command, environment, self._pids)
-        except OSError as error:
-            raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from None
-        self._pids.add(self._child.pid)
-
-    def _kill(self, child: Child | None) -> bool:
-        if child is None:
+    def _kill(self) -> bool:
+        """Return whether no process of the rank or spare is left."""
+        if (child := self._child) is None:
             return True
-        is_gone = child.tree.kill(_KILL_S)
+        is_gone = child.tree.kill(KILL_S)
         self._forget(child)
         return is_gone
 
     def _forget(self, child: Child) -> str:
-        self._pids.discard(child.pid)
-        if child is self._child:
-            self._child = self._monitor.child = None
-            self._change(suspended=False, parking=False)
-        return child.close()
+        self._child = self._monitor.child = None
+        self._change(suspended=False, parking=False)
+        return self._children.forget(child)
 
     def _check_child(self) -> None:
-        self._reap_orphans()
+        self._children.reap_orphans()
         if (child := self._child) is None:
             return
         status, report = child.poll(), child.report
@@ -268,7 +251,7 @@ class Runner:
         report = child.report
         ended_unix_s, oom_killed = time.time(), status in (-9, 137) and child.was_oom_killed
         if status:
-            child.tree.kill(_KILL_S)  # its children may hold the GPU
+            child.tree.kill(KILL_S)  # its children may hold the GPU
         output = self._forget(child)
         if has_rank and report.session:
             notes.write_child(notes.folder_of(self._home.socket), report.session, status, self._stop_note)
@@ -292,25 +275,15 @@ class Runner:
         waits = "waiting for gridctl" if self._link.connected.is_set() else "no agent runs on this node"
         self._log(f"has failed ({how.text}); {waits}")
 
-    def _reap_orphans(self) -> None:
-        with contextlib.suppress(ChildProcessError):
-            while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-                if found.si_pid in self._pids:
-                    return
-                os.waitpid(found.si_pid, 0)
-
     def _keep_ready(self) -> None:
         """Keep a spare on a GPU that has no rank, and a warm Python beside one that has."""
         state = self._status.state
-        if self._warm and self._warm.poll() is not None:
-            self._kill(self._warm)
-            self._warm, self._failures = None, self._failures + 1
         if self._signal or self._failures >= FAILURES_MAX:
             return
         if state in ("idle", "failed") and self._parks and not self._child:
             self._park()
         elif state == "running" and self._options.keeps_warm and self._in_state_s > _WARM_AFTER_S:
-            self._warm_up()
+            self._children.keep_warm(self._argv)
 
     def _park(self) -> None:
         if time.monotonic() < self._park_s:
@@ -319,17 +292,8 @@ class Runner:
         with contextlib.suppress(LaunchError, LinkError):
             if not self._link.request("node", {}, 1.0)["cordoned"]:
                 park = [sys.executable, "-m", "gridagent", "park", f"--home={self._home.root}"]
-                self._spawn(park, dict(os.environ))
+                self._child = self._children.start(park, os.environ)
                 self._change(parking=True)
-
-    def _warm_up(self) -> None:
-        if self._warm is None:
-            with contextlib.suppress(OSError):
-                self._warm = Child.warm_up(self._argv, os.environ, self._pids)
-            if self._warm:
-                self._pids.add(self._warm.pid)
-            else:
-                self._failures += 1
 
     # -------------------------------------------------------------------------------------- its peers
 
@@ -348,7 +312,7 @@ class Runner:
             self._enter("idle", rank=-1, process="", failure=None)  # its rank was recovered elsewhere
         elif own.state == "running" and any(time.monotonic() - c.vouched_s > FENCE_S for c in ahead):
             self._log("is ended: the job has gone on without this process")
-            self._kill(self._child)
+            self._kill()
             self._enter("idle", rank=-1, process="")
         elif own.state == "running":
             if lapsed and not self._status.suspended:
@@ -420,25 +384,12 @@ class Runner:
 
     def _await_checkpoint(self, order: AwaitCheckpoint) -> Any:
         """Return whether one was seen. It ends early once the rank has: the restart is due anyway."""
-        began_s, before_unix_s = time.monotonic(), self._monitor.activity.checkpoint_unix_s
+        before_unix_s = self._monitor.activity.checkpoint_unix_s
         if order.signal and (number := self._options.checkpoint_signal) and (child := self._child):
-            self._asked_to_save = True
+            self._asked_to_save = True  # first, since the script may exit at once
             self._asked_to_save = child.tree.ask(number)
-        self._monitor.urgent, wrote_s = True, began_s
-        try:
-            while self._status.state == "running" and (now_s := time.monotonic()) < began_s + order.wait_s:
-                activity = self._monitor.activity
-                if activity.saving or activity.checkpoint_unix_s != before_unix_s:
-                    if order.next:
-                        return {"seen": True}
-                    before_unix_s, wrote_s = activity.checkpoint_unix_s, now_s
-                is_due = now_s - wrote_s > _SAVED_S or now_s - began_s > _SAVED_S_MAX
-                if is_due and not (order.next or activity.saving):
-                    return {"seen": True}
-                time.sleep(_TICK_S)
-        finally:
-            self._monitor.urgent = False
-        return {"seen": self._status.state == "stopped"}
+        seen = self._monitor.await_checkpoint(order, before_unix_s, lambda: self._status.state == "running")
+        return {"seen": seen or self._status.state == "stopped"}
 
     def _stop(self, order: Stop) -> Any:
         rendezvous = self._in_loop(self._stop_rank, order)
@@ -450,7 +401,7 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt} already")
         self._enter("stopped", attempt=order.attempt, process="")  # from now on it vouches for no old process
         self._epoch = 0
-        if not self._kill(self._child):
+        if not self._kill():
             raise LinkError(
                 f"a process of rank {self._status.rank} cannot be killed: it is stuck in the kernel"
             )
@@ -487,7 +438,7 @@ class Runner:
         if order.status:
             self._log(f"exits with status {_for_shell(order.status)}: {order.why}")
         self._end = order
-        self._kill(self._child)
+        self._kill()
         self._enter("finished" if self._status.state == "finished" else "ended")
         if self._store and order.node_ranks and not order.status:
             launchers = int(os.environ.get("GROUP_WORLD_SIZE", "0"))

@@ -104,7 +104,8 @@ def _gaps(job: JobRow, picture: Picture) -> str:
         "a freeze blocks actions": not any(picture.nodes[name].frozen for name in job.nodes),
         "a dead rank ends it": job.quorum.replicas > 1
         if job.quorum
-        else guards.waits and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed),
+        else guards.restarts_left > 0
+        or (guards.waits and (guards.replicas or 0 < guards.snapshot_steps < job.step or followed)),
         f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
         or parked >= needed,
         _checkpoint(job, picture): recent,

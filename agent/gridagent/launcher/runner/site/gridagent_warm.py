@@ -7,6 +7,7 @@ It runs in the user's Python, which may lack gridagent: the standard library onl
 
 import ast
 import contextlib
+import gc
 import importlib
 import importlib.machinery
 import json
@@ -89,8 +90,11 @@ def _run(words: list[str]) -> None:
 if __name__ == "__main__":
     with open(int(sys.argv[1]), "rb") as _orders:
         sys.argv[:] = sys.argv[2:]
+        gc.disable()  # collections would take a fifth of the time of the imports
         with contextlib.suppress(Exception):  # the script meets the same error, and may handle it
             _preload(list(sys.argv))
+        gc.freeze()
+        gc.enable()
         _order = json.loads(_orders.read() or "null")
     if _order is not None:
         os.environ.update(_order["variables"])

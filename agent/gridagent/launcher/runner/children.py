@@ -1,0 +1,65 @@
+"""The processes below a runner: the one that runs its command, and a warm Python for the next."""
+
+import contextlib
+import os
+from collections.abc import Mapping, Sequence
+
+from gridagent.launcher.runner.child import Child
+from gridagent.launcher.slot import FAILURES_MAX
+from gridagent.launcher.spec import LaunchError
+
+#: A process that has a large GPU mapped takes this long to die. One that takes longer is stuck in its driver.
+KILL_S = 30.0
+
+
+class Children:
+    """Only for the main thread, with which they die."""
+
+    def __init__(self) -> None:
+        self._warm: Child | None = None
+        self._warm_ups = 0  #: since the last start
+        self._pids: set[int] = set()
+
+    def start(self, command: Sequence[str], environment: Mapping[str, str]) -> Child:
+        """Run a command, in the warm Python if that can. Raises `LaunchError`."""
+        self._warm_ups = 0
+        if (warm := self._warm) and warm.become(command, environment):
+            self._warm = None
+            return warm
+        self.end_warm()
+        try:
+            child = Child.start(command, environment, self._pids)
+        except OSError as error:
+            raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from None
+        self._pids.add(child.pid)
+        return child
+
+    def forget(self, child: Child) -> str:
+        """Return the end of the output of a process that is gone."""
+        self._pids.discard(child.pid)
+        return child.close()
+
+    def keep_warm(self, argv: Sequence[str]) -> None:
+        """Start a warm Python, unless there is one, the command can have none, or they keep dying."""
+        if self._warm is None and self._warm_ups < FAILURES_MAX:
+            self._warm_ups += 1
+            with contextlib.suppress(OSError):
+                self._warm = Child.warm_up(argv, os.environ, self._pids)
+            self._pids.update([self._warm.pid] if self._warm else [])
+
+    def end_warm(self) -> None:
+        if warm := self._warm:
+            self._warm = None
+            warm.tree.kill(KILL_S)
+            self.forget(warm)
+
+    def reap_orphans(self) -> None:
+        with contextlib.suppress(ChildProcessError):
+            while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+                if self._warm and found.si_pid == self._warm.pid:
+                    self._warm.poll()
+                    self.end_warm()
+                elif found.si_pid in self._pids:
+                    return
+                else:
+                    os.waitpid(found.si_pid, 0)
