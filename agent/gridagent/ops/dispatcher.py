@@ -33,7 +33,7 @@ READ_ONLY = frozenset(
 LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
 LEASE_FREE |= {"node.purge"}  # only on a cordoned node without ranks
 LEASE_FREE |= {"rehearsal.pace", "rehearsal.clear", "rehearsal.end"}  # only the rehearsal's own processes
-LEASE_FREE |= {"runner.roster"}  # every controller would send the same
+LEASE_FREE |= {"runner.roster", "runner.park"}  # every controller would send the same
 
 
 class Hold:

@@ -104,6 +104,10 @@ class Roster(Message):
     peers: list[Peer] = []
 
 
+class Park(Message):
+    """runner.park: its rank has failed and will be recovered live, so make the warm process a spare now."""
+
+
 class AwaitCheckpoint(Message):
     """runner.checkpoint: wait for the job's next checkpoint, or until the rank has written nothing lately."""
 

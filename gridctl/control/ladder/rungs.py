@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.ladder.sights import Sights
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import operate_with_lease
+from gridctl.control.runs.operations import operate_all, operate_with_lease
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
@@ -120,6 +120,7 @@ class Rungs:
     async def _park_in_place(self) -> None:
         """Get a spare on the GPU of each dead rank, and wait for it. Without one, the pool serves."""
         began_s, is_asked = time.monotonic(), False
+        told: set[str] = set()
         while (waited_s := time.monotonic() - began_s) < _PARK_S:
             sight = self._sights.of(self._job)
             followed = standbys_of(sight.ranks, sight.nodes)
@@ -131,6 +132,12 @@ class Rungs:
                 parked[rank.node] -= 1
                 lacking += [rank] if parked[rank.node] < 0 else []
             runners = {rank: r for rank, r in sight.holders.items() if r.answers}
+            idle = [runners[r.rank] for r in lacking if r.rank in runners]
+            if idle := [r for r in idle if r.of.state == "failed" and r.of.id not in told]:
+                told.update(runner.of.id for runner in idle)
+                calls = [to_node(r.node, "runner.park", self._job, {"session": r.of.id}, 5.0) for r in idle]
+                with contextlib.suppress(Refused):  # they park by themselves a little later
+                    await operate_all(self._fleet, calls, POLICY)
             if own := [r for r in lacking if r.rank not in runners and not r.seat.managed and not is_asked]:
                 is_asked = True
                 await self._park([(rank.node, park_args(rank.gpus, rank.owner)) for rank in own])

@@ -34,6 +34,20 @@ def test_a_short_night():
 
 
 @matrix
+def test_a_restart_of_ranks_with_a_session_runs_in_the_warm_processes():
+    def warm():
+        found = [pid for runner in fleet.runners() for pid in fleet.children_of(runner.pid)]
+        return set(found) - {fleet.pid_of(rank) for rank in range(3)}
+
+    with restart_fleet(script="ddp", kind=Ranks) as fleet:
+        fleet.launch()
+        fleet.until(lambda: len(warm()) == 3, "the warm processes")
+        before = warm()
+        suffer(fleet, "all_crash", Random(1))
+        assert {fleet.pid_of(rank) for rank in range(3)} == before
+
+
+@matrix
 @pytest.mark.parametrize("script", ["ddp", "fsdp", "trainer", "plain"])
 def test_every_fault(script):
     rng = Random(4)

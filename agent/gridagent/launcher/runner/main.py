@@ -47,6 +47,7 @@ from gridagent.wire.runner import (
     AwaitCheckpoint,
     End,
     Failure,
+    Park,
     Rendezvous,
     Roster,
     RunnerStatus,
@@ -58,6 +59,8 @@ T = TypeVar("T")
 _TICK_S, _PUBLISH_S, _PARK_PAUSE_S = 0.05, 2.0, 1.0
 #: Long enough for the peers to see how this runner ends.
 _LINGER_S = 4.0
+#: A spare uses up the warm process, so a failed runner first waits this long for a restart.
+_PARK_AFTER_S = 5.0
 #: Warming up waits until the rank has loaded its own libraries.
 _WARM_AFTER_S = 3.0
 #: A borrowed runner waits this long for its restart.
@@ -136,6 +139,7 @@ class Runner:
         self._link = Link(str(home.socket), self._hello)
         self._link.handlers |= {
             "roster": lambda args: self._in_loop(self._set_roster, msgspec.convert(args, Roster)),
+            "park": lambda _: self._in_loop(self._park_now, Park()),
             "checkpoint": lambda args: self._await_checkpoint(msgspec.convert(args, AwaitCheckpoint)),
             "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
             "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
@@ -269,7 +273,7 @@ class Runner:
             self._fail(failure.describe(status, output, ended_unix_s, oom_killed=oom_killed))
 
     def _fail(self, how: Failure) -> None:
-        self._failures = 0
+        self._failures, self._park_s = 0, time.monotonic() + _PARK_AFTER_S
         self._enter("failed", failure=how)
         self._publish()
         waits = "waiting for gridctl" if self._link.connected.is_set() else "no agent runs on this node"
@@ -381,6 +385,10 @@ class Runner:
             raise LinkError(f"this runner is in attempt {self._status.attempt}, not {roster.attempt}")
         self._peers.set(roster.node, roster.peers, afresh=afresh)
         self._change(launch=roster.launch, attempt=roster.attempt, restarts=roster.restarts)
+
+    def _park_now(self, _order: Park) -> None:
+        self._park_s = 0.0
+        self._keep_ready()
 
     def _await_checkpoint(self, order: AwaitCheckpoint) -> Any:
         """Return whether one was seen. It ends early once the rank has: the restart is due anyway."""
