@@ -9,11 +9,14 @@ BIN := .venv/bin
 WORKERS ?= 3
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
-# iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units.
+# iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units;
+# Open MPI, for restarts under mpirun.
 TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
-	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd
+	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd openmpi-bin
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
+# DeepSpeed, and what it needs besides torch and the packages of the tests.
+DEEPSPEED := deepspeed==0.20.3 einops hjson msgpack ninja psutil py-cpuinfo pydantic==2.14.4 pydantic-core==2.50.5 annotated-types typing-inspection
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
@@ -32,7 +35,7 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
-matrix: .venv/with-torchtitan .venv/ready .venv/kubernetes
+matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
@@ -97,6 +100,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 .venv/with-torchtitan: .venv/ready
 	$(INSTALL) -e '.[torchtitan]'
 	@touch $@
+
+# Only its launcher is tested. It is kept apart, since Trainer and Accelerate behave differently once they can import it.
+.venv/deepspeed: .venv/ready
+	DS_ACCELERATOR=cpu DS_BUILD_OPS=0 $(INSTALL) --no-deps --upgrade --target $@ $(DEEPSPEED)
 
 # The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
 from gridctl.model.drains import DRAIN_WAIT
-from gridctl.model.ladder import LadderEvent
+from gridctl.model.ladder import LadderEvent, Trouble
 from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 
@@ -25,6 +25,8 @@ class Course(Entry, kw_only=True):
     by_ladder: bool = False
     nodes: set[str] = set()  #: `node`, and those that its plans take ranks from
     is_loss: bool = False  #: of a node
+    trouble: Trouble | None = None
+    has_failed_again: bool = False
     tried_unix_s: float = 0.0  #: when its last attempt began
     headway_unix_s: float = 0.0  #: when it last got further, or ended
     reached: set[tuple[str, ...]] = set()  #: reaching the same again is no headway
@@ -35,7 +37,8 @@ class Course(Entry, kw_only=True):
             self.headway_unix_s = t_unix_s
 
     def entry(self) -> Entry:
-        return Entry(**{name: getattr(self, name) for name in Entry.__struct_fields__})
+        found = Entry(**{name: getattr(self, name) for name in Entry.__struct_fields__})
+        return msgspec.structs.replace(found, outcome=FAILED_AGAIN) if self.has_failed_again else found
 
 
 class Left(NamedTuple):
@@ -187,6 +190,8 @@ class Handling:
             course = self._begin(incident, job, data.get("node", ""), tenant, t_unix_s)
         if event.trouble and not course.by_ladder:
             course.t_unix_s, course.what = event.trouble.since_unix_s, event.trouble.text
+            course.trouble = event.trouble
+            self._judge_last_restart(job, event.trouble)
         course.by_ladder = True
         course.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
         self._add_nodes(course, {data.get("node", "")})
@@ -201,6 +206,12 @@ class Handling:
         elif event.event != "refused":
             course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
             course.advance(t_unix_s, event.event, event.rung)
+
+    def _judge_last_restart(self, job: str, trouble: Trouble) -> None:
+        for last in self.by_job[job][-2:-1]:
+            if (last.outcome, last.rung) == (RECOVERED, RESTART) and last.trouble and trouble.is_of_script:
+                is_same_run = last.trouble.launch == trouble.launch
+                last.has_failed_again = is_same_run and not trouble.has_progressed(last.trouble)
 
     def _begin(self, incident: Incident, job: str, node: str, tenant: str, t_unix_s: float) -> Course:
         course = Course(

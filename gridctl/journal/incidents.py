@@ -293,7 +293,7 @@ def _describe_plan(plan: dict[str, Any]) -> str:
         waived = f", without evidence: {plan['waiver']}" if plan["waiver"] else ""
         return f"plan {plan['id']}: {what}{waived}"
     moves = ", ".join(f"rank {move['rank']} -> {move['target']['node']}" for move in plan["moves"])
-    return f"plan {plan['id']}: {moves}"
+    return f"plan {plan['id']}: {moves or plan.get('runbook', '')}"
 
 
 def _with_reasons(what: str, data: dict[str, Any]) -> str:

@@ -6,6 +6,8 @@ import msgspec
 
 #: Outcomes. "ended": the job was cancelled, or went on by itself.
 RUNNING, RECOVERED, GAVE_UP, ENDED = "running", "recovered", "gave-up", "ended"
+#: The job was started again, and its script failed before it got further.
+FAILED_AGAIN = "failed-again"
 
 
 class DigestPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -11,6 +11,8 @@ JOB_HUNG = "job_hung"
 NODE_LOST = "node_lost"
 SCRIPT_FAILED = "script_failed"
 KINDS = (JOB_FAILED, JOB_HUNG, NODE_LOST, SCRIPT_FAILED)
+#: Where neither steps nor checkpoints can be seen, an attempt that lasts this long counts as progress.
+_BLIND_PROGRESS_S = 60.0
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -31,6 +33,18 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int = -1  #: -1: the job reports none
     ran_s: float = 0.0  #: since the attempt began
     checkpoint_unix_s: float = 0.0  #: of the job's newest checkpoint; 0: none was seen
+
+    @property
+    def is_of_script(self) -> bool:
+        """Whether the script has ended itself, unlike a process that was killed."""
+        return self.kind in ("exception", "out_of_memory", "status")
+
+    def has_progressed(self, before: "Trouble") -> bool:
+        """Return whether the job got further between an earlier trouble and this one."""
+        if self.step > max(before.step, 0) or self.checkpoint_unix_s > before.since_unix_s:
+            return True
+        is_blind = self.step < 0 and not (self.checkpoint_unix_s or before.checkpoint_unix_s)
+        return is_blind and self.ran_s > _BLIND_PROGRESS_S
 
 
 class LadderEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
 from gridagent.plural import plural
-from gridctl.model.digest import ENDED, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
+from gridctl.model.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line
@@ -14,6 +14,12 @@ from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory
 _QUIET = ("mail", "slack", "webhook")
 #: Of each section of a message. Chat services refuse long ones.
 _ROWS_MAX = 30
+_OUTCOMES = {
+    RUNNING: "being recovered",
+    GAVE_UP: "left to a person",
+    ENDED: "over without a recovery",
+    FAILED_AGAIN: "failed again after a restart",
+}
 
 
 def summary(faults: Sequence[Entry], swaps: Sequence[Entry], waiting: Sequence[Waiting]) -> str:
@@ -33,9 +39,7 @@ def summary(faults: Sequence[Entry], swaps: Sequence[Entry], waiting: Sequence[W
 def _outcome(fault: Entry) -> str:
     if fault.outcome == RECOVERED:
         return "recovered by a person" if fault.person else "recovered without a person"
-    return {RUNNING: "being recovered", GAVE_UP: "left to a person", ENDED: "over without a recovery"}[
-        fault.outcome
-    ]
+    return _OUTCOMES.get(fault.outcome, fault.outcome)
 
 
 def _outcomes(faults: Sequence[Entry]) -> str:

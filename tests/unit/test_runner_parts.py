@@ -3,6 +3,7 @@
 import argparse
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -11,9 +12,12 @@ from hypothesis import strategies as st
 
 from gridagent.errors import AgentError
 from gridagent.launcher.runner import failure, options, place
+from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.site.gridagent_warm import leading_imports
+from gridctl.demo.fleet import free_port
+from support.fleets.agents import wait_for
 
 
 def raised(error, prefix=""):
@@ -122,3 +126,37 @@ def test_a_warm_python_runs_the_script_as_a_cold_one_does(tmp_path):
         assert child._process.wait() == 0
         outputs.append(child.close())
     assert outputs[0] == outputs[1] != ""
+
+
+def test_a_warm_rank_polls_for_the_store_of_a_late_rank_0(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import sys, torch.distributed as dist\n"
+        "sys.addaudithook(lambda event, _: event == 'socket.connect' and print('polls', flush=True))\n"
+        "dist.init_process_group('gloo')\ndist.barrier()\n"
+    )
+    command = [sys.executable, str(script)]
+    job = {**os.environ, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    warm = Child.warm_up(command, {**job, "RANK": "1"}, ())
+    assert warm.become(command, {**job, "RANK": "1"})
+    wait_for("two polls", lambda: warm.output_bytes > len("polls\n") * 2)
+    late = Child.start(command, {**job, "RANK": "0"})
+    for child in (warm, late):
+        status, output = child._process.wait(), child.close()
+        assert status == 0, output
+
+
+def test_a_rank_that_waits_for_a_cpu_is_not_idle():
+    pin = f"import os\nos.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])\n"
+    rival = subprocess.Popen([sys.executable, "-c", f"{pin}while True: pass"])
+    starved = Child.start([sys.executable, "-c", f"{pin}os.nice(15)\nwhile True: pass"], os.environ)
+    monitor = Monitor(CheckpointWatch("", []))
+    monitor.child = starved
+    try:
+        wait_for("busy samples", lambda: monitor.activity.busy_unix_s > monitor.activity.progress_unix_s + 2)
+    finally:
+        monitor.child = None
+        rival.kill()
+        starved.tree.kill(30.0)
+        starved.close()
+        rival.wait()

@@ -18,6 +18,13 @@ from gridctl.runbook.engine import gates
 from gridctl.trust import IdentityError
 
 
+def frozen_scopes(state: JournalState, job: str, nodes: Iterable[Node | None]) -> set[str]:
+    """Return which of "fleet" and the job are frozen, from this home or on one of these nodes."""
+    frozen = {scope for node in nodes if node and node.status for scope in node.status.frozen}
+    frozen |= {scope for scope, last in state.freezes.items() if last["what"] == "freeze"}
+    return frozen & {"fleet", job}
+
+
 async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str]) -> list[dict[str, str]]:
     """Send the request to all agents and return one {"node", "answer"} each.
 

@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from gridagent.journal import Writer
@@ -163,13 +163,6 @@ class FleetState:
             raise ConfigError(f"{self.config_error}; nothing can be planned or started until this is fixed")
         if self.state.damage:
             raise Refused("journal", self.state.damage)
-
-    def frozen_scopes(self, job: str, nodes: Iterable[str]) -> set[str]:
-        """Return which of "fleet" and the job are frozen, from this home or on one of these nodes."""
-        statuses = (node.status for node in map(self.nodes.get, nodes) if node)
-        frozen = {scope for status in statuses if status for scope in status.frozen}
-        frozen |= {scope for scope, last in self.state.freezes.items() if last["what"] == "freeze"}
-        return frozen & {"fleet", job}
 
     def refuse_frozen(self, job: str) -> None:
         for scope in ("fleet", job):

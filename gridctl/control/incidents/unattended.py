@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
+from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
@@ -203,5 +204,5 @@ def _is_held_back(fleet: FleetState, job: str, nodes: set[str]) -> bool:
         or fleet.config_error
         or state.damage
         or state.rollout.why_not_armed(fleet.policy, job, nodes)
-        or fleet.frozen_scopes(job, nodes)
+        or frozen_scopes(state, job, map(fleet.nodes.get, nodes))
     )

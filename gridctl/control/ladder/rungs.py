@@ -73,7 +73,7 @@ class Rungs:
         moved = [
             move for move in plan.moves if move.target.node != move.origin and not move.source.state_from
         ]
-        if moved and trouble.kind in ("exception", "out_of_memory", "status"):
+        if moved and trouble.is_of_script:
             raise Refused("no-spare", "an error of the script gets no spare on another node")
         return plan
 

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
@@ -303,7 +304,7 @@ class Autopilot:
             return "disarmed", why if fleet.policy.auto else "`auto` is not armed any more"
         if why := fleet.read_only:
             return "read-only", why
-        if frozen := fleet.frozen_scopes(run.job, fleet.nodes):
+        if frozen := frozen_scopes(fleet.state, run.job, fleet.nodes.values()):
             return "frozen", f"{join_names(frozen)} is frozen"
         silent = self._unreachable_nodes(run)
         return ("node-unreachable", f"no answer yet from {join_names(silent)}") if silent else None

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from gridagent.wire import LaunchSpec, SessionReport
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
@@ -173,7 +174,8 @@ class Protector:
         return {node for plan in plans for node in plan.nodes}
 
     def _is_frozen(self, job: Job) -> bool:
-        return bool(self._fleet.frozen_scopes(job.name, {rank.node for rank in job.ranks}))
+        nodes = (self._fleet.nodes.get(rank.node) for rank in job.ranks)
+        return bool(frozen_scopes(self._fleet.state, job.name, nodes))
 
     # ----------------------------------------------------------------------------------------------
     # Turning it on

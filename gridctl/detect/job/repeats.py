@@ -6,8 +6,6 @@ from gridctl.model.ladder import Trouble
 
 #: After this long with progress, an error is taken for a passing one, and tried again.
 _PASSING_S = 3600.0
-#: Where neither steps nor checkpoints can be seen, an attempt that lasts this long counts as progress.
-_BLIND_PROGRESS_S = 60.0
 _FAILURES_WITHOUT_PROGRESS = 3
 #: These say nothing about the script.
 _OUTSIDE = ("lost", "stopped", "interrupted", "device")
@@ -31,22 +29,15 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     ):
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
-    if len(last) == _FAILURES_WITHOUT_PROGRESS and not any(map(_has_progressed, last[1:], last)):
+    if len(last) == _FAILURES_WITHOUT_PROGRESS and not any(map(Trouble.has_progressed, last[1:], last)):
         return f"it failed {len(last)} times without progress", last[0]
     return None
-
-
-def _has_progressed(trouble: Trouble, before: Trouble) -> bool:
-    if trouble.step > max(before.step, 0) or trouble.checkpoint_unix_s > before.since_unix_s:
-        return True
-    is_blind = trouble.step < 0 and not (trouble.checkpoint_unix_s or before.checkpoint_unix_s)
-    return is_blind and trouble.ran_s > _BLIND_PROGRESS_S
 
 
 def _has_passed(trouble: Trouble, before: Trouble | None) -> bool:
     if before is None:
         return trouble.ran_s > _PASSING_S and (trouble.step > 0 or trouble.checkpoint_unix_s > 0)
-    return trouble.since_unix_s - before.since_unix_s > _PASSING_S and _has_progressed(trouble, before)
+    return trouble.since_unix_s - before.since_unix_s > _PASSING_S and trouble.has_progressed(before)
 
 
 def crashes_in_a_row(trouble: Trouble, earlier: Sequence[Trouble], nodes: int) -> int:

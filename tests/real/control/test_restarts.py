@@ -56,6 +56,7 @@ def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node
         (waiting,) = fleet.digest().waiting
         assert first in waiting.title
         assert why in fleet.notes()
+        assert "recovered" not in [fault.outcome for fault in fleet.digest().faults]
         assert cordoned(fleet) == []
 
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from gridctl.demo.night.faults import FAULTS, suffer
-from gridctl.demo.night.fleet import NightFleet
+from gridctl.demo.night.fleet import JOB, NightFleet
 from support.fleets.restarting import RestartFleet, restart_fleet
 
 matrix = pytest.mark.matrix
@@ -39,8 +39,11 @@ def test_a_restart_of_ranks_with_a_session_runs_in_the_warm_processes():
         found = [pid for runner in fleet.runners() for pid in fleet.children_of(runner.pid)]
         return set(found) - {fleet.pid_of(rank) for rank in range(3)}
 
-    with restart_fleet(script="ddp", kind=Ranks) as fleet:
+    with restart_fleet(spares=1, script="ddp", kind=Ranks) as fleet:
         fleet.launch()
+        fleet.until(lambda: fleet.step(JOB) > 40, "the first snapshots")
+        suffer(fleet, "lost_node", Random(1))
+        assert "restart" not in fleet.rungs()  # so one runner has got its rank live
         fleet.until(lambda: len(warm()) == 3, "the warm processes")
         before = warm()
         suffer(fleet, "all_crash", Random(1))

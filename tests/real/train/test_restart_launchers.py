@@ -7,17 +7,18 @@ import shutil
 import signal
 import sys
 from contextlib import closing
-from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
 from gridctl.demo.fleet import address, free_port, read_log
 from support.fleets.launched import c10d, static
 from support.fleets.restarting import PLAIN, restart_fleet
-from support.services.slurm import Cluster, missing
+from support.services.slurm import Cluster, missing, state
 
 pytestmark = pytest.mark.matrix
 RESTARTS = "--max-restarts=9"
+DEEPSPEED = Path(sys.prefix) / "deepspeed"
 
 
 def script(fleet):
@@ -73,7 +74,7 @@ def test_mpirun():
         ends_identical(fleet, [0])
 
 
-@pytest.mark.skipif(not find_spec("deepspeed"), reason="pip install deepspeed")
+@pytest.mark.skipif(not DEEPSPEED.exists(), reason="make .venv/deepspeed")
 def test_deepspeed():
     with restart_fleet() as fleet:
         world = base64.urlsafe_b64encode(json.dumps({"localhost": [0, 1, 2]}).encode()).decode()
@@ -81,15 +82,18 @@ def test_deepspeed():
         launcher += [f"--master_port={free_port()}", "--module"]
         # The launcher adds --local_rank=N, which this script does not take.
         command = ["sh", "-c", f"exec {' '.join(script(fleet))}"]
-        fleet.run(("n1", [*launcher, *fleet.execute("n1", RESTARTS), *command], {}))
+        path = os.pathsep.join(filter(None, (fleet.environ.get("PYTHONPATH"), str(DEEPSPEED))))
+        fleet.run(("n1", [*launcher, *fleet.execute("n1", RESTARTS), *command], {"PYTHONPATH": path}))
         survives_a_kill(fleet)
         ends_identical(fleet, [0])
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_srun_with_a_spare_task():
+def test_srun_with_a_spare_task_and_an_admins_drain():
     with closing(Cluster()) as cluster, restart_fleet(spares=1) as fleet:
         cluster.up()
+        with fleet.home.fleet_file.open("a") as file:
+            file.write(f'[slurm]\nconf = "{cluster.root}/slurm.conf"\n')
         home = f"{fleet.root}/$SLURMD_NODENAME"
         execute = f"{sys.executable} -m gridagent exec --job night {RESTARTS} --spares 1"
         cluster.hook("rank", f"GRIDAGENT_HOME={home} exec {execute} -- {' '.join(script(fleet))}")
@@ -97,7 +101,8 @@ def test_srun_with_a_spare_task():
         srun = ["srun", "-N4", "--no-kill", "--wait=0", "--kill-on-bad-exit=1", str(cluster.root / "rank")]
         fleet.run(("operator", srun, {"SLURM_CONF": str(cluster.root / "slurm.conf"), **meet}))
         survives_a_kill(fleet)
-        fleet.do("swap", "n1")
+        cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new firmware")
+        fleet.until(lambda: fleet.nodes_of_ranks() == ["n4", "n2", "n3"], "rank 0 to leave", 240.0)
         fleet.trains_on()
-        assert fleet.nodes_of_ranks() == ["n4", "n2", "n3"]
+        assert state(cluster, "n1") == "draining new firmware"
         ends_identical(fleet, [0])

@@ -34,7 +34,7 @@ class Monitor:
         self._checkpoints, self._look_s = checkpoints, 0.0
         self._is_habit = False
         self._marks: tuple[object, ...] = ()
-        self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time and bytes read
+        self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes read
         threading.Thread(target=self._run, daemon=True).start()
 
     def of(self, child: Child | None) -> Activity:
@@ -98,7 +98,8 @@ class Monitor:
         collectives, in_collective = child.collectives if child else (-1, False)
         marks = (child and child.output_bytes, files, sum(n for _, n in storage.values()), collectives)
         progressed, self._marks = is_new or child is None or marks != self._marks, marks
-        usage = {process.pid: (process.cpu_s, storage[process.pid][0]) for process in processes}
+        # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
+        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), storage[p.pid][0]) for p in processes}
         last, self._usage = self._usage, usage
         cpu_s = sum(usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys())
         reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)

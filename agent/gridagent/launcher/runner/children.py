@@ -5,6 +5,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError
 
@@ -33,6 +34,10 @@ class Children:
             raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from None
         self._pids.add(child.pid)
         return child
+
+    def adopt(self, spare: Child) -> None:
+        """Take on the process that has started this runner. The warm Python is none of its orphans."""
+        spare.tree = Tree(spare.pid, self._pids)
 
     def forget(self, child: Child) -> str:
         """Return the end of the output of a process that is gone."""

@@ -166,8 +166,10 @@ class Runner:
         self._home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry = announce(self._home.launch, self._status.job, self._status.seat)
         self._child, self._parks = spare, rank < 0 and not self._status.borrowed and bool(find_spec("torch"))
-        self._has_served = spare is not None
-        self._change(parking=spare is not None)
+        if spare:
+            self._has_served = True
+            self._children.adopt(spare)
+            self._change(parking=True)
         has_node_pid = REPORT_TO not in os.environ
         if rank >= 0:
             if has_node_pid:
@@ -204,9 +206,12 @@ class Runner:
 
     # --------------------------------------------------------------------------------------- its rank
 
+    def _become_rank(self, rank: int) -> None:
+        os.environ.update(place.rank_variables(os.environ, rank, self._status.local_rank))
+
     def _run_rank(self, rank: int, *, resume: bool) -> None:
         """Raises `LaunchError`."""
-        os.environ.update(place.rank_variables(os.environ, rank, self._status.local_rank))
+        self._become_rank(rank)
         argv = place.with_local_rank(self._argv, os.environ["LOCAL_RANK"])
         environment = register(self._home, self._config, self._status.job, argv)
         if self._status.world_size == 1 and "MASTER_PORT" not in environment:  # it may start its own ranks
@@ -242,6 +247,7 @@ class Runner:
             self._epoch, self._parks = report.epoch, True
             if self._status.parking or self._status.state == "idle":  # it has taken a rank, or got it back
                 self._enter("running", parking=False, failure=None, started_unix_s=time.time())
+                self._become_rank(report.ranks[0])  # or its warm Python would be of no use to a restart
             self._change(rank=report.ranks[0], process=report.session)
         elif report.session and self._status.state == "running":  # it has handed its rank over
             self._enter("idle", rank=-1, process="")

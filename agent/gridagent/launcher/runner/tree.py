@@ -99,6 +99,13 @@ def storage_bytes(pid: int) -> tuple[int, int]:
     return counts.get("read_bytes", 0), counts.get("write_bytes", 0)
 
 
+def queued_s(pid: int) -> float:
+    """Return how long a process's main thread has waited for a CPU; 0 if the kernel does not say."""
+    with contextlib.suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
+    return 0.0
+
+
 def written_bytes(pid: int) -> int:
     """Return how much a process has written to any file, pipe or socket; 0 if the kernel does not say."""
     return _io_counts(pid).get("wchar", 0)

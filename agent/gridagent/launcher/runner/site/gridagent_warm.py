@@ -15,13 +15,17 @@ import os
 import re
 import runpy
 import site
+import socket
 import sys
 import sysconfig
+import time
 import types
 from collections.abc import Iterator
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
+#: Polls for rank 0's store: the shortest and the longest pause, and how long at most.
+_POLL_S, _POLL_S_MAX, _STORE_S = 0.02, 1.0, 300.0
 _SETS_VARIABLES = re.compile(rb"environ\[[^]]*\]\s*=[^=]|environ\.(setdefault|update)|putenv|load_dotenv")
 
 
@@ -72,6 +76,33 @@ def _preload(words: list[str]) -> None:
             getattr(names[node.value.id], node.attr, None)
 
 
+def _await_store(host: str, port: int) -> None:
+    began_s = time.monotonic()
+    while (waited_s := time.monotonic() - began_s) < _STORE_S:
+        try:
+            socket.create_connection((host, port), _POLL_S_MAX).close()
+        except ConnectionRefusedError:
+            time.sleep(min(max(_POLL_S, waited_s / 20), _POLL_S_MAX))
+            continue
+        except OSError:  # torch says what is wrong
+            pass
+        return
+
+
+def _poll_for_store() -> None:
+    """A warm rank may be ready long before rank 0, and torch then sleeps for up to a minute between tries."""
+    module = sys.modules.get("torch.distributed.rendezvous")
+    if module is None or (create := getattr(module, "_create_c10d_store", None)) is None:
+        return
+
+    def create_once_up(hostname: str, port: int, rank: int, *more: object, **named: object) -> object:
+        if rank:
+            _await_store(hostname, port)
+        return create(hostname, port, rank, *more, **named)
+
+    vars(module)["_create_c10d_store"] = create_once_up
+
+
 def _run(words: list[str]) -> None:
     """Run `SCRIPT ARGS` or `-m MODULE ARGS` as Python does: `__main__` lasts until the process ends."""
     _set_path(words)
@@ -100,4 +131,5 @@ if __name__ == "__main__":
         os.environ.update(_order["variables"])
         if _guard := sys.modules.get("gridagent.train.output_guard"):
             _guard.hold_outputs_if_resuming()
+        _poll_for_store()
         _run(_order["words"])
