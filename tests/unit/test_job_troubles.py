@@ -104,6 +104,13 @@ def test_the_same_exception_is_the_scripts_unless_hours_of_progress_lie_between(
     assert not repeats.script_failure(trouble("exception", 7200, 900, signature="E"), [first])
 
 
+@pytest.mark.parametrize(("saved_s", "is_blamed"), [(5, True), (15, False)])
+def test_a_checkpoint_that_is_noticed_late_still_counts_as_progress(saved_s, is_blamed):
+    earlier = [trouble("signal", at_s, -1, checkpoint_unix_s=5) for at_s in (10, 20)]
+    last = trouble("signal", 21, -1, checkpoint_unix_s=saved_s)
+    assert bool(repeats.script_failure(last, earlier)) == is_blamed
+
+
 @given(st.lists(st.sampled_from(["signal", "hang", "lost", "stopped", "device"]), min_size=1, max_size=12))
 def test_a_job_that_makes_progress_between_faults_is_never_blamed(kinds):
     *earlier, last = (trouble(kind, at, at + 1) for at, kind in enumerate(kinds))

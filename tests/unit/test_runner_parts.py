@@ -160,3 +160,15 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
         starved.tree.kill(30.0)
         starved.close()
         rival.wait()
+
+
+def test_a_checkpoint_just_before_a_death_is_noticed(tmp_path):
+    monitor = Monitor(CheckpointWatch("", ["train.py", str(tmp_path)]))
+    save = f"open({str(tmp_path / 'last.pt')!r}, 'wb').write(bytes(9000))"
+    monitor.child = child = Child.start([sys.executable, "-c", save], os.environ)
+    assert child._process.wait() == 0
+    child.close()
+    monitor.looks = True
+    monitor.forget_child()
+    wait_for("the checkpoint", lambda: monitor.activity.checkpoint_unix_s)
+    monitor.looks = False

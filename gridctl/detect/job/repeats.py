@@ -29,7 +29,9 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
     ):
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
-    if len(last) == _FAILURES_WITHOUT_PROGRESS and not any(map(Trouble.has_progressed, last[1:], last)):
+    # An attempt's last checkpoint may be noticed only after its failure.
+    has_progressed = any(map(Trouble.has_progressed, last[1:], last)) or trouble.has_progressed(last[0])
+    if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
 

@@ -31,6 +31,7 @@ class Monitor:
         self.child: Child | None = None  #: None: no rank runs, or it is suspended
         self.looks = False  #: for the whole job's checkpoints: one rank is enough
         self._urgent = False
+        self._ended = threading.Event()
         self._checkpoints, self._look_s = checkpoints, 0.0
         self._is_habit = False
         self._marks: tuple[object, ...] = ()
@@ -46,6 +47,12 @@ class Monitor:
     @property
     def activity(self) -> Activity:
         return self._latest[1]
+
+    def forget_child(self) -> None:
+        """Look for checkpoints at once: whether the attempt made progress may depend on its last one."""
+        if self.child:
+            self.child = None
+            self._ended.set()
 
     def await_checkpoint(
         self, order: AwaitCheckpoint, before_unix_s: float, runs: Callable[[], bool]
@@ -70,20 +77,22 @@ class Monitor:
 
     def _run(self) -> None:
         while True:
-            time.sleep(SAMPLE_S / 4 if self._urgent else SAMPLE_S)
-            if self.looks and (self._urgent or time.monotonic() >= self._look_s):
+            if has_ended := self._ended.wait(SAMPLE_S / 4 if self._urgent else SAMPLE_S):
+                self._ended.clear()
+            if self.looks and (has_ended or self._urgent or time.monotonic() >= self._look_s):
                 began_s = time.monotonic()
-                self._checkpoints.look(self._written_bytes)
+                self._checkpoints.look((lambda: None) if has_ended else self._written_bytes)
                 self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
             child = self.child
             self._latest = child, self._sample(child, time.time())
 
     def _written_bytes(self) -> int | None:
         """Return how much the rank has written, other than its output; None if that is unknown."""
-        child = self.child
-        total = sum(tree.written_bytes(process.pid) for process in child.tree.processes()) if child else 0
-        is_known = child is None or os.access(f"/proc/{child.pid}/io", os.R_OK)
-        return total - (child.output_bytes if child else 0) if is_known else None
+        if (child := self.child) is None:
+            return None if self._ended.is_set() else 0
+        total = sum(tree.written_bytes(process.pid) for process in child.tree.processes())
+        is_known = tree.read_process(child.pid) and os.access(f"/proc/{child.pid}/io", os.R_OK)
+        return total - child.output_bytes if is_known else None
 
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before, is_new = self.activity, child is not self._latest[0]

@@ -34,7 +34,8 @@ class CheckpointWatch:
         self._given = os.path.abspath(folder) if folder else ""
         self._folders = [os.path.abspath(path) for path in paths]
         self._newest_ns, self._own_bytes = self._scan()[0], 0
-        self.written_unix_s = 0.0  #: by this node's clock: the file server has its own
+        self._looked_unix_s = time.time()
+        self.written_unix_s = 0.0  #: between two looks by this node's clock: the file server has its own
         self.every_s = 0.0
 
     def holds(self, path: str) -> bool:
@@ -56,16 +57,17 @@ class CheckpointWatch:
 
         Other jobs may save below the same folder, so a file counts only if the rank wrote about as much.
         """
-        before_bytes = written_bytes() or 0
+        before_bytes, earliest_unix_s = written_bytes() or 0, self._looked_unix_s
+        self._looked_unix_s = time.time()
         (newest_ns, size_bytes), own_bytes = self._scan(), written_bytes()
         is_new, self._newest_ns = newest_ns > self._newest_ns, max(newest_ns, self._newest_ns)
         if not is_new or before_bytes < self._own_bytes:  # the latter after a restart
             self._own_bytes = 0 if is_new else before_bytes
         if is_new and (self._given or own_bytes is None or own_bytes - self._own_bytes > size_bytes / 4):
-            now_unix_s = time.time()
-            if self.written_unix_s and now_unix_s - self.written_unix_s > _TOGETHER_S:
-                self.every_s = now_unix_s - self.written_unix_s
-            self.written_unix_s = now_unix_s
+            unix_s = min(max(newest_ns / 1e9, earliest_unix_s), time.time())
+            if self.written_unix_s and unix_s - self.written_unix_s > _TOGETHER_S:
+                self.every_s = unix_s - self.written_unix_s
+            self.written_unix_s = unix_s
 
     def _scan(self) -> tuple[int, int]:
         """Return the newest checkpoint file's time and size. Folders that changed last are read first."""

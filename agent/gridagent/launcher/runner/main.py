@@ -234,7 +234,8 @@ class Runner:
         return is_gone
 
     def _forget(self, child: Child) -> str:
-        self._child = self._monitor.child = None
+        self._child = None
+        self._monitor.forget_child()
         self._change(suspended=False, parking=False)
         return self._children.forget(child)
 
