@@ -100,17 +100,12 @@ def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
         first.sees(r"Tab to the button")
         first.presses("\t\r")
         first.sees(r": required")
-        # A key typed before the previous one has taken effect is ignored.
-        for keys, seen in (
-            ("\t", "Cancel"),
-            ("n2", "reason: required"),
-            ("\rwhy", "Tab to the button"),
-            ("\t", "Apply"),
-        ):
+        # The hint changes with each field that is filled; a move of the focus need not redraw any text.
+        for keys, seen in (("\tn2", "reason: required"), ("\rwhy", "Tab to the button")):
             first.screen = ""
             first.presses(keys)
             first.sees(seen)
-        first.presses("\r")
+        first.presses("\t\r")
         (run,) = wait_for("a run", lambda: client.view("runs", Run))
         first.signals(signal.SIGHUP)
         assert first.ends() == 128 + signal.SIGHUP
