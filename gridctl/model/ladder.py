@@ -41,7 +41,9 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def has_progressed(self, before: "Trouble") -> bool:
         """Return whether the job got further between an earlier trouble and this one."""
-        if self.step > max(before.step, 0) or self.checkpoint_unix_s > before.since_unix_s:
+        # What the surviving ranks save after a failure is no progress of the next attempt.
+        began_unix_s = self.since_unix_s - self.ran_s if self.attempt == before.attempt + 1 else 0.0
+        if self.step > max(before.step, 0) or self.checkpoint_unix_s > max(before.since_unix_s, began_unix_s):
             return True
         is_blind = self.step < 0 and not (self.checkpoint_unix_s or before.checkpoint_unix_s)
         return is_blind and self.ran_s > _BLIND_PROGRESS_S

@@ -111,6 +111,15 @@ def test_a_checkpoint_that_is_noticed_late_still_counts_as_progress(saved_s, is_
     assert bool(repeats.script_failure(last, earlier)) == is_blamed
 
 
+def test_what_the_survivors_of_a_failure_save_is_no_progress():
+    *earlier, last = (
+        trouble("status", 10 * at, -1, attempt=at, ran_s=5, checkpoint_unix_s=10 * at - 9) for at in (1, 2, 3)
+    )
+    assert not earlier[1].has_progressed(earlier[0])
+    assert not last.has_progressed(earlier[1])
+    assert replace(last, checkpoint_unix_s=26).has_progressed(earlier[1])
+
+
 @given(st.lists(st.sampled_from(["signal", "hang", "lost", "stopped", "device"]), min_size=1, max_size=12))
 def test_a_job_that_makes_progress_between_faults_is_never_blamed(kinds):
     *earlier, last = (trouble(kind, at, at + 1) for at, kind in enumerate(kinds))

@@ -5,6 +5,8 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from gridagent.wire.exits import EXIT_REQUEUE
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -29,6 +31,8 @@ from gridctl.model.runs import ENDS
 _PAUSE_S, _RETRY_S = 0.2, 2.0
 #: Once every rung is refused, they are tried for this long: a spare may be starting, or a node coming back.
 _LAST_CHANCE_S = 60.0
+#: A script is blamed only once a checkpoint from just before its failure has had time to be reported.
+_LAST_CHECKPOINT_S = 4.0
 #: How often each way may be begun in one recovery.
 _TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
 #: What a refusal means if it is gone in a moment. The rung is then tried again before the next.
@@ -96,7 +100,10 @@ class Climb:
                 self._state, self._job, trouble, "" if armed else _advice(self._job, sight, trouble)
             )
         recovery = self._state.recoveries.open[self._job]
-        if await self._ended_by_script(recovery, sight, armed=armed):
+        verdict = self._script_failure(recovery, sight)
+        if verdict and 0 <= time.time() - recovery.began_unix_s < _LAST_CHECKPOINT_S:
+            return True
+        if await self._ended_by_script(recovery, sight, verdict, armed=armed):
             return False
         if not armed:
             await self._propose(recovery, sight)
@@ -171,17 +178,25 @@ class Climb:
 
     # ------------------------------------------------------------------------------------------ rungs
 
-    async def _ended_by_script(self, recovery: Recovery, sight: Sight, *, armed: bool) -> bool:
+    def _script_failure(self, recovery: Recovery, sight: Sight) -> tuple[str, Trouble] | None:
+        trouble = recovery.trouble
+        if trouble.node and self._monitor.verdict(trouble.node) == "faulty":
+            return None
+        saved_unix_s = max(trouble.checkpoint_unix_s, sight.launch.checkpoint_unix_s if sight.launch else 0.0)
+        return repeats.script_failure(replace(trouble, checkpoint_unix_s=saved_unix_s), recovery.earlier)
+
+    async def _ended_by_script(
+        self, recovery: Recovery, sight: Sight, verdict: tuple[str, Trouble] | None, *, armed: bool
+    ) -> bool:
         """End a job that would only fail again, and return whether it is one."""
         trouble, launch = recovery.trouble, sight.launch
-        is_faulty = bool(trouble.node) and self._monitor.verdict(trouble.node) == "faulty"
-        verdict = None if is_faulty else repeats.script_failure(trouble, recovery.earlier)
         is_spent = launch and launch.restarts >= launch.restarts_max and not _may_go_on_live(sight)
         if not (verdict or is_spent):
             return False
         first = verdict[1] if verdict else trouble
         why = verdict[0] if verdict else f"it has used all {launch and launch.restarts_max} of its restarts"
-        lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (first is not trouble)]
+        is_first = first.since_unix_s == trouble.since_unix_s
+        lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (not is_first)]
         ends = armed or is_spent
         then = "its ranks are ended" if ends else "its ranks wait for GRIDAGENT_HOLD_S"
         lines.append(f"{then}; no node is blamed. See the job's log, and start it again")

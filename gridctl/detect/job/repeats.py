@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from gridctl.model.ladder import Trouble
 
 #: After this long with progress, an error is taken for a passing one, and tried again.
@@ -30,7 +32,9 @@ def script_failure(trouble: Trouble, earlier: Sequence[Trouble]) -> tuple[str, T
         return "the same exception came twice", own[-1]
     last = [*own, trouble][-_FAILURES_WITHOUT_PROGRESS:]
     # An attempt's last checkpoint may be noticed only after its failure.
-    has_progressed = any(map(Trouble.has_progressed, last[1:], last)) or trouble.has_progressed(last[0])
+    saved_unix_s = max(found.checkpoint_unix_s for found in last)
+    known = [replace(found, checkpoint_unix_s=saved_unix_s) for found in last[1:]]
+    has_progressed = any(map(Trouble.has_progressed, known, last))
     if len(last) == _FAILURES_WITHOUT_PROGRESS and not has_progressed:
         return f"it failed {len(last)} times without progress", last[0]
     return None
