@@ -15,6 +15,11 @@ from gridagent.train.quorum import record
 NOT_STORED = re.compile(r"^incidents.*\.choice\b|^notify status\.file$")
 
 
+def is_completed(stored, today):
+    """A release described a plan without moves as `plan ID: `, and nothing more."""
+    return bool(re.fullmatch(r"plan \S+: ", str(stored))) and str(today).startswith(stored)
+
+
 @pytest.fixture(scope="module", params=having("runbooks.tar.gz"), ids=lambda path: path.name)
 def root(request, tmp_path_factory):
     return unpack(request.param / "runbooks.tar.gz", tmp_path_factory.mktemp("stored"))
@@ -30,7 +35,7 @@ def test_every_plan_and_run_is_as_it_was(root):
             assert list(lost(stored, site.view(name), name)) == []
         for query, stored in facts["answers"].items():
             changes = lost(stored, site.data(*query.split()), query)
-            assert [change for change in changes if not NOT_STORED.search(change[0])] == []
+            assert [c for c in changes if not NOT_STORED.search(c[0]) and not is_completed(*c[1:])] == []
         site.run("gridctl", "history", "compact")
         archived = site.data("sql", "SELECT DISTINCT runbook FROM plans")
         assert {row["runbook"] for row in archived} >= {plan["runbook"] for plan in plans}

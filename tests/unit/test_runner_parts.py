@@ -146,10 +146,16 @@ def test_a_warm_rank_polls_for_the_store_of_a_late_rank_0(tmp_path):
         assert status == 0, output
 
 
+def start_alone(*argv):
+    """A runner takes all its children for the rank's, and this process has those of other tests."""
+    others = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
+    return Child.start([sys.executable, *argv], os.environ, others)
+
+
 def test_a_rank_that_waits_for_a_cpu_is_not_idle():
     pin = f"import os\nos.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])\n"
     rival = subprocess.Popen([sys.executable, "-c", f"{pin}while True: pass"])
-    starved = Child.start([sys.executable, "-c", f"{pin}os.nice(15)\nwhile True: pass"], os.environ)
+    starved = start_alone("-c", f"{pin}os.closerange(3, 1024)\nos.nice(15)\nwhile True: pass")
     monitor = Monitor(CheckpointWatch("", []))
     monitor.child = starved
     try:
@@ -157,7 +163,7 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
     finally:
         monitor.child = None
         rival.kill()
-        starved.tree.kill(30.0)
+        os.kill(starved.pid, signal.SIGKILL)
         starved.close()
         rival.wait()
 
@@ -165,7 +171,7 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
 def test_a_checkpoint_just_before_a_death_is_noticed(tmp_path):
     monitor = Monitor(CheckpointWatch("", ["train.py", str(tmp_path)]))
     save = f"open({str(tmp_path / 'last.pt')!r}, 'wb').write(bytes(9000))"
-    monitor.child = child = Child.start([sys.executable, "-c", save], os.environ)
+    monitor.child = child = start_alone("-c", save)
     assert child._process.wait() == 0
     child.close()
     monitor.looks = True
