@@ -60,6 +60,21 @@ def test_a_failure_of_the_script_pages_with_the_first_failure_and_blames_no_node
         assert cordoned(fleet) == []
 
 
+@matrix
+def test_a_script_that_saves_just_before_its_third_failure_has_made_progress():
+    code = (
+        "attempt = int(os.environ.get('GRIDAGENT_ATTEMPT', '0'))\n"
+        "if attempt == 2: time.sleep(2); saved.write_text(str(step))\n"
+        "if attempt <= 2: os._exit(3)"
+    )
+    with restart_fleet() as fleet:
+        fleet.run_one_by_one(RESTARTS)
+        fleet.order("always-0", code)
+        fleet.until(lambda: len(fleet.digest().faults) == 3, "three failures")
+        fleet.trains_on()
+        assert fleet.digest().waiting == []
+
+
 def test_without_auto_the_ranks_wait_for_a_person_to_confirm_the_restart():
     with restart_fleet("") as fleet:
         fleet.run_one_by_one(RESTARTS)
