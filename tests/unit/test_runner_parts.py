@@ -16,6 +16,7 @@ from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.site.gridagent_warm import leading_imports
+from gridagent.launcher.runner.tree import Tree
 from gridctl.demo.fleet import free_port
 from support.fleets.agents import wait_for
 
@@ -146,10 +147,25 @@ def test_a_warm_rank_polls_for_the_store_of_a_late_rank_0(tmp_path):
         assert status == 0, output
 
 
-def start_alone(*argv):
+def running_pids():
     """A runner takes all its children for the rank's, and this process has those of other tests."""
-    others = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
-    return Child.start([sys.executable, *argv], os.environ, others)
+    return {int(name) for name in os.listdir("/proc") if name.isdecimal()}
+
+
+def start_alone(*argv):
+    return Child.start([sys.executable, *argv], os.environ, running_pids())
+
+
+def test_a_warm_process_that_was_seen_before_it_was_known_is_not_the_ranks():
+    others = running_pids()
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as rank,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as warm,
+    ):
+        tree = Tree(rank.pid, others)
+        assert {process.pid for process in tree.processes()} == {rank.pid, warm.pid}
+        others |= {rank.pid, warm.pid}
+        assert [process.pid for process in tree.processes()] == [rank.pid]
 
 
 def test_a_rank_that_waits_for_a_cpu_is_not_idle():

@@ -39,14 +39,15 @@ class Tree:
     """
 
     def __init__(self, root: int, others: Collection[int] = ()) -> None:
-        self._others = others
+        self._root, self._others = root, others
         self._members = [root]  #: parents first
         self._outsiders = {os.getpid()}
 
     def processes(self) -> list[Process]:
         """Return the live members. Only processes that are new since the last call are read besides."""
         pids = {int(name) for name in os.listdir("/proc") if name.isdecimal()}
-        members = list(self._members)
+        # Another thread may have seen a new child of this process before it was among the others.
+        members = [pid for pid in self._members if pid == self._root or pid not in self._others]
         new = list(filter(None, map(read_process, pids.difference(self._outsiders, members))))
         new = [process for process in new if process.pid not in self._others]
         while born := [p for p in new if p.parent == os.getpid() or p.parent in members]:
