@@ -24,7 +24,7 @@ def runner(rank, **changes):
     return replace(status, **{"connected": True, "activity": Activity(NOW, NOW), **changes})
 
 
-def sight(*runners, silent=(), gpu=""):
+def sight(*runners, silent=(), down=(), gpu=""):
     required = {field.name: field.type() for field in fields(NodeStatus) if field.required}
     nodes = {}
     for at, status in enumerate(runners):
@@ -34,7 +34,9 @@ def sight(*runners, silent=(), gpu=""):
             name=found.node, url="", reachable=at not in silent, seen_unix_s=seen_unix_s, status=found
         )
     launch = launches(nodes.values())["lm"]
-    return troubles.Sight(job=None, launch=launch, nodes=nodes, now_unix_s=NOW, gpu_state=lambda _: gpu)
+    return troubles.Sight(
+        job=None, launch=launch, nodes=nodes, now_unix_s=NOW, down=down, gpu_state=lambda _: gpu
+    )
 
 
 def cause(*runners, **how):
@@ -57,6 +59,11 @@ def test_an_unreachable_node_is_lost_only_once_the_job_misses_it():
     assert cause(runner(0), runner(1), runner(2), silent=[2]) is None
     assert cause(failed(0, "exception", 19), runner(1), runner(2), silent=[2]) == ("lost", "n2")
     assert cause(runner(0, missing={"n2": NOW - 20}), runner(1), runner(2), silent=[2]) == ("lost", "n2")
+
+
+def test_a_node_that_is_called_down_is_lost_unless_it_answers():
+    assert cause(runner(0), runner(1), runner(2), silent=[2], down=["n2"]) == ("lost", "n2")
+    assert cause(runner(0), runner(1), runner(2), down=["n2"]) is None
 
 
 def test_one_stopped_rank_is_trouble_but_a_suspended_job_is_not():

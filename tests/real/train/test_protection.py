@@ -52,7 +52,7 @@ def test_spares_of_an_upgraded_agent_are_no_protection(crashing: CrashFleet, tmp
     shutil.copytree(Path(gridagent.__file__).parent, tmp_path / "gridagent")
     (tmp_path / "gridagent" / "train" / "newer.py").touch()
     with drill(crashing, Job(), policy="[[protect]]\ngrace_s = 1\n") as it:
-        assert spare_checks() == [("ok", f"{it.run.name} can use 1 spare")]
+        wait_for("its spare is usable", lambda: spare_checks() == [("ok", f"{it.run.name} can use 1 spare")])
         agent, (old,) = crashing.node(5), it.run.left
         argv = [sys.executable, "-m", "gridagent", "park", "--home", str(agent.home)]
         it.run.left.append(Holder(agent, subprocess.Popen(argv, cwd=tmp_path)))
