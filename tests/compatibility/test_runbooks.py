@@ -15,11 +15,6 @@ from gridagent.train.quorum import record
 NOT_STORED = re.compile(r"^incidents.*\.choice\b|^notify status\.file$")
 
 
-def is_completed(stored, today):
-    """A release described a plan without moves as `plan ID: `, and nothing more."""
-    return bool(re.fullmatch(r"plan \S+: ", str(stored))) and str(today).startswith(stored)
-
-
 @pytest.fixture(scope="module", params=having("runbooks.tar.gz"), ids=lambda path: path.name)
 def root(request, tmp_path_factory):
     return unpack(request.param / "runbooks.tar.gz", tmp_path_factory.mktemp("stored"))
@@ -28,6 +23,8 @@ def root(request, tmp_path_factory):
 def test_every_plan_and_run_is_as_it_was(root):
     facts = json.loads((root / "facts.json").read_text())
     plans = facts["views"]["plans"]
+    # The release left out the runbook of a plan without moves.
+    completed = [(f"plan {plan['id']}: ", f"plan {plan['id']}: {plan['runbook']}") for plan in plans]
     with closing(Site(root, f"{facts['day']}T00:20")) as site:  # before the silence and the window end
         site.watch()
         site.run("gridctl", "journal", "verify")
@@ -35,7 +32,7 @@ def test_every_plan_and_run_is_as_it_was(root):
             assert list(lost(stored, site.view(name), name)) == []
         for query, stored in facts["answers"].items():
             changes = lost(stored, site.data(*query.split()), query)
-            assert [c for c in changes if not NOT_STORED.search(c[0]) and not is_completed(*c[1:])] == []
+            assert [c for c in changes if not NOT_STORED.search(c[0]) and c[1:] not in completed] == []
         site.run("gridctl", "history", "compact")
         archived = site.data("sql", "SELECT DISTINCT runbook FROM plans")
         assert {row["runbook"] for row in archived} >= {plan["runbook"] for plan in plans}
