@@ -180,6 +180,7 @@ def test_a_rank_that_waits_for_a_cpu_is_not_idle():
         monitor.child = None
         rival.kill()
         os.kill(starved.pid, signal.SIGKILL)
+        starved._process.wait()
         starved.close()
         rival.wait()
 

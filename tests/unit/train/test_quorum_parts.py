@@ -1,5 +1,6 @@
 """The parts of quorum steps that need no second process."""
 
+import queue
 import random
 from contextlib import ExitStack, closing
 
@@ -12,12 +13,14 @@ from torch.utils.data import DataLoader, DistributedSampler
 from gridagent.train import GroupError, SessionError
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.quorum import eligibility, record
+from gridagent.train.quorum.agreement import Rules
 from gridagent.train.quorum.gradients import Packed, Shard, combine, shards_of
 from gridagent.train.quorum.isolation import Isolation
 from gridagent.train.quorum.membership import admit
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.messages import Contribution, Decision, Part
 from gridagent.train.quorum.reading import Reading, Seeds
+from gridagent.train.quorum.voter import Voter
 from gridagent.train.state.inventory import RankState
 from gridagent.train.transport.encrypted import KeyPair
 from gridagent.wire.quorum import Admit, QuorumSettings, Ticket
@@ -140,3 +143,15 @@ def test_a_replacement_must_begin_with_the_jobs_epoch():
     loader.sampler.set_epoch(7)
     with pytest.raises(SessionError, match="the job began with epoch 3"):
         next(new.batches("loader", loader))
+
+
+def test_a_voter_listens_before_it_sends_its_first_status(tmp_path):
+    heard = queue.SimpleQueue()
+    with closing(record.Recorder(tmp_path, 0, 1)) as recorder, ExitStack() as stack:
+        mesh = Mesh(0, KeyPair(), 60)
+        stack.callback(mesh.hang_up)
+        mesh.replica, mesh.counterparts = 0, range(3)
+        mesh.send = lambda *_: heard.put(mesh.listener)
+        voter = Voter(mesh, Rules(3, 2, 0.1, 0, 60), recorder)
+        stack.callback(voter.close)
+        assert heard.get(timeout=60) is voter

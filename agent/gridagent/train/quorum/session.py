@@ -105,7 +105,7 @@ class QuorumSession:
             )
             with OUTPUTS.suspended():
                 recorder = record.Recorder(folder, mesh.replica, mesh.own.incarnation)
-            mesh.listener = self._voter = Voter(mesh, rules, recorder)
+            self._voter = Voter(mesh, rules, recorder)
         status = QuorumStatus(
             replica=mesh.replica,
             replicas=replicas,

@@ -28,6 +28,7 @@ class Voter:
         self._failure: Exception | None = None
         self._closed = False
         self.late_applied = 0
+        mesh.listener = self  # before it sends anything: the answer to its first status is sent only once
         threading.Thread(target=self._keep_time, name="gridagent-voter", daemon=True).start()
 
     # ------------------------------------------------------------------------------ for the training thread
