@@ -11,7 +11,7 @@ from gridctl.actions.values import optional, whole
 from gridctl.actions.verb import READ_ONLY, Param, Verb
 from gridctl.model.live import Picture
 from gridctl.model.plans import Gate, Request
-from gridctl.model.runbooks import GROW, ROLLBACK
+from gridctl.model.runbooks import GROW, PROVE, ROLLBACK
 from gridctl.model.runs import ENDS
 
 if TYPE_CHECKING:
@@ -216,6 +216,19 @@ REWIND = planned(
     _FROM,
     _TO,
 )
+PROOF = planned(
+    "prove",
+    "p",
+    "job",
+    "have a spare repeat a rank's steps",
+    "prove {name}",
+    lambda _, name, gate, node="", **values: Request(
+        runbook=PROVE, job=name, who=gate.who, node=node, tests_node=bool(node), **values
+    ),
+    optional("node", "test this node's GPU"),
+    optional("rank", "rank, if not the first", whole()),
+    _TO,
+)
 STANDBY = planned(
     "standby",
     "s",
@@ -272,6 +285,7 @@ VERBS = (
     RESTART,
     REGROW,
     REWIND,
+    PROOF,
     STANDBY,
     DROP,
     REPLICATE,

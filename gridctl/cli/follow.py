@@ -52,7 +52,8 @@ def run_page(run: Run) -> Page:
         ("started", local_time(run.started_unix_s)),
         ("ended", local_time(run.ended_unix_s) if run.ended_unix_s else ""),
         *(run.transfer.facts() if run.transfer else ()),
-        ("bit-identical", "NO" if run.identity == "no" else run.identity),
+        ("bit-identical", run.assurance),
+        *run.proof_facts(),
         *(("verified", text) for text in run.verified),
         *(("unverified", text) for text in run.unverified),
         *(("differs", text) for text in run.differs),
@@ -66,7 +67,9 @@ def _result(run: Run) -> str:
     pause_s = run.transfer.measured.pause_s if run.transfer else None
     pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
     how = "grew onto" if run.grows else f"moved from {run.node} to"
-    return f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
+    doubts = "".join(f"\nUnverified: {text}" for text in run.unverified)
+    moved = f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
+    return f"{moved} Bit-identical: {run.assurance}.{doubts}"
 
 
 def confirm_and_apply(
@@ -80,7 +83,7 @@ def confirm_and_apply(
     yes: bool,
     dry_run: bool,
     detach: bool,
-) -> None:
+) -> Run | None:
     """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run."""
     if not dry_run:
         console.require_writable("apply a plan")
@@ -91,16 +94,26 @@ def confirm_and_apply(
         )
     if dry_run:
         present(calls_page(console.controller.dry_run(plan.id)), form)
-        return
+        return None
     if not yes and sys.stdin.isatty():
         print_preview(page(plan))
     confirmation = consent(plan.name, yes=yes, reason=reason)
     run = console.controller.apply(plan.id, to_gate(confirmation, plan.digest))
-    follow(console, run, form, detach=detach)
+    return follow(console, run, form, detach=detach)
 
 
-def follow(console: Console, run: Run, form: Format, *, detach: bool = False) -> None:
-    """Wait until a run ends or needs an operator.
+def _report_news(run: Run, reported: dict[str, str]) -> None:
+    for step in run.steps:
+        if step.state != "planned" and reported.get(step.name) != step.state:
+            reported[step.name] = step.state
+            print_notice(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
+    if run.awaits_control and "control" not in reported:
+        reported["control"] = ""
+        print_notice("Two processes contradict the third. Waiting for the controller's conclusion.")
+
+
+def follow(console: Console, run: Run, form: Format, *, detach: bool = False) -> Run:
+    """Wait until a run ends or needs an operator, and return it.
 
     Raises:
         typer.Exit: the run did not complete, or the wait was interrupted.
@@ -109,18 +122,18 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     if detach:
         present(run_page(run), form)
         print_notice(f"The run continues. To follow it: gridctl run attach {run.id}")
-        return
+        return run
     reported: dict[str, str] = {}
     try:
         while True:
-            for step in run.steps:
-                if step.state != "planned" and reported.get(step.name) != step.state:
-                    reported[step.name] = step.state
-                    print_notice(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
+            _report_news(run, reported)
             if run.next_run:
                 print_notice(f"Run {run.id} was rolled back. Run {run.next_run} tries the next spare.")
                 reported.clear()
-            elif (run.state in ENDS and not run.replanning) or run.state in ("held", "interrupted"):
+            elif (run.state in ENDS and not (run.replanning or run.awaits_control)) or run.state in (
+                "held",
+                "interrupted",
+            ):
                 break
             time.sleep(POLL_S)
             run = console.controller.driven_run(run.next_run or run.id)
@@ -134,7 +147,7 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     if run.state == "done":
         if run.targets and run.identity:
             print_notice(_result(run))
-        return
+        return run
     if run.state not in ENDS:
         print_notice(
             f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}"

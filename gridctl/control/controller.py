@@ -42,6 +42,7 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
+from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
@@ -142,6 +143,7 @@ class Controller:
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
+        self.prover = Prover(fleet, self.monitor, planner, self.runs)
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs)
 
     async def start(self) -> None:
@@ -188,6 +190,7 @@ class Controller:
             ("managing quarantines", self.quarantine_manager.tick),
             ("refilling the pool of spares", self.spare_pool.tick),
             ("protecting jobs", self.protector.tick),
+            ("proving jobs", self.prover.tick),
             ("confirming the ends of exposures", self.exposure_watch.tick),
             ("cleaning up after rehearsals", self.rehearsals.tick),
             ("probing the paths between nodes", self.path_probes.tick),
@@ -236,6 +239,7 @@ class Controller:
         await self.maintenance_manager.close()  # before the runs, which it would resume
         await self.spare_pool.close()
         await self.protector.close()
+        await self.prover.close()
         await self.drain_manager.close()
         await self.quarantine_manager.close()
         await self.rehearsals.close()

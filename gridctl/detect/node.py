@@ -144,6 +144,8 @@ class NodeWatch:
         if family == "source":
             self._sources.adopt(found)
             return True
+        if family == "proof":
+            return True
         if family == "device":
             return rule in self._policy.devices and self._policy.devices[rule].change == "rise"
         return bool(found.raw) and found.layer != "kernel.setup" and found.rule not in _RECURRING

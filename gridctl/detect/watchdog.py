@@ -87,7 +87,7 @@ class Watch:
             if of_job := list(self._progress.feed(now_unix_s, record.node, record.v)):
                 outputs += [*self._check_numerics(now_unix_s), *of_job]  # the cause first
             for name, found in list(self._steps.feed(record.t_unix_s, record.node, record.v)):
-                outputs += self._apply_finding(name, found, record.t_unix_s)
+                outputs += self.apply_finding(name, found, record.t_unix_s)
         elif record.kind == "phase":
             self._steps.pause(record.v)
         return outputs
@@ -109,7 +109,7 @@ class Watch:
                     outputs += self._correlate(node, list(node.expire(now_unix_s)))
         outputs += self._check_numerics(now_unix_s)
         for name, found in list(self._causes.tick(now_unix_s)):
-            outputs += self._apply_finding(name, found, now_unix_s)
+            outputs += self.apply_finding(name, found, now_unix_s)
         return outputs + list(self._progress.tick(now_unix_s, self._runs, self._reason, self._busy))
 
     def resume(self, names: Iterable[str], from_unix_s: float, now_unix_s: float) -> None:
@@ -124,7 +124,7 @@ class Watch:
 
     def _check_numerics(self, now_unix_s: float) -> list[Output]:
         found = list(self._numerics.check(now_unix_s, self.findings))
-        return [out for name, finding in found for out in self._apply_finding(name, finding, now_unix_s)]
+        return [out for name, finding in found for out in self.apply_finding(name, finding, now_unix_s)]
 
     def _check_silence(self, node: NodeWatch, now_unix_s: float) -> list[Output]:
         """Evaluate a node's silence. A hang of its job is no evidence if other nodes are silent too."""
@@ -149,7 +149,7 @@ class Watch:
     def _schedule_silence_check(self, name: str, heard_unix_s: float) -> None:
         heappush(self._due, (heard_unix_s + self._policy.thresholds.heartbeat.silent_s, name))
 
-    def _apply_finding(self, name: str, found: Finding | Cleared, t_unix_s: float) -> list[Output]:
+    def apply_finding(self, name: str, found: Finding | Cleared, t_unix_s: float) -> list[Output]:
         """Apply a finding that uses more than one node's records; no `name` means a job or a place."""
         if name:
             node = self.node(name)

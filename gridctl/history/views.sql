@@ -198,7 +198,7 @@ FROM row_decisions;
 --   epoch_to        job's generation after the handover
 --   standing        whether the job was stalled, waiting for a rank
 --   assume_dead     whether an operator declared a silent node dead
---   bit_identical   whether all later losses will be bit-identical
+--   bit_identical   whether all later losses are expected to be bit-identical; `proofs` has what was proved
 --   ranks_moved     list of the ranks to move
 --   origins         list of their source nodes
 --   targets         list of their target nodes
@@ -311,6 +311,33 @@ SELECT * EXCLUDE (last_unix_s),
        CASE WHEN state NOT IN ('started', 'undoing') THEN lasted(started_unix_s, last_unix_s) END AS duration_s
 FROM folded;
 
+-- proofs: one row per rank whose steps a spare has computed
+--   run             run id
+--   job             job of the rank
+--   runbook         prove, or that of the move which the steps preceded
+--   t_unix_s        time of the verdict
+--   rank            the rank
+--   node            its node
+--   verdict         identical, noise (within the job's own), differs or not-checked
+--   text            the verdict in words, or the reason
+--   first_step      first step that was compared
+--   steps           number of steps that were compared
+--   step            first step that differs; null if none
+--   tensor          first tensor that differs; null if none
+CREATE VIEW proofs AS
+WITH replies AS (
+    SELECT run, t_unix_s, unnest(TRY_CAST(data -> '$.values' AS JSON[])) AS reply FROM row_steps WHERE step = 'prove'
+)
+SELECT r.run, r.job, p.runbook, s.t_unix_s, TRY_CAST(reply ->> '$.rank' AS BIGINT) AS rank, r.node,
+       reply ->> '$.verdict' AS verdict, reply ->> '$.text' AS text,
+       nullif(TRY_CAST(reply ->> '$.first_step' AS BIGINT), -1) AS first_step,
+       coalesce(TRY_CAST(reply ->> '$.steps' AS BIGINT), 0) AS steps,
+       nullif(TRY_CAST(reply ->> '$.step' AS BIGINT), -1) AS step, nullif(reply ->> '$.tensor', '') AS tensor
+FROM replies s
+JOIN runs r ON r.run = s.run
+JOIN plans p ON p.plan = r.plan
+WHERE (reply ->> '$.verdict') <> '' AND NOT rehearsed(p.job);
+
 -- handovers: one row per run that was to move ranks
 --   handover        handover id
 --   run             run that executed it
@@ -339,6 +366,7 @@ FROM folded;
 --   step_s_before   median step time before the handover
 --   step_s_after    median step time after the handover
 --   runbook         the plan's runbook, such as hot-swap or grow
+--   proof           worst verdict of its shadow steps; null if it had none, so that identity was only expected
 CREATE VIEW handovers AS
 WITH cut AS (
     SELECT run, handover, outcome, boundary_step, epoch, cut_ms, state_bytes, t_boundary_unix_s,
@@ -363,13 +391,17 @@ SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, 
              WHEN list_contains(q.nodes, target) THEN 'attested'
              WHEN (p.relied_on ->> ('attestation of ' || target)) IS NOT NULL THEN 'not_attested' END
         FOR target IN p.targets] AS attestation,
-       w.step_s_before, w.step_s_after, p.runbook
+       w.step_s_before, w.step_s_after, p.runbook, v.proof
 FROM runs r
 JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device', 'recover-rank', 'recover-node',
                                                   'rollback-to-checkpoint', 'grow', 'rejoin')
 LEFT JOIN cut c ON c.run = r.run
 LEFT JOIN quoted q ON q.run = r.run
 LEFT JOIN watched w ON w.run = r.run
+LEFT JOIN (
+    SELECT run, arg_min(verdict, list_position(['differs', 'not-checked', 'noise', 'identical'], verdict)) AS proof
+    FROM proofs GROUP BY run
+) v ON v.run = r.run
 WHERE NOT rehearsed(p.job);
 
 -- stands: one row per stall, a period in which a job waited for a rank's process

@@ -33,6 +33,7 @@ from gridctl.journal.incidents import Incidents
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.mirrored_drains import MirroredDrains
+from gridctl.journal.proofs import ProofRecords
 from gridctl.journal.protection import ProtectionRecords
 from gridctl.journal.recoveries import Recoveries
 from gridctl.journal.rollout import RolloutRecords
@@ -85,6 +86,7 @@ class JournalState:
         self.job_ends = JobEnds()
         self.recoveries = Recoveries()
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
+        self.proofs = ProofRecords(self.saved)
         self.reasons: dict[str, str] = {}  #: run -> why it was confirmed, and by whom
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
@@ -185,6 +187,7 @@ class JournalState:
         plan, state = self.runs[run]
         driven = run in self.driven or self.continuity.goes_on(run)
         found = self.attestations.with_sequel(progress.view(run, self.plans[plan], state, driven=driven))
+        found = self.proofs.with_conclusion(found)
         return msgspec.structs.replace(found, gives_way=True) if self.gives_way(run) else found
 
     def plan(self, plan: str) -> Plan:
@@ -248,11 +251,7 @@ class JournalState:
             plan = msgspec.convert(data["plan"], Plan)
             self.plans[plan.id] = plan
         elif record.kind in ("run", "step"):
-            plan_id, state = self.runs.get(data["run"], (data.get("plan", ""), Progress()))
-            state = progress.fold(state, record.kind, data, record.t_unix_s)
-            self.runs[data["run"]] = (plan_id, state)
-            if record.kind == "run" and state.state == "done" and plan_id in self.plans:
-                self.protection.take_done(self.plans[plan_id], self.tenants.plans.get(plan_id, ""), state.who)
+            self._take_progress(record)
         elif record.kind == "audit":
             self._take_audit(data)
             self.attestations.take(data)
@@ -274,10 +273,21 @@ class JournalState:
         self.tenants.take(record.kind, data)
         self.exposures.take(record.kind, data)
         self.marks.take(record.kind, data)
+        self.proofs.take_note(data)
         self.recoveries.take(record.kind, data, record.t_unix_s)
         self.job_ends.take(record.kind, data, record.t_unix_s)
         self.incidents.take(record)
         self._take_unless_rehearsed(record)
+
+    def _take_progress(self, record: Record) -> None:
+        run = record.data["run"]
+        plan_id, state = self.runs.get(run, (record.data.get("plan", ""), Progress()))
+        state = progress.fold(state, record.kind, record.data, record.t_unix_s)
+        self.runs[run] = (plan_id, state)
+        if record.kind == "run" and state.ended and (plan := self.plans.get(plan_id)):
+            self.proofs.take_ended(run, plan, state, record.t_unix_s)
+            if state.state == "done":
+                self.protection.take_done(plan, self.tenants.plans.get(plan_id, ""), state.who)
 
     def _take_unless_rehearsed(self, record: Record) -> None:
         """Keep a rehearsal's records out of the nodes' fault history."""
@@ -311,9 +321,9 @@ class JournalState:
         return next((run for run in runs if self.plans[self.runs[run][0]].job == job), "")
 
     def gives_way(self, run: str) -> bool:
-        """Return whether the controller began the run only to protect a job. It can do that again later."""
-        plan, state = self.runs[run]
-        return state.who == POLICY and self.plans[plan].runbook in RUNBOOK_OF.values()
+        """Return whether the run only protects or proves a job. That can be done again later."""
+        plan, state = self.plans[self.runs[run][0]], self.runs[run][1]
+        return plan.traits.borrows or (state.who == POLICY and plan.runbook in RUNBOOK_OF.values())
 
     def unfinished_runs(self) -> Iterator[str]:
         """Return the ids of unfinished runs."""

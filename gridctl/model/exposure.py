@@ -14,7 +14,14 @@ from gridctl.model.plans import Plan
 PLAINTEXT, KEY, STORED = "plaintext", "key", "stored"
 #: The first of these calls may send state.
 _SENDS = frozenset(
-    {"handover.startup", "handover.shadow", "handover.join", "handover.admit", "snapshot.fetch"}
+    {
+        "handover.startup",
+        "handover.shadow",
+        "handover.prove",
+        "handover.join",
+        "handover.admit",
+        "snapshot.fetch",
+    }
 )
 
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.model.fleet import Spare
+from gridctl.model.proofs import Proved
 from gridctl.model.quorum import Quorum
 from gridctl.model.rollout import RolloutStatus
 from gridctl.model.runs import Run
@@ -86,6 +87,7 @@ class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replicas: bool = False  #: every rank has a buddy with the same parameters and optimizer state
     snapshot_steps: int = 0  #: steps between the snapshots that all ranks are set to take; 0: none
     restarts_left: int = 0  #: of `--max-restarts`
+    restarted: bool = False  #: which proves that a restart works
     node_ranks: int = 0  #: the most ranks on one node; 0: unknown
     trouble: str = ""  #: why a rank's last snapshot or checkpoint was not stored
 
@@ -106,6 +108,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     adoptions: list[str] = []  #: see `Job.adoptions`
     saved: Saved | None = None  #: its newest checkpoint
     safeguards: Safeguards | None = None  #: None: unknown
+    proved: Proved | None = None  #: None: it has no shadow steps
     t_step_unix_s: float = 0.0  #: when its newest step ended, by that rank's clock; 0: unknown
     tenant: str = ""  #: "": none is defined
     quorum: Quorum | None = None

@@ -43,6 +43,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: the power cap; 0 removes it
     transport: Literal["", "tcp", "backend"] = ""  #: "": the faster one that the policy allows
     at_once: bool = False  #: a planned restart does not wait for the job's next checkpoint
+    tests_node: bool = False  #: a proof takes a second spare, which decides who is wrong if the steps differ
 
     @property
     def traits(self) -> Runbook:
@@ -211,6 +212,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.bit_identical:
             return "yes"
         return "unverified" if self.unverified and not self.blockers else "no"
+
+    @property
+    def expectation(self) -> str:
+        """Return `identity` in words. A plan can only expect it."""
+        if self.identity != "yes":
+            return "NO, see below" if self.identity == "no" else self.identity
+        is_checked = any(step.name == "prove" for step in self.steps)
+        return "expected; " + ("shadow steps check it before the commit" if is_checked else "no shadow steps")
 
     @property
     def accepts_differences(self) -> bool:

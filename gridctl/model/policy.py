@@ -10,6 +10,7 @@ from gridctl.model.attestation import AttestationPolicy
 from gridctl.model.digest import DigestPolicy
 from gridctl.model.name_patterns import split
 from gridctl.model.pool import PoolPolicy
+from gridctl.model.proofs import ProofPolicy
 from gridctl.model.protection import Protect
 from gridctl.model.quorum import QuorumPolicy
 
@@ -153,6 +154,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     drains: Drains = Drains()
     hangs: Hangs = Hangs()
     protect: list[Protect] = []
+    proofs: ProofPolicy = ProofPolicy()
     pool: PoolPolicy = PoolPolicy()
     digest: DigestPolicy = DigestPolicy()
     quorum: QuorumPolicy = QuorumPolicy()

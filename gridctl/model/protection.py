@@ -9,6 +9,7 @@ from gridagent import duration
 from gridagent.toml_hints import OR_LIST
 from gridagent.wire import Cadence, Schedule
 from gridctl.model.name_patterns import matches, split
+from gridctl.model.proofs import Proved
 
 #: The kind of incident that is open while a job lacks some of its protection.
 PROTECTION_LOST = "protection_lost"
@@ -89,6 +90,7 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
     missing: dict[str, str] = {}  #: snapshots, checkpoints or spare -> why, and what to do
     usable_spares: int | None = None  #: None: the spares have not been compared with its ranks yet
     unusable_spares: dict[str, str] = {}  #: node -> why the job cannot use a spare that is parked there
+    proved: Proved | None = None  #: None: it has no shadow steps
 
     def facts(self) -> list[tuple[str, str]]:
         """Return labels and texts for a job's page."""
@@ -96,4 +98,7 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
         if self.usable_spares or self.unusable_spares:
             why = next((f"; {why}" for why in self.unusable_spares.values()), "")
             found.append(("usable spares", f"{self.usable_spares}{why}"))
+        if self.proved:
+            found.append(("proved", ", ".join(self.proved.rungs) or "nothing"))
+            found += [("not proved", self.proved.why_not)] * bool(self.proved.why_not)
         return found + [(f"NO {what}", why) for what, why in self.missing.items()]

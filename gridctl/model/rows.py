@@ -11,6 +11,7 @@ from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank, Sample, active_r
 from gridctl.model.hostlist import compress
 from gridctl.model.live import LETTERS, IncidentRow, JobRow, MaintenanceRow, NodeRow, Safeguards, Saved
 from gridctl.model.maintenance import ACTIVE, Maintenance
+from gridctl.model.proofs import Proved
 from gridctl.model.runs import Incident
 
 #: Samples arrive between once a second and once a minute; an older one than this is stale.
@@ -134,7 +135,7 @@ def _values(readings: Sequence[dict[str, Any] | None], name: str) -> list[int | 
     return found
 
 
-def job_row(job: Job, saved: Saved | None = None) -> JobRow:
+def job_row(job: Job, saved: Saved | None = None, proved: Proved | None = None) -> JobRow:
     """Return a job's row."""
     working = [rank for rank in job.ranks if rank.state in ACTIVE_STATES]
     newest = max(working, key=lambda rank: rank.step, default=None)
@@ -153,6 +154,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         + [f"{rank}:absent" for rank in job.absent],
         adoptions=job.adoptions,
         saved=saved,
+        proved=proved,
         quorum=job.quorum,
         safeguards=_safeguards(working) if working else None,
         t_step_unix_s=newest.t_step_unix_s if newest else 0.0,
@@ -169,6 +171,7 @@ def _safeguards(ranks: Sequence[Rank]) -> Safeguards:
         replicas=all(r.protection.buddy not in (-1, r.rank) and not r.protection.sharded for r in ranks),
         snapshot_steps=max(cadences) if all(cadences) else 0,
         restarts_left=min(r.restarts.most - r.restarts.used if r.restarts else 0 for r in reports),
+        restarted=any(r.restarts and r.restarts.used for r in reports),
         node_ranks=max(Counter(rank.node for rank in ranks).values()),
         trouble=next(filter(None, troubles), "")[:_WHY_CHARS_MAX],
     )

@@ -11,6 +11,7 @@ GROW = "grow"
 FENCE = "fence"
 RESET = "reset"
 RESTART = "restart"
+PROVE = "prove"
 #: What a swap or recovery of a job with quorum steps becomes. It moves ranks within their generation.
 REJOIN = "rejoin"
 
@@ -32,6 +33,7 @@ class Runbook(msgspec.Struct, frozen=True):
     quorum: bool = False  #: the job takes quorum steps, and does not pause
     grows: bool = False  #: absent ranks return, and none leaves a node
     adds_standby: bool = False
+    borrows: bool = False  #: its spares only compute, and are parked again; it gives way to any other run
     restarts: bool = False  #: all ranks are killed, and start again from a checkpoint
     irreversible: str = ""  #: why a finished run cannot be undone
     moves_title: str = "Ranks that move"
@@ -88,6 +90,14 @@ RUNBOOKS = {
         takes_spares=True,
         adds_standby=True,
         moves_title="Hot standbys",
+    ),
+    PROVE: Runbook(
+        "prove {job}",
+        "a spare repeats steps of {job}",
+        takes_spares=True,
+        same_node=True,
+        borrows=True,
+        moves_title="Spares that compute the rank's steps",
     ),
     "standby-drop": Runbook("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": Runbook("replicate {job} --every {every}", "{job} changes its snapshot settings"),

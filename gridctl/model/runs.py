@@ -36,6 +36,9 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
+from gridagent.wire.proof import IDENTICAL
+from gridctl.model.proofs import RankProof
 from gridctl.model.transfers import Outcome
 
 ENDS = ("done", "aborted", "rolled-back", "failed")
@@ -74,12 +77,37 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     verified: list[str] = []  #: compared between source and spare, and equal
     unverified: list[str] = []  #: could not be checked
     differs: list[str] = []  #: known to differ, and accepted with the plan
+    #: What shadow steps found: identical, noise, differs or not-checked. "": it has none, or none yet.
+    proof: str = ""
+    proofs: list[RankProof] = []  #: one for each rank
+    awaits_control: bool = (
+        False  #: two spares contradict the rank; another rank is tested before it is accused
+    )
+    conclusion: str = ""  #: who computes wrongly, if that was decided
     transfer: Outcome | None = None  #: once ranks have moved, or a standby is hot
     targets: list[str] = []  #: the nodes that its plan moves ranks to, or puts standbys on
     replanning: bool = False  #: its spare failed attestation, and the controller is looking for another
     next_run: str = ""  #: the run that then tries the next spare
     grows: bool = False  #: the job gets ranks back, and none leaves `node`
     gives_way: bool = False  #: it only protects a job, and is aborted when another run needs its nodes
+
+    @property
+    def assurance(self) -> str:
+        """Return `identity` in words that tell a proof from an expectation."""
+        if self.identity != "yes":
+            return "NO" if self.identity == "no" else self.identity
+        if self.proof == IDENTICAL:
+            return f"proved for {plural(min(proof.steps for proof in self.proofs), 'step')}"
+        return "expected, not proved by shadow steps"
+
+    def proof_facts(self) -> list[tuple[str, str]]:
+        """Return labels and texts about its shadow steps."""
+        facts = [("conclusion", self.conclusion)]
+        for proof in self.proofs:
+            facts += [("shadow steps", proof.line), ("proved", ", ".join(proof.rungs))]
+            facts += [("not proved", proof.obstacle)]
+            facts += [("unverified", text) for text in proof.unverified if text not in self.unverified]
+        return [fact for fact in facts if fact[1]]
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):

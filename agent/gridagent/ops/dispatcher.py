@@ -78,7 +78,7 @@ class Hold:
         others = [e for e in running if e.request.run != request.run and e.request.kind not in LEASE_FREE]
         # These wait for a peer, which may be hung or gone. They must not keep the next run off the node.
         waits: tuple[str, ...] = ("handover.startup", "handover.shadow", "handover.join", "handover.rejoin")
-        waits += ("runner.checkpoint",)
+        waits += ("handover.prove", "runner.checkpoint")
         others = [e for e in others if not (e.request.kind in waits and e.request.run in self._ended_runs)]
         held = self.run if time.monotonic() < self._until_s else ""
         if others or held not in ("", request.run):

@@ -42,6 +42,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.attestation import TransferKey
 from gridagent.wire.owner import uid_in
+from gridagent.wire.proof import Prove
 from gridagent.wire.rejoin import Rejoin
 
 
@@ -110,6 +111,7 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.specialise": Specialise,
     "handover.rejoin": Rejoin,
     "handover.shadow": Shadow,
+    "handover.prove": Prove,
     "handover.open": HandoverOpen,
     "handover.join": HandoverJoin,
     "handover.cut": HandoverCut,
@@ -237,7 +239,13 @@ class Handovers:
         """Record a handover's members until their TTL expires, a spare's handover, or a pinned key."""
         now_s = time.monotonic()
         self._rosters = {key: known for key, known in self._rosters.items() if known.until_s > now_s}
-        if request.kind in ("handover.startup", "handover.shadow", "handover.open", "handover.join"):
+        if request.kind in (
+            "handover.startup",
+            "handover.shadow",
+            "handover.prove",
+            "handover.open",
+            "handover.join",
+        ):
             args = msgspec.convert(request.args, _MembershipArgs)
             if args.ttl_s > age_s:
                 # Only open names all members for certain, and a node gets the others for each of its ranks.

@@ -13,8 +13,9 @@ import io
 import os
 import shutil
 import sys
+import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -25,6 +26,7 @@ from gridagent.memfd import memfd_create
 
 #: These write on behalf of their caller. Other libraries write caches, which they read back.
 _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
+_NAME_CHARS_MIN = 4
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -52,9 +54,12 @@ class Outputs:
 
     def __init__(self) -> None:
         self.held = False
+        self.is_strict = False  #: in shadow steps, which are the job's: no library may delete or save either
         self._protected = Protected.EXISTING
         self._files: list[tuple[Callable[[], Any], str]] = []  #: diverted
         self._real: list[tuple[Callable[[], Any], str]] = []  #: opened at start-up, and not diverted yet
+        self._created: set[str] = set()
+        self._began_unix_s = time.time()
 
     def hold(self, protected: Protected) -> None:
         """Divert writes to such files from now on."""
@@ -69,9 +74,18 @@ class Outputs:
             # A partial does not become a method where a class keeps it.
             setattr(module, name, functools.partial(guards.get(name, self._remove), real))
         if protected is Protected.ALL:
+            self._guard_safetensors()
             real, self._real = self._real, []
             self._files += real
+            self._created.update(path for _, path in real)
             _redirect(real, lambda _: memfd_create("held"))
+
+    def _guard_safetensors(self) -> None:
+        """It writes from native code, as in `save_pretrained`."""
+        if (module := sys.modules.get("safetensors.torch")) and (real := vars(module).get("serialize_file")):
+            vars(module)["serialize_file"] = lambda *args, **kwargs: (
+                None if self.held else real(*args, **kwargs)
+            )
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -82,6 +96,26 @@ class Outputs:
             setattr(module, name, real)
         files, self._files, self._real = self._files, [], []
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
+
+    def follow(self, renamed: Mapping[str, str]) -> None:
+        """Write to the rank's files where the script has named this process's differently, as by the time.
+
+        What it has made under its own names is removed.
+        """
+        names = sorted((old for old in renamed if len(old) >= _NAME_CHARS_MIN), key=len, reverse=True)
+        for index, (reference, path) in enumerate(self._files if self.held else ()):
+            old = next((old for old in names if old in path), "")
+            if old and os.path.isdir(os.path.dirname(new := path.replace(old, renamed[old]))):
+                self._files[index] = reference, new
+                if path in self._created:
+                    self._created.remove(path)
+                    with contextlib.suppress(OSError):
+                        _REAL[os, "remove"](path)
+        for old in names if self.held else ():
+            with contextlib.suppress(OSError):
+                if os.stat(old).st_ctime >= self._began_unix_s and os.path.isdir(renamed[old]):
+                    for folder, _, _ in os.walk(old, topdown=False):
+                        os.rmdir(folder)
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -115,7 +149,8 @@ class Outputs:
         return opened
 
     def _save(self, real: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        if self._is_script_write(f) and self._diverts(f):
+        is_path = isinstance(f, str | os.PathLike)
+        if (self._is_script_write(f) or (self.is_strict and is_path)) and self._diverts(f):
             self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))
         else:
             real(obj, f, *args, **kwargs)
@@ -127,7 +162,11 @@ class Outputs:
 
     def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Skip the script's deletions: it may clear its output folder at start-up, or rotate checkpoints."""
-        if not (self.held and self._protected is not Protected.NONE and _called_by_script(sys._getframe(1))):
+        if not (
+            self.held
+            and self._protected is not Protected.NONE
+            and (self.is_strict or _called_by_script(sys._getframe(1)))
+        ):
             real(*args, **kwargs)
 
 

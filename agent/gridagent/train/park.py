@@ -162,6 +162,8 @@ def run_as_rank(spec: wire.Specialise) -> int:
     install_rendezvous(launch.world_size, launch.rank)
     try:
         os.chdir(launch.cwd)
+        # Python has read PYTHONPATH long ago. The script's folder goes before these.
+        sys.path[:0] = [os.path.abspath(p) for p in launch.env.get("PYTHONPATH", "").split(os.pathsep) if p]
         OUTPUTS.hold(Protected.EXISTING)
         _run(launch)
     except SystemExit as error:

@@ -1,7 +1,9 @@
 """What a session reports to its agent: its status, and for a plan its state's layout and blockers."""
 
+import hashlib
 import os
 import statistics
+import sys
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
@@ -10,13 +12,20 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
 from gridagent.train.numerics import unverified_numerics
-from gridagent.train.replication.reconstruct import donor_blocker
-from gridagent.train.script.watch import Report
+from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, RankState, StateError, inventory_digest
 from gridagent.train.step.eligibility import unsupported_library
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
+from gridagent.train.variables import variables
+from gridagent.train.variables.records import Stuck
+
+_NOT_FINAL = (
+    "rank {rank} did not report the end of its last step: variables that the script changes after the"
+    " optimizer's"
+    " step are taken from another rank, or are a step old"
+)
 
 
 def describe(
@@ -24,7 +33,6 @@ def describe(
     rebalancer: Rebalancer,
     *,
     buckets: str,
-    unverified: list[str],
     step_times_s: Sequence[float],
 ) -> wire.SessionReport:
     """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
@@ -53,9 +61,7 @@ def describe(
     except Exception as error:  # from a registered object's own state_dict
         text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
-    script = (
-        parts.script.report(runtime.step, stalled=parts.attempts.is_aborted) if runtime.is_owner else Report()
-    )
+    differing, doubtful = _variable_findings(parts) if runtime.is_owner else ([], [])
     return wire.SessionReport(
         role="rank" if runtime.is_owner else "spare",
         job=runtime.job,
@@ -66,20 +72,19 @@ def describe(
         pid=os.getpid(),
         state_bytes=sizes,
         groups=CONTEXT.registry.describe(),
+        groups_made=CONTEXT.registry.made,
         buckets=buckets,
         inventory=inventory,
-        facts=CONTEXT.facts() | runtime.state.values(),
+        facts=CONTEXT.facts(),
         environment=CONTEXT.environment,
-        blockers=[*blockers, *script.blockers],
-        notes=script.notes,
+        blockers=[*blockers, *differing],
         portions=rebalancer.counts,
         startup_bytes=CONTEXT.registry.recording.size_bytes
         + sum(map(len, CONTEXT.registry.recording.peers.values())),
         unverified=[
             *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
-            *script.unverified,
+            *doubtful,
             *unverified_numerics(),
-            *unverified,
         ],
         backend=job_backend(),
         device_free_bytes=device.free_bytes(),
@@ -89,6 +94,26 @@ def describe(
         micro_batch_s=rebalancer.micro_batch_s,
         step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
     )
+
+
+def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
+    """Return the variables with which a new process trains differently, and those with which it may."""
+    state, buddy = parts.runtime.state, parts.attempts.buddy_exchange.store
+    wrong, doubts = list[Stuck](), list[str]()
+    if not parts.attempts.is_aborted:
+        state.variables.look_closely()
+    stuck = state.variables.stuck
+    if parts.attempts.is_aborted and buddy and (peer := buddy.peer_states.get(parts.runtime.step)):
+        wrong, doubtful = variable_doubts(buddy, peer)
+        stuck = list(dict.fromkeys([*stuck, *doubtful]))
+        if not peer.buddy_state.final:
+            doubts.append(_NOT_FINAL.format(rank=parts.attempts.buddy_exchange.peer_rank))
+    found = [(wire.VARIABLES_LOST, one) for one in wrong[: variables.MISSED_MAX]]
+    found += [("unregistered-state", one) for one in stuck if state.is_training_data(one)]
+    doubts += [variables.describe(one) for one in stuck if not state.is_training_data(one)][
+        : variables.MISSED_MAX
+    ]
+    return [wire.Blocker(code=code, text=variables.describe(one), fatal=False) for code, one in found], doubts
 
 
 def _device_blockers(state: RankState) -> Iterator[wire.Blocker]:
@@ -101,6 +126,17 @@ def _device_blockers(state: RankState) -> Iterator[wire.Blocker]:
     if CONTEXT.registry.captured:
         text = "a CUDA graph contains a collective, whose peers cannot change: keep collectives out of graphs"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
+
+
+def structure_of(state: RankState) -> str:
+    """Return a digest that changes when a proof has become outdated."""
+    groups = [[len(group["params"]) for group in one.param_groups] for one in state.optimizers.values()]
+    trained = [
+        sum(parameter.requires_grad for parameter in one.parameters()) for one in state.modules.values()
+    ]
+    stuck = sorted({one.name.rstrip("'") for one in state.variables.stuck})
+    parts = (CONTEXT.script, sys.argv[1:], CONTEXT.registry.made, groups, trained, stuck)
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
 def build_hello(parts: Parts, portion: int) -> wire.Hello:
@@ -140,6 +176,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             portion=portion,
             encrypts=True,
             short_join=True,
+            structure=parts.proofs.structure,
         ),
         seat=CONTEXT.seat,
         gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],

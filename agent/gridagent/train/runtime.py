@@ -22,11 +22,17 @@ class Runtime:
     Args:
         hello: returns the status that the agent gets whenever it changes.
         enter_generation: called with a new generation's number once it has started with this process in it.
+        restored: called when the process has taken a state.
     """
 
     def __init__(
-        self, state: RankState, hello: Callable[[], wire.Hello], enter_generation: Callable[[int], None]
+        self,
+        state: RankState,
+        hello: Callable[[], wire.Hello],
+        enter_generation: Callable[[int], None],
+        restored: Callable[[], None] = lambda: None,
     ) -> None:
+        self._restored = restored
         self.state, self.hello, self.enter_generation = state, hello, enter_generation
         self.rank, self.world_size = (
             (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
@@ -117,6 +123,7 @@ class Runtime:
         """Continue as the rank from `step`. Call it once all of the rank's state is in place."""
         self.step = step
         self.takeovers += 1
+        self._restored()
         self.boundary_s = time.perf_counter()
 
     def send_hello(self) -> None:

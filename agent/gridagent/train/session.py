@@ -15,6 +15,7 @@ With nothing to do `end_step` costs a few microseconds. Without an agent everyth
 
 import logging
 import os
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -32,24 +33,25 @@ from gridagent.train import device, gpu_choice
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.collectives.group import ForwardingGroup
+from gridagent.train.collectives.mismatch import MismatchWatch
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, note_end, print_notice
+from gridagent.train.exit import close_at_exit, note_end, print_notice, requeue
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.session import QuorumSession
 from gridagent.train.rehearsal.tracer import tracer_for
 from gridagent.train.replication.snapshots import Snapshots
-from gridagent.train.report import build_hello, describe
+from gridagent.train.report import build_hello, describe, structure_of
 from gridagent.train.runtime import Runtime
-from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.attempt import Attempts
@@ -71,13 +73,15 @@ _WARMUP_EXTRA_STEPS = 3
 class Session:
     """One rank's membership in the job. Objects given by name are the rank's state.
 
-    Pass everything that training changes: model(s), optimizer(s), LR scheduler, grad scaler, EMA,
-    loader, generators, and dicts of your own. Pass the data loader as `loader`.
+    Pass the model(s), the optimizer(s), and the data loader as `loader`. The script's other variables move
+    too. Register those that an exported checkpoint should have: a scheduler, a grad scaler, an EMA, a dict.
 
     Raises:
         SessionError: there is no process group, or it is not one of gridagent's.
-        StateError: an object is of no known kind.
+        StateError: a number or a string is passed.
     """
+
+    is_adapted = False  #: a framework's loop ends the steps, not the script's
 
     def __new__(cls, *_args: Any, **objects: Any) -> Any:
         if not is_wanted(os.environ):
@@ -99,7 +103,7 @@ class Session:
         self.state = RankState(with_local_optimizers(objects))
         _bind_device(self.state)
         self._ddp = self.state.replicas
-        self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation)
+        self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation, self._on_restore)
         self.rank, self.world_size, self.job, self.tenant = (
             runtime.rank,
             runtime.world_size,
@@ -111,17 +115,19 @@ class Session:
         self._starting_up = CONTEXT.spare is None
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
-        self.unverified: Callable[[], list[str]] = list  #: what a framework adapter cannot verify
+        self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
         self._final_digests: dict[str, str] | None = None
         self._batches_taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self.loops = Loops()
-        self.script = ScriptWatch(self, self.state)
+        self.state.own_objects.append(self)
         self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
+        self.proofs = Proofs(runtime, self.feeds, self.attempts, self.standbys.check_loaders)
+        self._mismatch_watch: MismatchWatch | None = None
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(
             runtime,
@@ -131,7 +137,7 @@ class Session:
             self.snapshots,
             self.saver,
             self.sharing,
-            self.script,
+            self.proofs,
         )
         self.handovers = Handovers(self._parts)
         self._tracer = tracer_for(runtime)
@@ -157,11 +163,12 @@ class Session:
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
-            self.script.active = True
+            self.state.variables.follow_script(installed_too=not self.is_adapted)
             self.runtime.link.handlers |= {
                 "describe": lambda _args: wire.plain(self.runtime.at_boundary(self._describe)),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
                 "shadow": self.standbys.begin,
+                "prove": self.proofs.prove,
                 "startup": lambda args: startup_transfer.send(self.rank, args),
                 "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
@@ -217,6 +224,10 @@ class Session:
     @property
     def is_owner(self) -> bool:
         """Whether this process holds its rank. A spare that is warming up does not."""
+        if self.proofs.is_replaying and not sys._getframe(1).f_globals.get("__name__", "").startswith(
+            "gridagent."
+        ):
+            self.proofs.replaying.asked_if_owner = True
         return self.runtime.is_owner
 
     @property
@@ -322,8 +333,10 @@ class Session:
         tensor costs a synchronisation, so pass None on most steps if that matters.
         """
         if self.attempts.used:
-            self.attempts.end_step()
+            self.attempts.end_step(self._look_at_variables)
             self.sharing.check_step()
+        else:
+            self._look_at_variables()
         now_s = time.perf_counter()
         step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
         self.runtime.step += 1
@@ -334,8 +347,6 @@ class Session:
         self.feeds.step_ended(self.runtime.step)
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
-        if self.script.active:
-            self.script.step_ended(self.runtime.step)
         if self.runtime.link is not None:
             loss = _number(loss)
             self.step_times_s.append(step_s)
@@ -349,11 +360,19 @@ class Session:
             self.resuming.step_ended(_number(loss))
         elif self._warming_up:
             self._warm_up()
+        elif self.proofs.replaying.is_in_pass:
+            self.proofs.replaying.step_ended(loss)
         elif self.runtime.attention:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
         self.attempts.between_steps()
+
+    def _look_at_variables(self) -> None:
+        if self.runtime.link is not None and self.state.variables.step_ended():
+            before, self.proofs.structure = self.proofs.structure, structure_of(self.state)
+            if before != self.proofs.structure and self.runtime.is_owner:
+                self.runtime.send_hello()
 
     def _entry(self, step_s: float, loss: float | None, grad_norm: float | None) -> wire.StepEntry:
         startup_s = max(step_s, process_age_s()) if self._starting_up else None
@@ -370,6 +389,8 @@ class Session:
             self.snapshots.step_ended()
         if self.saver.status is not None:
             self.saver.step_ended(_number(loss), step_s)
+        if self.runtime.link is not None:
+            self.proofs.step_ended(loss)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
@@ -396,6 +417,7 @@ class Session:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
         self.standbys.close()
+        self.proofs.close()
         self.snapshots.wait_for_copy()
         self.saver.close()
         if self.runtime.link is not None:
@@ -458,6 +480,8 @@ class Session:
             return
         self._warming_up = False
         bind_bucket_views(self.state)
+        if spare := CONTEXT.spare:
+            CONTEXT.registry.catch_up(spare.groups, spare.groups_made)
         self.state.poison()
         CONTEXT.warm.set()
         self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
@@ -469,9 +493,19 @@ class Session:
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
+    def _on_restore(self) -> None:
+        OUTPUTS.follow(self.state.variables.renamed)
+        self.restored()
+
     def _enter_generation(self, epoch: int) -> None:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.epoch = epoch
+        if self._mismatch_watch is None and epoch > self.runtime.first_epoch:
+            self._mismatch_watch = MismatchWatch(
+                CONTEXT.registry,
+                lambda: (self.runtime.epoch, self.runtime.step, self.attempts.is_voting),
+                lambda text: requeue(self.runtime, text),
+            )
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.standbys.follower = True, None
             self.runtime.send_hello()
@@ -479,6 +513,7 @@ class Session:
                 f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
             )
             self.starting()
+            self.state.variables.forget_loaded()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():
@@ -506,7 +541,6 @@ class Session:
             self._parts,
             self.rebalancer,
             buckets=self.buckets(),
-            unverified=self.unverified(),
             step_times_s=self.step_times_s,
         )
 

@@ -82,6 +82,7 @@ from gridagent.wire.protection import (
 from gridagent.wire.session import (
     BACKEND_MEMORY_BYTES,
     UNREGISTERED_CONTROL,
+    VARIABLES_LOST,
     Answer,
     Ask,
     Blocker,
@@ -121,6 +122,7 @@ __all__ = [
     "PARTS",
     "TIERS",
     "UNREGISTERED_CONTROL",
+    "VARIABLES_LOST",
     "WIRE_VERSION",
     "Answer",
     "Ask",

@@ -108,6 +108,9 @@ class Protection(Message):
     moves_shares: bool = False  #: it and its agent follow `Member.shares`
     sessionless: bool = False  #: its runner reports it, since it has no `Session`, or none yet
     restarts: Restarts | None = None  #: set by its agent; None: it has no runner
+    #: Digest of its script, arguments, groups and trained parameters. "": it or its agent has no shadow
+    #: steps.
+    structure: str = ""
 
 
 class Following(Message):

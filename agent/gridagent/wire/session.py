@@ -125,6 +125,7 @@ class Command(Message, tag="command"):
     release         {handover}             {} ; a frozen source ends its process
     retire          {handover, reason}     {} ; a spare specialised for this handover ends its process
     shadow          `Shadow`               once it is hot: `Following` of the spare, `Transferred` of the rank
+    prove           `proof.Prove`          `proof.Proof`, after the shadow steps
     replicate       `Replication`          {} ; snapshots from now on, or none
     checkpoint      `Checkpointing`        {} ; checkpoints from now on, or none
     load            {vault, offer}         `Vitals`; this and the next two are for a resuming process
@@ -157,8 +158,11 @@ ToSession = Command | Answer
 # ---- What the commands carry
 
 
-#: Code of a `Blocker`: an unregistered variable would make one new process run out of step with its peers.
+#: Code of a `Blocker` of 0.1.0: an unregistered variable would make a new process run out of step with its
+#: peers.
 UNREGISTERED_CONTROL = "unregistered-control"
+#: Code of a `Blocker`: no other rank has a dead one's variables whole. A snapshot does.
+VARIABLES_LOST = "variables-lost"
 
 
 #: Free device memory that the transport "backend" needs at each end: a communicator, and messages in flight.
@@ -185,6 +189,7 @@ class SessionReport(Message):
     pid: int
     state_bytes: dict[str, int] = {}  #: category (parameters, optimizer, buffers, rng, other) -> bytes
     groups: list[str] = []  #: "name:rank,rank,..." in creation order
+    groups_made: int = 0  #: also those without this rank; torch names the next one by it
     buckets: str = ""  #: DDP's rebuilt bucket layout, "" where there is no DDP
     inventory: str = ""  #: digest over names, dtypes and shapes of all state tensors
     facts: dict[str, str] = {}
@@ -228,6 +233,8 @@ class Specialise(Message):
     warmup_steps: int = 3
     buckets: str = ""  #: the job's DDP bucket layout, replayed by the fake process group
     gpu_by_local_rank: bool = False  #: so the spare's LOCAL_RANK must be the index of its own GPU
+    groups: list[str] = []  #: as in `SessionReport`; the spare makes those that its warm-up has not
+    groups_made: int = 0
 
 
 class Member(Message):
@@ -335,7 +342,7 @@ class MeetRequest(Message):
     handover: str
     role: str  #: role of the caller
     rank: int  #: rank of the caller
-    purpose: str  #: "star" (member -> coordinator), "state", "shadow" or "startup" (source -> target)
+    purpose: str  #: "star" (member -> coordinator), "state", "shadow", "proof" or "startup"
     to_session: str  #: session id of the process that is called
     public_key: bytes  #: 32 bytes, X25519
 
@@ -389,6 +396,7 @@ class CutReport(Message):
     digests: dict[str, dict[str, str]] = {}  #: rank -> category -> digest, equal at both ends
     key_ids: dict[str, str] = {}  #: rank -> `encrypted.key_id` of the keys that encrypted its state
     transfers: dict[str, Transferred] = {}  #: by rank
+    missed: list[str] = []  #: variables of the script that did not move
     owners: dict[str, str] = {}  #: rank -> session id
     t_boundary_unix_s: float = 0.0
     t_resume_unix_s: float = 0.0

@@ -209,7 +209,7 @@ def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
             if plan.moves and not plan.standing and not (plan.traits.grows or plan.traits.quorum)
             else ()
         ),
-        ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
+        ("bit-identical", plan.expectation),
         *(("unverified", text) for text in plan.unverified),
     ]
 

@@ -126,7 +126,8 @@ class PictureBuilder:
         begun_s = time.monotonic()
         if begun_s < self._jobs_due_s:
             return self._picture.jobs
-        rows = [job_row(job, self._controller.fleet.state.saved.get(job.name)) for job in jobs(nodes)]
+        saved, prover = self._controller.fleet.state.saved, self._controller.prover
+        rows = [job_row(job, saved.get(job.name), prover.proved(job)) for job in jobs(nodes)]
         self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
         return rows
 

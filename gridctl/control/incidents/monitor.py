@@ -16,6 +16,7 @@ from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
+from gridctl.detect.job.rank_spikes import RankSpikes
 from gridctl.detect.liveness.conditions import DISK_RULE, DRIVER_RULE, FORMS_OF_HEALTHY, Conditions
 from gridctl.detect.standing import Standing
 from gridctl.detect.watchdog import Watch
@@ -83,6 +84,7 @@ class IncidentMonitor:
             policy.thresholds.grouping, state.incidents.index, self._watch.facts, self._jobs
         )
         self._stalls = StalledJobs(state.deaths)
+        self.rank_spikes = RankSpikes()
         #: Whether a job may just have died. The incident of its stall then stays open, to report that.
         self.is_undecided: Callable[[str], bool] = lambda _: False
         #: Returns node -> its leaf switches.
@@ -172,6 +174,8 @@ class IncidentMonitor:
         """Process one record. Raises `Refused` if the journal cannot be written."""
         if record.kind == "progress":
             self._steps.feed(record)
+            if record.node not in self.rereading:
+                self.rank_spikes.feed(time.monotonic(), record.node, record.v)
         elif record.kind == "phase":
             self._phases.append(record)
         elif record.kind == "checkpoint":
@@ -183,6 +187,11 @@ class IncidentMonitor:
                 self._handle_output(output)
         if record.kind == "progress":
             self._journal_phases()
+
+    def report(self, found: Finding) -> None:
+        """Judge a node by a finding that is in none of its records. Raises `Refused` on a journal error."""
+        for output in self._watch.apply_finding(found.node, found, found.t_unix_s):
+            self._handle_output(output)
 
     def standing(self, node: str) -> Standing:
         """Return what a later controller needs to `restore`."""

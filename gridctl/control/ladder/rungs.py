@@ -7,6 +7,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from gridagent.wire import VARIABLES_LOST
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.ladder.sights import Sights
 from gridctl.control.runs.manager import RunManager
@@ -51,12 +52,13 @@ class Rungs:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(trouble)
         differences = [blocker.text for blocker in plan.blockers if blocker.code != _NOT_PROVEN]
-        if differences and not by_standbys(plan):
-            raise Refused("not-identical", "; ".join(differences))
-        job = self._sights.of(self._job).job
-        if plan.blockers and job and job.replication and plan.request and not by_standbys(plan):
+        job, codes = self._sights.of(self._job).job, {blocker.code for blocker in plan.blockers}
+        helps = codes and codes <= {_NOT_PROVEN, VARIABLES_LOST}
+        if helps and job and job.replication and plan.request and not by_standbys(plan):
             with contextlib.suppress(Refused):  # a few steps are cheaper than a doubt
                 return await self._plan_request(replace(plan.request, source="memory"))
+        if differences and not by_standbys(plan):
+            raise Refused("not-identical", "; ".join(differences))
         return plan
 
     async def live_with_differences(self, trouble: Trouble) -> Plan:

@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from collections.abc import Mapping
 
 import msgspec
 
@@ -10,6 +11,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.rehearsal import plan_notes
+from gridctl.assess.spares import Candidate
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Inputs, describe, new_id, snapshot_copies
 from gridctl.control.runs.pod_check import check_pods
@@ -19,6 +21,7 @@ from gridctl.detect.job.replicas import incident_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Move, Plan, Request
+from gridctl.model.proofs import SILENT_CORRUPTION
 from gridctl.model.rehearsals import Combination
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook import (
@@ -28,6 +31,7 @@ from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
 from gridctl.runbook.quorum import plan as rejoin_plan
 from gridctl.runbook.quorum import selection as rejoin
+from gridctl.runbook.swap import proving
 from gridctl.runbook.swap.growing import launch_doubts, resolve_growth, select_growth
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import Selection, resolve_request, select
@@ -62,6 +66,31 @@ async def plan_grow(inputs: Inputs, request: Request) -> Plan:
     return await _plan_handover(inputs, resolve_growth(request, inputs.nodes)[0], None)
 
 
+async def plan_proof(inputs: Inputs, request: Request) -> Plan:
+    """Have a spare compute some steps of one rank."""
+    fleet, nodes = inputs.fleet, inputs.nodes
+    known = _candidates(inputs, resolve_request(request, nodes)[0].node)
+    selections = proving.select_for_proof(
+        request, nodes, fleet.policy, fleet.state.claims(time.time()), known
+    )
+    (move,) = selections[0].moves
+    return proving.build(
+        selections,
+        await describe(fleet, move.source),
+        await _launch(fleet, selections[0], move),
+        nodes,
+        fleet.policy,
+        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", request.incident or new_id("i")),
+        now_unix_s=time.time(),
+    )
+
+
+def _candidates(inputs: Inputs, left: str) -> Mapping[str, Candidate]:
+    return inputs.candidates(
+        {left, *(name for name, n in inputs.nodes.items() if n.status and n.status.spares)}
+    )
+
+
 async def plan_handover(inputs: Inputs, request: Request) -> Plan:
     """Plan from live state, and list snapshots only if no live process has the state."""
     fleet, nodes = inputs.fleet, inputs.nodes
@@ -82,15 +111,16 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
 async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnapshots | None) -> Plan:
     fleet, nodes = inputs.fleet, inputs.nodes
     left = request.node if request.node in nodes else resolve_request(request, nodes)[0].node
-    known_nodes = inputs.candidates(
-        {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}
-    )
+    known_nodes = _candidates(inputs, left)
     grows, claims = request.traits.grows, fleet.state.claims(time.time())
     if grows:
         selection = select_growth(request, nodes, fleet.policy, claims, known_nodes)
     else:
         selection = select(request, nodes, fleet.policy, claims, snapshots, known_nodes)
     node, job = selection.request.node, selection.job.name
+    is_corrupt = any(found.kind == SILENT_CORRUPTION for found in inputs.monitor.findings(node))
+    last = fleet.state.proofs.newest(selection.job)
+    selection = proving.with_shadow_steps(selection, fleet.policy, last, is_corrupt=is_corrupt)
     # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
     fixes = request.traits.cutover and (selection.moves or request.shrink)
     known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None

@@ -5,6 +5,7 @@ import contextlib
 import logging
 import secrets
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -50,6 +51,8 @@ class RunManager:
         self._applying = asyncio.Lock()
         self._next_spare = NextSpare(fleet, planner, self.apply)
         self._tasks: set[asyncio.Task[None]] = set()  #: also of runs that have ended and are followed up
+        #: Takes back the spares that proofs have borrowed, and returns whether there were any.
+        self.free_spares: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
         fleet.lease.on_user_lost = self.halt
 
     async def close(self) -> None:
@@ -62,6 +65,11 @@ class RunManager:
     async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
         """Make a plan, polling only the nodes of `poll_only` if given. Raises `Refused` with all blockers."""
         self._check_may_plan()
+        try:
+            return await self._planner.plan(request, poll_only)
+        except Refused as error:
+            if error.code != "no-spare" or request.traits.borrows or not await self.free_spares():
+                raise
         return await self._planner.plan(request, poll_only)
 
     async def preview(self, request: Request) -> Plan:
@@ -274,7 +282,8 @@ class RunManager:
             return False
         if found.kind == "manual":
             return run_state in ENDS
-        return run_state == "done" and plan.runbook != FENCE  # after which the job is still stalled
+        # After a fence the job is still stalled, and a proof repairs nothing.
+        return run_state == "done" and plan.runbook != FENCE and not plan.traits.borrows
 
     def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""

@@ -15,7 +15,7 @@ from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import JobIndex, Node
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import FENCE, GROW, HOT_SWAP, RESET, RESTART, RUNBOOKS
+from gridctl.model.runbooks import FENCE, GROW, HOT_SWAP, PROVE, RESET, RESTART, RUNBOOKS
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import (
     attestation,
@@ -27,6 +27,7 @@ from gridctl.runbook.quorum import selection as rejoin
 BUILDERS: dict[str, Builder] = {
     **{name: handover_plans.plan_handover for name, traits in RUNBOOKS.items() if traits.takes_spares},
     GROW: handover_plans.plan_grow,
+    PROVE: handover_plans.plan_proof,
     RESTART: restart_plans.plan_restart,
     FENCE: command_plans.plan_fence,
     "standby-drop": command_plans.plan_standby_drop,

@@ -154,6 +154,7 @@ class Protector:
             wanted={
                 what: protection.describe(wanted) for what, wanted in wanted_for(self._fleet, job).items()
             },
+            proved=self._fleet.state.proofs.proved(job),
             missing=self._missing(job, with_spares) if job.state == "training" else {},
             usable_spares=sum(not why for _, why in judged) if is_known else None,
             unusable_spares={spare.node: why for spare, why in judged if why},

@@ -8,12 +8,15 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import CutReport, SessionReport
+from gridagent.wire.proof import DIFFERS
 from gridctl.model.fleet import Node, Rank, Sample, ranks_of, spares
 from gridctl.model.plans import Plan, Step
+from gridctl.model.proofs import STEPS_DIFFER
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.events import OpEnded
 from gridctl.runbook.engine.preconditions import changes, report_facts
+from gridctl.runbook.engine.proofs import rank_proofs
 
 OWNER = "gridctl"
 
@@ -78,7 +81,7 @@ def _reports_unchanged(context: Context) -> Problem | None:
 
 def _unconfirmed(plan: Plan, report: SessionReport) -> str:
     """Return what makes a live swap less certain by now than its plan says, or ""."""
-    if plan.standing or plan.accepts_differences:
+    if plan.standing or plan.accepts_differences or plan.traits.borrows:
         return ""
     unverified = report.unverified if plan.bit_identical else []
     return "; ".join([*(blocker.text for blocker in report.blockers), *unverified])
@@ -180,6 +183,21 @@ def _joined(context: Context) -> Problem | None:
     )
 
 
+def _proved(context: Context) -> Problem | None:
+    """Roll the run back if shadow steps differ, unless the plan was confirmed as not bit-identical."""
+    proofs = rank_proofs(context.plan, context.values)
+    lines = ["; ".join([proof.line, *proof.unverified]) for proof in proofs if proof.verdict == DIFFERS]
+    if not lines or context.plan.accepts_differences:
+        return None
+    return Problem(
+        STEPS_DIFFER,
+        f"{'; '.join(lines)}. Nothing has moved. `gridctl prove {context.plan.job} --node"
+        f" {context.plan.node}`"
+        f" tests the GPU; a new plan (`{context.plan.command}`) lists this as not bit-identical and can be"
+        " applied",
+    )
+
+
 def _all_training(context: Context) -> Problem | None:
     """Check right before the pause that all old members are training or, for a recovery, blocked."""
     wanted = "standing" if context.plan.standing else "training"
@@ -235,13 +253,14 @@ CHECKS: dict[str, Check] = {
     "cordoned": _cordoned,
     "warm": _warm,
     "hot": _hot,
+    "proved": _proved,
     "joined": _joined,
     "all-training": _all_training,
     "committed": _committed,
     "released": _released,
 }
 #: These checks use only the results of the step's calls and need no poll.
-RESULT_ONLY = frozenset({"joined", "committed", "started"})
+RESULT_ONLY = frozenset({"proved", "joined", "committed", "started"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:

@@ -1,12 +1,14 @@
-"""What a handover has verified of bit identity, from its plan and the replies to its `join`. Pure."""
+"""What a handover has verified of bit identity, from its plan and its steps' replies. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from gridagent.wire import Joined
+from gridagent.wire.proof import DIFFERS, NOISE
 from gridctl.model.plans import Plan
+from gridctl.model.proofs import RankProof
 
 #: A commit needs equal digests at both ends, so this holds for every rank that has moved.
 _STATE = "the digests of the registered state, at the source and at the new process"
@@ -22,13 +24,17 @@ def merged(replies: Sequence[Any]) -> Joined:
     )
 
 
-def run_identity(plan: Plan, replies: Sequence[Any]) -> Joined:
+def run_identity(plan: Plan, done: Mapping[str, Sequence[Any]], proofs: Sequence[RankProof]) -> Joined:
     """Return what a committed run has verified, has left unverified, and knows to differ."""
-    joined = merged(replies)
+    joined, cut = merged(done.get("join", [])), next(iter(done.get("cut", ())), None)
+    missed = cut.get("missed", []) if isinstance(cut, dict) else []
+    noisy = [f"the job is not deterministic: {proof.line}" for proof in proofs if proof.verdict == NOISE]
+    doubts = [text for proof in proofs for text in proof.unverified]
+    differing = [proof.line for proof in proofs if proof.verdict == DIFFERS]
     return Joined(
         verified=[*([_STATE] if plan.moves and not plan.traits.quorum else []), *joined.verified],
-        unverified=_unique([*plan.unverified, *joined.unverified]),
-        differs=_unique([*(blocker.text for blocker in plan.blockers), *joined.differs]),
+        unverified=_unique([*plan.unverified, *joined.unverified, *noisy, *doubts, *missed]),
+        differs=_unique([*(blocker.text for blocker in plan.blockers), *joined.differs, *differing]),
     )
 
 

@@ -5,9 +5,11 @@ from typing import Any
 import msgspec
 
 from gridctl.model.plans import Call, Plan, Step
+from gridctl.model.proofs import RankProof, worst
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.outcome import outcome_of
+from gridctl.runbook.engine.proofs import run_proofs
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +123,7 @@ def _view(steps: dict[str, StepRun], data: dict[str, Any], t_unix_s: float) -> d
 def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
     """Return the run as clients show it."""
     interrupted = progress.state == "running" and not driven
-    steps = []
+    steps, proofs = [], run_proofs(plan, progress.steps)
     for step in plan.steps:
         seen = progress.steps.get(step.name) or StepRun(name=step.name, text="", state="planned")
         steps.append(msgspec.structs.replace(seen, text=step.text))
@@ -141,14 +143,16 @@ def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
         targets=sorted({move.target.node for move in plan.moves}),
         grows=plan.traits.grows,
         transfer=outcome_of(plan, progress.done),
-        **_identity(plan, progress),
+        proof=worst(proofs),
+        proofs=proofs,
+        **_identity(plan, progress, proofs),
     )
 
 
-def _identity(plan: Plan, progress: Progress) -> dict[str, Any]:
+def _identity(plan: Plan, progress: Progress, proofs: list[RankProof]) -> dict[str, Any]:
     """Return the fields of a `Run` about bit identity; none before a handover's commit."""
     if not plan.has_cutover or not any(step.commits and step.name in progress.done for step in plan.steps):
         return {}
-    found = identity.run_identity(plan, progress.done.get("join", []))
+    found = identity.run_identity(plan, progress.done, proofs)
     verdict = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
     return {"identity": verdict, **msgspec.structs.asdict(found)}

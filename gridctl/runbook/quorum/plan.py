@@ -112,8 +112,8 @@ class _RejoinSteps(Steps):
     def all(self) -> list[Step]:
         job, moves = self.selection.job.name, self.selection.moves
         attest = attestation.of_targets(job, self.handover, moves, self.nodes, self.policy)
-        prepare = [self._engage(), *attest, self._keys(), self._cordon(), self._stop(), self._admit()]
-        return [step for step in (*prepare, self._reserve(), self._rejoin(), self._end()) if step]
+        prepare = [self.engage(), *attest, self._keys(), self._cordon(), self._stop(), self._admit()]
+        return [step for step in (*prepare, self._reserve(), self._rejoin(), self.end()) if step]
 
     def _keys(self) -> Step:
         args = {"handover": self.handover}

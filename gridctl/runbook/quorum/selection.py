@@ -35,6 +35,7 @@ _NO_STANDBY = "it has no standbys, since it trains on after a death. Park a spar
 _INSTEAD = {
     "standby-add": _NO_STANDBY,
     "standby-drop": _NO_STANDBY,
+    "prove": "its steps depend on timing, so no spare can repeat them",
     "replicate": f"it has no snapshots, since {_SAVE}",
     "checkpoint": f"gridctl cannot checkpoint it, since {_SAVE}",
     ROLLBACK: "it has no snapshots to roll back to. Restart it from the script's own checkpoint",

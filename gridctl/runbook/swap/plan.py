@@ -13,6 +13,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridagent.wire import (
+    VARIABLES_LOST,
     Blocker,
     LaunchSpec,
     Member,
@@ -74,6 +75,7 @@ def build(
     blockers = [*selection.blockers, *report_blockers(selection, reports, launches)]
     refuse_if_fatal(blockers)
     relied_on = preconditions.member_facts(selection.members, nodes)
+    relied_on |= structure_facts(selection) if selection.proves else {}
     relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
     cost = estimate_cost(selection, reports, policy, outcomes, forecasts or {}, paths)
     doubts = [text for report in reports for text in report.unverified]
@@ -118,6 +120,14 @@ def build(
     )
 
 
+def structure_facts(selection: Selection) -> dict[str, str]:
+    """Return what the ranks' proofs will hold for."""
+    return {
+        f"structure of rank {move.rank}": selection.rank(move).protection.structure
+        for move in selection.moves
+    }
+
+
 def _uncompared(selection: Selection, nodes: Mapping[str, Node]) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
         yield from preflight.changed_local_rank(selection.rank(move), spare)
@@ -137,9 +147,9 @@ def _adapt_report(reporter: Member, report: SessionReport, selection: Selection)
     spare = next((spare for move, spare in pairs if move.dead and move.rank == reporter.rank), None)
     needless: tuple[str, ...] = ()
     if selection.way.back or not (spare or reporter.adopts >= 0 or selection.moves):
-        needless = ("state-lost", "called-before")
+        needless = ("state-lost", "called-before", VARIABLES_LOST)
     elif reporter.state_from and is_caught_up(spare, selection.job):
-        needless = ("state-lost",)
+        needless = ("state-lost", VARIABLES_LOST)
     return msgspec.structs.replace(
         report,
         rank=reporter.rank,

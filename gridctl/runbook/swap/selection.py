@@ -47,6 +47,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     ranking: list[Ranked] = []
     leaves_domain: bool = False  #: a spare is on another tenant's node
     returning: list[Rank] = []  #: in a grow: the absent ranks' last processes, or stand-ins for them
+    proves: bool = False  #: the parked spares compute shadow steps first
 
     @property
     def reporters(self) -> list[Member]:
@@ -252,6 +253,8 @@ def _job_blockers(
         yield fatal("not-now", f"no rank of {job.name} has died: omit --shrink")
     if request.shrink:
         yield from shrinking.blockers(job, staying, policy)
+    if request.traits.borrows and job.state != "training":
+        yield fatal("not-now", f"{job.name} is not training: a proof needs its steps")
     if request.traits.adds_standby:
         if job.state != "training" or not job.attempts:
             yield fatal(

@@ -21,12 +21,14 @@ from gridagent.wire import (
     Startup,
     plain,
 )
+from gridagent.wire.proof import Prove
 from gridctl.model.fleet import Node
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook import attestation, checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session, with_fan_out
+from gridctl.runbook.engine.proofs import PROVE_STEP
 from gridctl.runbook.engine.references import (
     RankOverrides,
     key_sessions,
@@ -76,7 +78,7 @@ class Steps:
         self.policy = policy
         self.handover = handover
         self.epoch = selection.job.epoch
-        step_s = max(
+        self.step_s = step_s = max(
             [rank.step_s_median for rank in selection.job.ranks] + [r.step_s_median for r in reports]
         )
         state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
@@ -109,13 +111,10 @@ class Steps:
 
     def all(self) -> list[Step]:
         """Return the steps in order."""
-        selection = self.selection
-        attest = attestation.of_targets(
-            selection.job.name, self.handover, selection.moves, self.nodes, self.policy
-        )
-        steps = [self._preflight(), self._engage(), *attest, self._cordon(), *self._fetch()]
+        selection, attest = self.selection, self.attest()
+        steps = [self._preflight(), self.engage(), *attest, self._cordon(), *self._fetch()]
         if self.parked:
-            steps += [self._startup(), self._reserve(), self._specialise(), self._hot_standby()]
+            steps += [*self.warm_up(), self._prove(), self._hot_standby()]
         if selection.traits.cutover:
             steps += [
                 self._open(),
@@ -128,8 +127,30 @@ class Steps:
                 self._release(),
             ]
         return with_fan_out(
-            [step for step in (*steps, self._end()) if step is not None], len(self.selection.members)
+            [step for step in (*steps, self.end()) if step is not None], len(self.selection.members)
         )
+
+    def attest(self) -> list[Step]:
+        """Return the steps that check the spares' nodes, if the policy asks for that."""
+        job, moves = self.selection.job.name, self.selection.moves
+        return attestation.of_targets(job, self.handover, moves, self.nodes, self.policy)
+
+    def warm_up(self) -> list[Step]:
+        """Return the steps after which the parked spares have run the script as their ranks."""
+        return [step for step in (self._startup(), self._reserve(), self._specialise()) if step]
+
+    def prove_order(self, move: Move) -> Prove:
+        """Return the command for a move's shadow steps. Its time covers three tries."""
+        steps = self.policy.proofs.steps
+        ttl_s = min(3000.0, self.warm_s + 16 * self.move_s + 30.0 * steps * self.step_s)
+        return Prove(self.handover, self.selection.job.name, (move.source, move.target), steps, ttl_s)
+
+    def _prove(self) -> Step | None:
+        orders = [self.prove_order(move) for move in self.selection.to_parked if self.selection.proves]
+        calls = [
+            self._call(to, "handover.prove", plain(one), one.ttl_s) for one in orders for to in one.members
+        ]
+        return prove_step(PROVE_STEP, calls, verify="proved") if calls else None
 
     def _call(self, member: Member, kind: str, args: dict[str, Any], deadline_s: float = 30.0) -> Call:
         return to_session(member, kind, self.selection.job.name, args, deadline_s)
@@ -156,7 +177,7 @@ class Steps:
             for node, url in sorted(nodes.items())
         ]
 
-    def _engage(self) -> Step:
+    def engage(self) -> Step:
         """Return a step with only an inverse, which releases the nodes after everything else is undone."""
         return Step(name="engage", text="reserve the nodes for this run", inverse=self._run_ends())
 
@@ -220,6 +241,8 @@ class Steps:
                     step=report.step,
                     warmup_steps=WARMUP_STEPS_STALLED if self.selection.standing else WARMUP_STEPS,
                     buckets=report.buckets,
+                    groups=report.groups,
+                    groups_made=report.groups_made,
                     gpu_by_local_rank=bool((gpu := self.selection.rank(move).seat.gpu) and gpu.by_local_rank),
                 )
             )
@@ -465,12 +488,20 @@ class Steps:
             deadline_s=60.0,
         )
 
-    def _end(self) -> Step:
+    def end(self) -> Step:
         return Step(name="end", text="release the nodes", calls=self._run_ends(), deadline_s=30.0)
 
     def _ttl_s(self) -> float:
         """Return the lifetime of prepared state, which must outlast the join and the whole cutover."""
         return max(120.0, self.join_s + self.cutover_s + 60.0)
+
+
+def prove_step(name: str, calls: list[Call], verify: str = "") -> Step:
+    """Return the step of these calls to `handover.prove`."""
+    text = f"a spare computes {plural(calls[0].args['steps'], 'step')} of the rank again; training continues"
+    return Step(
+        name=name, text=text, calls=calls, verify=verify, deadline_s=calls[0].deadline_s + 15.0, hasty=True
+    )
 
 
 def launch_of(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:

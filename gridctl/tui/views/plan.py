@@ -15,11 +15,7 @@ _MARKS = {"planned": " ", "started": ">", "done": "+", "failed": "!", "undoing":
 _KIB = 1024
 #: The phases of the pause, in order.
 _PARTS = ("capture", "transport", "verify", "switch")
-_IDENTITY = {
-    "yes": "yes: every later loss equals that of the undisturbed run",
-    "unverified": "UNVERIFIED: nothing is known to differ, but not everything could be checked",
-    "no": "NO, see below",
-}
+_UNVERIFIED = {"unverified": "UNVERIFIED: nothing is known to differ, but not everything could be checked"}
 
 
 def plan_lines(plan: Plan, now_unix_s: float, width: int) -> list[str]:
@@ -63,7 +59,7 @@ def plan_summary(plan: Plan) -> list[str]:
     lines = [f"{plan.id}: {plan.purpose}" + f" for {targets}" * bool(targets)]
     lines += [f"rank{'s' * (len(ranks) > 1)} {' '.join(ranks)}: {route}" for route, ranks in routes.items()]
     if plan.has_cutover:
-        lost, identity = plural(plan.cost.steps_lost, "step"), plan.identity
+        lost, identity = plural(plan.cost.steps_lost, "step"), plan.expectation.partition(";")[0]
         lines.append(f"{lost} lost, {_pause(plan)}; bit-identical: {identity}")
     lines += [plan.cost.basis] * plan.traits.restarts
     lines += ["cannot be undone"] * bool(plan.traits.irreversible and not plan.has_cutover)
@@ -104,7 +100,7 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         *(("", line) for line in cost.comparison),
     ]
     facts += deferral if not (plan.traits.grows or plan.traits.quorum) else []
-    facts.append(("identical", _IDENTITY[plan.identity]))
+    facts.append(("identical", _UNVERIFIED.get(plan.identity, plan.expectation)))
     return [*facts, *(("unchecked", text) for text in plan.unverified)]
 
 
@@ -144,7 +140,8 @@ def run_lines(run: Run, now_unix_s: float, width: int) -> list[str]:
         ("incident", run.incident),
         ("who", run.who),
         *(run.transfer.facts() if run.transfer else ()),
-        ("identical", _IDENTITY.get(run.identity, "")),
+        ("identical", _UNVERIFIED.get(run.identity, run.assurance)),
+        *run.proof_facts(),
         *(("verified", text) for text in run.verified),
         *(("unchecked", text) for text in run.unverified),
         *(("differs", text) for text in run.differs),
@@ -218,7 +215,9 @@ def _next_step_hint(run: Run) -> str:
         f" {visible(run.node)} stays cordoned: select it and press a, then r to reset or u to uncordon."
     )
     done = "Done and verified: see the steps above." if run.steps else "Done; it has no steps on record."
-    if run.identity in ("unverified", "no"):
+    if run.proofs and not run.identity:
+        done = "Done; nothing has moved. See the shadow steps above."
+    elif run.identity in ("unverified", "no"):
         done = "Done, but not verified as bit-identical: see above."
     return {
         "done": f"{done}{cordoned * stays}",

@@ -39,6 +39,7 @@ class Script:
     args: tuple[str, ...] = ()
     auto: bool = False
     world: int = 3
+    env: tuple[tuple[str, str], ...] = ()
 
     def __str__(self):
         return "-".join((self.path.stem, *self.args))
@@ -70,7 +71,9 @@ class ScriptFleet(CrashFleet):
     def control(self, script):
         """What the script writes without gridctl."""
         if script not in self.controls:
-            run = self.start_alone(Job("control", script.args, script.world, script=str(script.path)))
+            run = self.start_alone(
+                Job("control", script.args, script.world, env=script.env, script=str(script.path))
+            )
             end(run)
             self.controls[script] = written(run)
         return self.controls[script]
@@ -97,7 +100,9 @@ class ScriptDrill(Drill):
     def __init__(self, fleet: ScriptFleet, script: Script, policy: str = "") -> None:
         self.fleet, self.script, self.dead = fleet, script, []
         options = ("--auto",) * script.auto
-        self.job = Job("script", script.args, script.world, script="steered.py", options=options)
+        self.job = Job(
+            "script", script.args, script.world, env=script.env, script="steered.py", options=options
+        )
         self.home = fleet.home()
         self.home.policy_file.write_text(policy)
         self.client = controller_of(self.home)
@@ -136,6 +141,7 @@ class ScriptDrill(Drill):
         assert plan.bit_identical, (plan.blockers, plan.unverified)
         found = self.apply(plan)
         assert found.state == "done", found.text
+        assert (found.proof, found.identity) == ("identical", "yes"), (found.proofs, found.unverified)
         assert self.cut(plan)["boundary_step"] % EPOCH_STEPS == phase
         return found
 

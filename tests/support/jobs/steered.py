@@ -46,7 +46,7 @@ def may_go(session):
     if session.epoch != seen["generation"]:
         seen.update(generation=session.epoch, until=session.step + WATCHED_STEPS)
     leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
-    if session.attention or (leader and not leader.settled.is_set()):
+    if session.attention or session.proofs.is_leading or (leader and not leader.settled.is_set()):
         wanted.touch()
     limit = words("limit")
     return not limit or session.step < max(int(limit[0]), seen["until"]) or wanted.exists()
@@ -66,9 +66,9 @@ def vote(original, attempts):
     original(attempts)
 
 
-def tail(original, attempts):
+def tail(original, attempts, *args):
     strike("tail", CONTEXT.session.step)
-    original(attempts)
+    original(attempts, *args)
 
 
 def collective(original, *args):

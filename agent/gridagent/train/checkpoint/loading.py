@@ -52,7 +52,7 @@ class LoadedState:
         """Set the state, then verify the live tensors by hash. May be called repeatedly."""
         settled = partial.copy_into_live(self.entries, partial.residents(self._state))
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
-        partial.install(self._state, settled | adopted, before_rng)
+        partial.install(self._state, settled | adopted, before_rng, changes_only=True)
         for name, entry in partial.residents(self._state).items():
             if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import nn
 
-from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import RankState
+from gridagent.train.state.modules import unwrap
 
 #: Where torch.compile, activation checkpointing and FSDP keep the user's module.
 _WRAPPERS = frozenset(("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"))

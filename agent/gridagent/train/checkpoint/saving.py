@@ -167,7 +167,7 @@ class Saver:
             raise CheckpointError("a job that shrank under an older gridagent cannot take checkpoints")
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
-        caveats = [text for _, text, _ in runtime.state.caveats()[:_CAVEATS_MAX]]
+        caveats = runtime.state.caveats()[:_CAVEATS_MAX]
         return wire.Shard(
             *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",

@@ -16,9 +16,9 @@ from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, Wri
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
 from gridagent.train.checkpoint.names import recorded_names
-from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.inventory import Entry, RankState, is_sharded
+from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import indexed, partitioned
 from gridagent.wire import Hash, Item
 
@@ -85,7 +85,7 @@ class Placement:
             for ddp in state.replicas
             if ddp.process_group.size() == world_size and not (ddp._comm_hooks or ddp.parameters_to_ignore)
             for parameter in ddp.parameters()
-        }
+        } - state.drifting()
         #: An entry's name, or the prefix of a parameter's optimizer state -> (tensor, parameter).
         self._tensors: dict[str, tuple[Any, Any]] = {}
         for name, module in state.modules.items():

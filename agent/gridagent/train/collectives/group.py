@@ -19,7 +19,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -103,7 +103,7 @@ class _WaitedWork(dist.Work):
     """Work that counts as completed once it has been waited for.
 
     gloo's reduce-scatters finish inside `wait()` and never report completion by themselves.
-    `then` is called after the first wait.
+    `then` is called after the first wait, or before its future completes.
     """
 
     def __init__(self, work: Any, then: Callable[[], object] | None = None) -> None:
@@ -115,16 +115,25 @@ class _WaitedWork(dist.Work):
     def wait(self, *args: Any, **kwargs: Any) -> bool:
         done = bool(self._work.wait(*args, **kwargs))
         self._waited = True
+        self._completed()
+        return done
+
+    def _completed(self) -> None:
         then, self._then = self._then, None
         if then is not None:
             then()
-        return done
 
     def is_completed(self) -> bool:
         return self._waited or bool(self._work.is_completed())
 
     def get_future(self) -> Any:
-        return self._work.get_future()
+        def pass_on(done: Any) -> Any:
+            value = done.value()
+            self._completed()
+            return value
+
+        future = self._work.get_future()
+        return future.then(pass_on) if self._then else future
 
     def is_success(self) -> bool:
         return bool(self._work.is_success())
@@ -159,7 +168,8 @@ class ForwardingGroup(ProcessGroup):
         self._my_rank = rank
         self._name = name
         self._desc = "undefined"
-        self._pending: deque[Any] = deque()
+        self._pending: deque[tuple[str, Any]] = deque()
+        self.blocked_in = ""  #: a collective that is waited for, and is not among the pending ones
 
     def forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run one collective on the inner group, and track its work until it has completed."""
@@ -175,16 +185,20 @@ class ForwardingGroup(ProcessGroup):
                 if isinstance(options, dist.BarrierOptions):
                     options.device, options.device_ids = torch.device("cpu"), []
         if registry.fake_group_factory is not None:
+            if registry.tape and (work := registry.tape.answer(self, method, args or tuple(kwargs.values()))):
+                return work
             answer = functools.partial(self._run, method, args, kwargs)
             return registry.recording.replay_tensors(self, method, args, answer)
-        record = registry.recording.record_tensors(self, method, args)
-        records = [record] if record else []
+        taped = registry.tape and registry.tape.record(self, method, args or tuple(kwargs.values()))
+        records = list(filter(None, (registry.recording.record_tensors(self, method, args), taped)))
         if method == "_end_coalescing":
             records, self._records = self._records, []
         elif self._batch is not None:
             self._records += records
             return self._add_to_batch(method, args, kwargs)
         work = self._run(method, args, kwargs)
+        if taped and work is None:  # it is ordered on the device's stream already
+            taped()
         if not records or work is None:
             return work
         failures = registry.failures
@@ -209,7 +223,7 @@ class ForwardingGroup(ProcessGroup):
             work = self.start(method, args, kwargs)
             if failures and isinstance(work, DeviceWork):
                 failures.unguarded.add(work)
-            return self._remember(work)
+            return self._remember(method, work)
         if failures.failure:
             if self._batch is not None:
                 with contextlib.suppress(RuntimeError):
@@ -222,7 +236,7 @@ class ForwardingGroup(ProcessGroup):
                 raise
             failures.fail(f"{method}: {error}")
             return failures.finished(method, args)
-        return self._remember(work if work is None else failures.guard(work, method, args))
+        return self._remember(method, work if work is None else failures.guard(work, method, args))
 
     def start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a collective on the inner group and return its work. Neither guards nor records it."""
@@ -242,14 +256,14 @@ class ForwardingGroup(ProcessGroup):
             return DeviceWork(work, target)
         return work
 
-    def _remember(self, work: Any) -> Any:
+    def _remember(self, method: str, work: Any) -> Any:
         if self.registry.captured and device.is_capturing():
             return work
         pending = self._pending
-        while pending and pending[0].is_completed():
+        while pending and pending[0][1].is_completed():
             pending.popleft()
         if work is not None:
-            pending.append(work)
+            pending.append((method, work))
         return work
 
     def build(self, store: Store, timeout: timedelta) -> ProcessGroup:
@@ -258,12 +272,23 @@ class ForwardingGroup(ProcessGroup):
 
     def in_flight(self) -> int:
         """Return the number of collectives that were started and have not completed."""
-        self._pending = deque(work for work in self._pending if not work.is_completed())
+        self._pending = deque(call for call in self._pending if not call[1].is_completed())
         return len(self._pending)
+
+    def incomplete(self) -> list[str]:
+        """Return the oldest such collective, and all sends and receives. May be called from any thread."""
+        calls = self._pending.copy()
+        waiting = [method for method, work in calls if not work.is_completed()] + [self.blocked_in] * bool(
+            self.blocked_in
+        )
+        methods = [method.removesuffix("_anysource") for method in waiting]
+        return list(
+            dict.fromkeys([*methods[:1], *(method for method in methods if method in ("send", "recv"))])
+        )
 
     def take_inner(self) -> list[Any]:
         """Detach and return the inner group and all pending works. Dropping them closes its sockets."""
-        taken = [self.inner, *self._pending]
+        taken = [self.inner, *(work for _, work in self._pending)]
         self.inner, self._pending = None, deque()
         return taken
 
@@ -403,6 +428,7 @@ class GroupRegistry:
         self.recording = Recording()
         self.failures: FailureHandler | None = None  #: set if steps are attempts
         self.captured = False  #: a CUDA graph holds a collective, and with it this generation's communicator
+        self.tape: Any = None  #: set during shadow steps: see `proof/tape.py`
         self._watching = self._left = False
 
     def tolerate_failures(self) -> FailureHandler:
@@ -474,6 +500,33 @@ class GroupRegistry:
     def describe(self) -> list[str]:
         """Return one "name:rank,rank" for each group. Equal on a source and its target."""
         return [f"{group.group_name}:{','.join(map(str, group.ranks))}" for group in self.groups()]
+
+    @property
+    def made(self) -> int:
+        """The number by which torch names the next group."""
+        return int(c10d._world.group_count)
+
+    def catch_up(self, described: list[str], made: int) -> None:
+        """In a warm spare: make the groups that the rank's script has made later. See `describe`."""
+        for name, _, ranks in (text.partition(":") for text in described):
+            if name not in self._groups and name.isdecimal():
+                made, c10d._world.group_count = max(made, self.made), int(name)
+                dist.new_group([int(rank) for rank in ranks.split(",")], self.groups()[0].timeout)
+        c10d._world.group_count = max(made, self.made)
+
+    @contextlib.contextmanager
+    def answering_locally(self, factory: Callable[[int, int], Any]) -> Iterator[None]:
+        """Give the block's collectives to fake groups: the other ranks completed them long ago."""
+        real, before = {group: group.inner for group in self.groups()}, (self.fake_group_factory, self.tape)
+        self.fake_group_factory, self.tape = factory, None
+        for group in real:
+            group.inner = factory(group.rank(), group.size())
+        try:
+            yield
+        finally:
+            self.fake_group_factory, self.tape = before
+            for group, inner in real.items():
+                group.inner = inner
 
     def foreign_group(self) -> str:
         """Describe a group of this process that is not a forwarding group; "" if there is none."""

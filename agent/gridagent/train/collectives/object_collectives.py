@@ -48,7 +48,11 @@ def _hooked(function: Callable[..., Any], output: str) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         arguments = signature.bind(*args, **kwargs).arguments
         group, objects = arguments.get("group") or dist.group.WORLD, arguments.get(output)
-        if not isinstance(group, ForwardingGroup) or not objects:
+        if (
+            not isinstance(group, ForwardingGroup)
+            or not objects
+            or getattr(group.registry.tape, "is_playing", False)
+        ):
             return function(*args, **kwargs)
         # torch 2.14 can restrict what is unpickled; a replay must not be laxer than the call.
         codec = {"group": group, **({"weights_only": True} if arguments.get("weights_only") else {})}

@@ -13,6 +13,7 @@ from torch import Tensor
 from gridagent.errors import GridagentError
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
+from gridagent.train.variables.baseline import Snapshot
 
 #: Immutable types.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
@@ -148,13 +149,16 @@ class Batch:
     marks: list[Mark]  #: when the script got it
     opaque: str  #: the part that cannot be checked for changes; "" if there is none
     rng: Rng | None  #: the random states when the script got it
+    variables: Snapshot | None = None  #: likewise, if fetching a batch changes them
 
     @classmethod
-    def capture(cls, loader: int, value: Any, rng: Rng | None = None) -> "Batch":
+    def capture(
+        cls, loader: int, value: Any, rng: Rng | None = None, variables: Snapshot | None = None
+    ) -> "Batch":
         try:
-            return cls(loader, value, marks(value), "", rng)
+            return cls(loader, value, marks(value), "", rng, variables)
         except Opaque as error:
-            return cls(loader, value, [], str(error), rng)
+            return cls(loader, value, [], str(error), rng, variables)
 
     def reuse_problem(self) -> str:
         """Return why the batch cannot be used again; "" if it can."""

@@ -6,6 +6,7 @@ and a state_dict may be incomplete. So a warm spare rehearses it: it reads one b
 the position before, reads again, and compares.
 """
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -14,8 +15,15 @@ from gridagent import wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.batch import Opaque, Sample, contents
 from gridagent.train.data.loaders import ReplayedLoader, unwrapped
-from gridagent.train.state.inventory import Entry, RankState, received_tree, tree_entries
-from gridagent.train.state.packing import put_back
+from gridagent.train.state.inventory import (
+    Entry,
+    RankState,
+    load_object,
+    object_entries,
+    received_tree,
+    tree_entries,
+)
+from gridagent.train.state.packing import PackError
 from gridagent.train.state.rng import Rng, scramble
 from gridagent.train.step.buddy import Fetched, Packed, Probe, packed, read_loaders
 from gridagent.train.step.undo import SavedObject
@@ -100,7 +108,9 @@ class Feeds:
             self.fetched[name] = fetched = Fetched(digest, before.pack() if drew else b"")
             if state := self._wanted.pop(name, None):
                 trees = {key: tree for key, tree in self._state.trees.items() if isinstance(tree, dict)}
-                small = {key: packed(SavedObject.capture(key, tree)) for key, tree in trees.items()}
+                small = {
+                    key: packed(SavedObject.of(object_entries(key, tree))) for key, tree in trees.items()
+                }
                 self.probes[name] = Probe(self._step, state, fetched, small)
         return batch
 
@@ -175,7 +185,8 @@ class Feeds:
     def _passes_probe(self, feed: Feed, probe: Probe) -> bool:
         for name, tree in self._state.trees.items():
             if isinstance(tree, dict) and (sent := probe.trees.get(name)) and not sent.large:
-                put_back(sent.data, [part.tensor() for part in sent.tensors if part], tree, name, fill=True)
+                with contextlib.suppress(PackError):
+                    load_object(name, tree, sent.data, [p.tensor() for p in sent.tensors if p], fill=True)
         feed.loader.load_state_dict(probe.state.value())
         feed.reopen()
         if probe.fetched.rng:

@@ -18,7 +18,8 @@ from gridagent.train.data.batch import Sample
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
-_PARTS = ("base_dataloader", "batch_sampler", "sampler", "dataset")
+PARTS = ("base_dataloader", "batch_sampler", "sampler", "dataset")
+EPOCH_NAMES = ("epoch", "_epoch", "iteration")
 _DEPTH_MAX = 6
 #: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
@@ -52,7 +53,7 @@ def unwrapped(loader: Any) -> Any:
     return loader.wrapped if isinstance(loader, ReplayedLoader | LoaderWithEpochs) else loader
 
 
-def _parts(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+def parts_of(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
     """Yield loaders and their samplers and datasets by path, outer ones first."""
     level, seen = [(str(index), root) for index, root in enumerate(roots)], set()
     for _ in range(_DEPTH_MAX):
@@ -62,23 +63,23 @@ def _parts(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
                 seen.add(id(part))
                 yield path, part
                 inside = getattr(part, "__dict__", {})
-                below += [(f"{path}.{key}", inside[key]) for key in _PARTS if inside.get(key) is not None]
+                below += [(f"{path}.{key}", inside[key]) for key in PARTS if inside.get(key) is not None]
         level = below
 
 
 def _epochs(roots: Iterable[Any]) -> dict[str, int]:
     """Return what `set_epoch` was last called with, for each part that keeps it under a usual name."""
     found = {}
-    for path, part in _parts(roots):
+    for path, part in parts_of(roots):
         if hasattr(type(part), "set_epoch"):
-            values = (getattr(part, name, None) for name in ("epoch", "_epoch", "iteration"))
+            values = (getattr(part, name, None) for name in EPOCH_NAMES)
             if (epoch := next((value for value in values if isinstance(value, int)), None)) is not None:
                 found[path] = epoch
     return found
 
 
 def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
-    for path, part in _parts(roots):
+    for path, part in parts_of(roots):
         if path in epochs:
             part.set_epoch(epochs[path])
 
@@ -94,7 +95,7 @@ def reads_same_shard(own: Any, other: Any, world_size: int) -> bool:
     ours, theirs = (
         {
             p.rank
-            for _, p in _parts([root])
+            for _, p in parts_of([root])
             if isinstance(p, DistributedSampler) and p.num_replicas == world_size
         }
         for root in (own, other)
@@ -104,7 +105,7 @@ def reads_same_shard(own: Any, other: Any, world_size: int) -> bool:
 
 def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
     """Return the generators of these loaders and of their samplers, by path."""
-    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in _parts(roots)}
+    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in parts_of(roots)}
     return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
 
 
@@ -302,7 +303,7 @@ class ReplayedLoader:
         return True
 
     def _torch_loaders(self) -> list[Any]:
-        return [part for _, part in _parts(self.roots()) if issubclass(type(part), DataLoader)]
+        return [part for _, part in parts_of(self.roots()) if issubclass(type(part), DataLoader)]
 
     def _can_jump(self) -> bool:
         loaders = self._torch_loaders()

@@ -4,16 +4,15 @@ A process takes over a rank in the middle of its own loops. These iterators then
 position, and the script's loop variables are set to it, since the rest of the loop's body may read them.
 """
 
-import ctypes
 import dis
 import inspect
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any
 
 from gridagent.train.errors import SessionError
+from gridagent.train.variables.interpreter import set_variables, variables_of
 
 
 @dataclass
@@ -138,10 +137,8 @@ def _assign(loop: _Loop, value: int) -> None:
     """Set the loop's variable, also in the functions that it was passed to under the same name."""
     before, loop.value = loop.value, value
     for frame in _frames() if loop.frame and before != value else ():
-        variables: Any = frame.f_locals
-        if type(variables.get(loop.variable)) is int and variables[loop.variable] == before:
-            variables[loop.variable] = value
-            if sys.version_info < (3, 13):  # f_locals is a copy there
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        held = variables_of(frame)
+        if type(held.get(loop.variable)) is int and held[loop.variable] == before:
+            set_variables(frame, {loop.variable: value})
         if frame is loop.frame:
             return

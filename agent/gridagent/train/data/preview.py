@@ -11,8 +11,10 @@ import msgspec
 
 from gridagent import wire
 from gridagent.train.data.feeds import Feeds
+from gridagent.train.runtime import Runtime
 from gridagent.train.step.buddy import Packed, Probe, read_loaders
 from gridagent.train.transport.encrypted import EncryptedSocket
+from gridagent.train.variables.variables import Sent
 
 #: Catching up ends once a round takes less than this, which is about what is left for the pause.
 _CAUGHT_UP_S = 0.1
@@ -27,6 +29,7 @@ class Preview(msgspec.Struct, frozen=True):
     positions: dict[str, Packed] = {}
     probes: dict[str, Probe] = {}
     last: bool = False  #: the job is stalled, so its loaders do not advance
+    variables: Sent | None = None  #: only once the batches have differed without them
 
 
 class _Answer(msgspec.Struct, frozen=True):
@@ -34,17 +37,28 @@ class _Answer(msgspec.Struct, frozen=True):
     again: bool
 
 
-def rank_preview(feeds: Feeds) -> Preview:
-    """Return the preview of a running rank. Safe in any thread."""
-    return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes))
+def rank_preview(runtime: Runtime, feeds: Feeds, *, with_variables: bool) -> Preview:
+    """Return the preview of a running rank. For any thread but the training thread."""
+
+    def read() -> Preview:
+        variables = runtime.state.variables
+        sent = variables.send(variables.capture(whole=True)) if with_variables else None
+        return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes), variables=sent)
+
+    return runtime.at_boundary(read, SKIP_S) if with_variables else read()
 
 
-def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
-    """Run the source's side. Return new differences, which the next plan lists. Raises `ChannelError`."""
+def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[bool], Preview]) -> list[str]:
+    """Run the source's side. Return new differences, which the next plan lists. Raises `ChannelError`.
+
+    `preview` is told whether to include the script's variables, on which a data set may depend.
+    """
     channel.settimeout(SKIP_S)
+    with_variables = False
     while True:
-        channel.send(msgspec.msgpack.encode(preview()))
+        channel.send(msgspec.msgpack.encode(preview(with_variables)))
         answer = msgspec.msgpack.decode(channel.receive(), type=_Answer)
+        with_variables |= bool(answer.found.differs)
         if not answer.again:
             new = [text for text in answer.found.differs if text not in feeds.known_to_differ]
             feeds.known_to_differ.update(dict.fromkeys(new))
@@ -61,6 +75,7 @@ def follow(channel: EncryptedSocket, check: Callable[[Preview], wire.Joined]) ->
         found = check(preview)
         behind = bool(preview.positions) and time.monotonic() - began_s > _CAUGHT_UP_S
         again = behind and rounds < _ROUNDS_MAX and not (preview.last or found.differs)
+        again |= bool(found.differs) and preview.variables is None
         channel.send(msgspec.msgpack.encode(_Answer(found, again)))
         if not again:
             return found

@@ -44,6 +44,7 @@ class AccelerateSession(Session):
             wrap(accelerator, "backward", self._backward)
         super().__init__(**objects)
         if self._loader is not None:
+            self.state.own_attributes.append((accelerator, ("_dataloaders",)))
             wrap(type(self._loader), "__iter__", self._iterate)
         if self.is_owner and self.runtime.link is not None:
             NOTICES.show(

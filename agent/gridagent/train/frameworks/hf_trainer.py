@@ -6,10 +6,11 @@ method is left, and entered again the way a resume from a checkpoint enters it.
 """
 
 import contextlib
+import functools
 import itertools
 import json
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -17,22 +18,29 @@ from torch import Tensor
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import PreparedLoader
-from gridagent.train.frameworks.object_state import ObjectState, PlainValues
-from gridagent.train.frameworks.run import Restart, Run, is_warming, session_blocker, warn_on_train, wrap
+from gridagent.train.frameworks.run import (
+    Counters,
+    Restart,
+    Run,
+    is_shadowing,
+    is_warming,
+    session_blocker,
+    uses_tracker,
+    warn_on_train,
+    wrap,
+)
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.frameworks.support import NOTICES, untested
+from gridagent.train.state import earlier
 
 _PRIVATE = (
     "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"
     " _get_learning_rate _load_rng_state get_resumed_dataloader get_batch_samples"
 )
-#: Trainer attributes that are data, or move in another way.
-_NOT_MOVED = (
-    *("train_dataset", "eval_dataset", "data_collator", "processing_class", "args", "state", "control"),
-    *("optimizer", "_created_lr_scheduler", "_eval_dataloaders"),
-)
 _CONFIGS = ("config", "generation_config")
 _START_EVENTS = ("on_init_end", "on_train_begin", "on_epoch_begin")
+#: Set on the callback handler while it has only the callbacks that may run now.
+_SELECTED = "_gridagent_selected"
 _TRACKERS = "transformers.integrations"
 
 
@@ -48,7 +56,7 @@ def install(module: ModuleType) -> None:
 
 def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
     """Call the callbacks, except on a spare. They also trigger logging, evaluation and saving."""
-    if is_warming():
+    if is_warming() and not vars(handler).get(_SELECTED):
         return args[2]
     with observing(handler.model) if event in _START_EVENTS else contextlib.nullcontext():
         return call(handler, event, *args, **kwargs)
@@ -97,30 +105,6 @@ class _Loader(PreparedLoader):
         super().load_state_dict(state)
 
 
-class _History:
-    """`log_history` up to the last boundary, encoded once for each entry."""
-
-    def __init__(self, state: Any) -> None:
-        self._state, self._lines = state, bytearray()
-        self._encoded = 0
-        self.entries = len(state.log_history)
-
-    def state_dict(self) -> dict[str, bytes]:
-        for entry in self._state.log_history[self._encoded : self.entries]:
-            self._lines += json.dumps(entry, default=_plain).encode() + b"\n"
-        self._encoded = self.entries
-        return {"lines": bytes(self._lines)}
-
-    def load_state_dict(self, state: dict[str, bytes]) -> None:
-        self._state.log_history[:] = map(json.loads, state["lines"].splitlines())
-        self._lines = bytearray(state["lines"])
-        self._encoded = self.entries = len(self._state.log_history)
-
-
-def _plain(value: Any) -> Any:
-    return value.tolist() if hasattr(value, "tolist") else str(value)
-
-
 class _Position:
     """Local variables of Trainer's loop that outlive a step."""
 
@@ -130,61 +114,57 @@ class _Position:
         self.learning_rate: float | None = None
 
 
-class _Step:
-    """What the running step has measured so far."""
-
-    def __init__(self) -> None:
-        self.grad_norm: Any = None
-
-
 class _TrainerRun(Run):
     def __init__(self, trainer: Any, model: Any, loader: Any) -> None:
-        self._trainer, self._position, self._step = trainer, _Position(), _Step()
+        self._trainer, self._position = trainer, _Position()
+        self._step = SimpleNamespace(grad_norm=None)  #: what the running step has measured so far
         self._loader = _Loader(loader, trainer.get_resumed_dataloader)
-        self._history = _History(trainer.state)
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._loss: Any = 0.0
-        self._logged = 0  #: length of the history at the start of the running step
         self._in_step = self._reentered = self._stops = False
-        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+        self._starting: list[Any] | None = None
         counters = {"state": trainer.state, "position": self._position}
         objects = {
-            "optimizer": optimizer,
+            "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
             "loader": self._loader,
-            "counters": PlainValues(counters, skip=("is_local_process_zero", "is_world_process_zero")),
-            "control": _Control(trainer),
+            "counters": Counters(counters, skip=("is_local_process_zero", "is_world_process_zero")),
+            "trainer": trainer,
+            "step": self._step,
         }
-        known = [
-            id(part) for part in (trainer, trainer.optimizer, loader, *model.modules(), *objects.values())
+        super().__init__("transformers", model, objects, step=trainer.state.global_step)
+        callbacks, state = trainer.callback_handler.callbacks, self.session.state
+        state.own_objects += filter(_only_reports, callbacks)
+        state.own_attributes += [
+            (trainer, ("_eval_dataloaders", "_memory_tracker", "_created_lr_scheduler")),
+            (trainer.callback_handler, ("eval_dataloader", _SELECTED)),
+            (trainer.accelerator, ("_dataloaders",)),
         ]
-        # Saving writes into the model's configurations.
+        self._reporting = [one for one in callbacks if _only_reports(one) or uses_tracker(one)]
+        self.hold_back(one for one in self._reporting if not _only_reports(one))
+        state.earlier_entries |= self._earlier_entries(model)
+        self._wrap_loop()
+
+    def _earlier_entries(self, model: Any) -> dict[str, Callable[[Any], None]]:
+        trainer = self._trainer
         found = (getattr(part, name, None) for part in model.modules() for name in _CONFIGS)
         configs = {id(config): config for config in found if hasattr(config, "to_json_file")}
         parts = {f"config {index}": config for index, config in enumerate(configs.values())}
-        parts |= {"trainer": trainer, "step": self._step}
-        objects["trainer"] = ObjectState(parts, known=known, skip=_NOT_MOVED)
-        stateful = {
-            f"{index} {type(callback).__name__}": callback
-            for index, callback in enumerate(trainer.callback_handler.callbacks)
-            if not _only_reports(callback)
+        callbacks = {
+            f"{i} {type(one).__name__}": one for i, one in enumerate(trainer.callback_handler.callbacks)
         }
-        callbacks = ObjectState(stateful, known=known)
-        super().__init__(
-            "transformers",
-            model,
-            objects,
-            callbacks=callbacks,
-            step=trainer.state.global_step,
-            module_internals=_CONFIGS,
-        )
-        self.session.state.logs["log_history"] = self._history
-        self._wrap_loop()
-
-    def training_loaders(self) -> list[Any]:
-        return [self._loader.wrapped]
+        return {
+            "trainer": functools.partial(
+                earlier.set_objects, parts | {"trainer": trainer, "step": self._step}
+            ),
+            "callbacks": functools.partial(earlier.set_objects, callbacks),
+            "control": lambda flags: vars(trainer.control).update(flags),
+            "log_history": lambda log: setattr(
+                trainer.state, "log_history", [*map(json.loads, log["lines"].splitlines())]
+            ),
+        }
 
     def _wrap_loop(self) -> None:
         trainer = self._trainer
@@ -200,7 +180,7 @@ class _TrainerRun(Run):
         wrap(trainer, "_save_checkpoint", self._save)
         wrap(trainer, "_finalize_training", self._finalize)
         wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
-        wrap(trainer.callback_handler, "call_event", self._without_trackers)
+        wrap(trainer.callback_handler, "call_event", self._call_some)
 
     # The loop.
 
@@ -257,8 +237,6 @@ class _TrainerRun(Run):
                 )
                 return
             self._reentered, self._in_step, restored = True, False, self.was_restored()
-            if not restored:
-                del trainer.state.log_history[self._logged :]
 
     def _after_restore(self, arguments: dict[str, Any]) -> int:
         """Run what follows a step's end. Return the update step at which the loop continues."""
@@ -278,7 +256,6 @@ class _TrainerRun(Run):
             self.unmute()
             self._attempt.enter_context(self.session.attempt())
             self._loss, self._in_step = 0.0, True
-            self._logged = len(self._trainer.state.log_history)
         return collect(itertools.chain(first, batches), count, device)
 
     def _batches(self) -> Iterator[Any]:
@@ -308,7 +285,6 @@ class _TrainerRun(Run):
         if self._in_step:
             self._in_step = False
             self._position.updates += 1
-            self._history.entries = len(self._trainer.state.log_history)
             self.end_step(self._loss)
             self._attempt.close()
         return call(*args, **kwargs)
@@ -319,10 +295,16 @@ class _TrainerRun(Run):
         """Log, save and evaluate with the last gradient norm and learning rate, which re-entry loses."""
         if kwargs.get("learning_rate") is None:
             kwargs["learning_rate"] = self._position.learning_rate
+        control = self._trainer.control
+        if control.should_evaluate:
+            self.session.proofs.interrupt("the trainer evaluates")
+        if is_warming():
+            control.should_evaluate = control.should_save = False
         call(loss, self._step.grad_norm if grad_norm is None else grad_norm, *args, **kwargs)
 
     def _save(self, save: Callable[..., None], model: Any, trial: Any) -> None:
-        save(model, trial)
+        with self.session.proofs.unrecorded():
+            save(model, trial)
         trainer = self._trainer
         if trainer.is_world_process_zero() and not self.muted:
             self.session.saved(f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}")
@@ -348,41 +330,34 @@ class _TrainerRun(Run):
             trainer.args, trainer.state, trainer.control
         )
 
-    def _without_trackers(self, call: Callable[..., Any], event: str, *args: Any, **kwargs: Any) -> Any:
-        if not self.muted or event in _START_EVENTS:
-            return call(event, *args, **kwargs)
+    def _call_some(self, call: Callable[..., Any], event: str, *args: Any, **kwargs: Any) -> Any:
+        """Call the callbacks that may run in this process now."""
         handler = self._trainer.callback_handler
-        all_callbacks = handler.callbacks
-        handler.callbacks = [
-            callback for callback in all_callbacks if not type(callback).__module__.startswith(_TRACKERS)
-        ]
-        try:
+        everyone = handler.callbacks
+        if self._starting is not None:
+            chosen = self._starting
+        elif is_shadowing():
+            chosen = [one for one in everyone if one not in self._reporting]
+        elif self.muted and self.session.is_owner and event not in _START_EVENTS:
+            chosen = [one for one in everyone if not type(one).__module__.startswith(_TRACKERS)]
+        else:
             return call(event, *args, **kwargs)
+        vars(handler).update({"callbacks": chosen, _SELECTED: True})
+        try:
+            with self.guarding_proof():
+                return call(event, *args, **kwargs)
+            return args[2]
         finally:
-            handler.callbacks = all_callbacks
+            vars(handler).update({"callbacks": everyone, _SELECTED: False})
 
-    def start_callbacks(self) -> None:
-        trainer = self._trainer
-        control, entries = dict(vars(trainer.control)), len(trainer.state.log_history)
+    def start_callbacks(self, *, reporting: bool) -> None:
+        callbacks = self._trainer.callback_handler.callbacks
+        self._starting = [one for one in callbacks if (one in self._reporting) == reporting]
         try:
             for event in _START_EVENTS:
                 self._event(event)
         finally:
-            vars(trainer.control).update(control)
-            del trainer.state.log_history[entries:]
-
-
-class _Control:
-    """The flags of `trainer.control`, which callbacks may replace by another object."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self._trainer.control))
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self._trainer.control).update(state)
+            self._starting = None
 
 
 def _only_reports(callback: Any) -> bool:

@@ -8,26 +8,32 @@ import contextlib
 import csv
 import functools
 import importlib
+import inspect
 import os
 import time
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
-
-from torch import nn
 
 from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks.lightning_state import Fetcher, Results
-from gridagent.train.frameworks.object_state import ObjectState, PlainValues
-from gridagent.train.frameworks.run import Restart, Run, is_warming, session_blocker, warn_on_train, wrap
+from gridagent.train.frameworks.run import (
+    Counters,
+    Restart,
+    Run,
+    is_shadowing,
+    is_warming,
+    session_blocker,
+    uses_tracker,
+    warn_on_train,
+    wrap,
+)
 from gridagent.train.frameworks.start_hooks import observing
 from gridagent.train.frameworks.support import NOTICES, untested
+from gridagent.train.state import earlier
 
-#: What Lightning and torchmetrics keep on modules for their own use.
-_MODULE_INTERNALS = (
-    *("forward", "_trainer", "_metric_attributes", "_current_fx_name", "_compiler_ctx", "training_step"),
-    *("validation_step", "_param_requires_grad_state", "_defaults", "_cache", "_hparams_initial"),
-)
+#: What Lightning keeps on the script's module while it calls it.
+_MODULE_INTERNALS = ("forward", "_current_fx_name", "_compiler_ctx", "training_step", "validation_step")
 #: A new process makes the loaders itself.
 _LOADER_ATTRIBUTES = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
@@ -51,20 +57,13 @@ class _Adapter:
 
     def __init__(self, package: ModuleType, hooks: ModuleType) -> None:
         self.package, self.hooks = package, hooks
+        self.call_hooks = hooks._call_callback_hooks  #: Lightning's own
         self.rank_zero_only = package.utilities.rank_zero_only
-        self._callbacks: ObjectState | None = None
         self._run: _FitRun | None = None
 
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
         if is_warming() or os.environ.get("GRIDAGENT_RESUME") == "1":
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
-        if not Run.count:
-            bars = self.package.callbacks.ProgressBar
-            parts = [part for part in (*trainer.callbacks, *trainer.loggers) if not isinstance(part, bars)]
-            named = {f"{index} {type(part).__name__}": part for index, part in enumerate(parts)}
-            known = [id(trainer), id(trainer.lightning_module)]
-            # A logger has chosen its version by now, and on a spare that is the next free one.
-            self._callbacks = ObjectState(named, known=known, always=["_version"])
         setup(trainer)
 
     def call_callbacks(
@@ -76,6 +75,9 @@ class _Adapter:
         if hook == "setup" or not is_warming():
             with observing(trainer.lightning_module) if hook in _START_HOOKS else contextlib.nullcontext():
                 call(trainer, hook, *args, **kwargs)
+        elif is_shadowing() and self._run is not None:
+            with self._run.only_callbacks(reporting=False), self._run.guarding_proof():
+                call(trainer, hook, *args, **kwargs)
 
     def run_stage(self, run_stage: Callable[[Any], Any], trainer: Any) -> Any:
         if not trainer.training:
@@ -84,8 +86,7 @@ class _Adapter:
             NOTICES.warn_no_handover(why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
-        assert self._callbacks is not None
-        run = self._run = _FitRun(self, trainer, self._callbacks)
+        run = self._run = _FitRun(self, trainer)
         try:
             run_stage(trainer)
         finally:
@@ -115,18 +116,11 @@ class _Adapter:
         return ""
 
 
-class _Step:
-    """The values of a step that the code after it needs."""
-
-    def __init__(self) -> None:
-        self.output: Any = None
-        self.began_unix_s = 0.0
-
-
 class _FitRun(Run):
-    def __init__(self, adapter: _Adapter, trainer: Any, callbacks: ObjectState) -> None:
+    def __init__(self, adapter: _Adapter, trainer: Any) -> None:
         self._adapter, self._trainer, self._loop = adapter, trainer, trainer.fit_loop.epoch_loop
-        self._step, self._closure = _Step(), None
+        self._step = SimpleNamespace(output=None, began_unix_s=0.0)  #: what the code after a step needs
+        self._closure = None
         self._loader = Fetcher(trainer.fit_loop, self._opened)
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
@@ -138,29 +132,58 @@ class _FitRun(Run):
             "optimizer": trainer.optimizers,
             "scheduler": [c.scheduler for c in trainer.lr_scheduler_configs],
         }
-        connector = {"logged": trainer._logger_connector, "step": self._step}
         objects = {
             **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": PlainValues(self._counters(), skip=_LOADER_ATTRIBUTES),
+            "counters": Counters(self._counters(), skip=_LOADER_ATTRIBUTES),
             "results": Results(adapter.package.__name__, trainer),
-            "trainer": ObjectState(connector, known=[id(trainer)]),
+            "trainer": trainer,
+            "step": self._step,
             "validation": _Validation(self._loop.val_loop, trainer),
         }
         self._validation = objects["validation"]
         for owner in (trainer.datamodule, trainer.lightning_module):
             getattr(owner, "hparams", None)  # made at first use, for which a spare saves no checkpoint
         super().__init__(
-            adapter.package.__name__.partition(".")[0],
-            model,
-            objects,
-            callbacks=callbacks,
-            step=self._loop._batches_that_stepped,
-            module_internals=_MODULE_INTERNALS,
-            holders={} if trainer.datamodule is None else {"datamodule": trainer.datamodule},
+            adapter.package.__name__.partition(".")[0], model, objects, step=self._loop._batches_that_stepped
         )
+        self._sort_parts()
         self._wrap_loop()
+
+    def _sort_parts(self) -> None:
+        """Tell the session what stays with the process, and what a spare does not run."""
+        trainer, state, kinds = self._trainer, self.session.state, self._adapter.package.callbacks
+        bars = [one for one in trainer.callbacks if isinstance(one, kinds.ProgressBar)]
+        loops = (trainer.fit_loop, self._loop, self._loop.val_loop)
+        state.own_objects += [
+            *bars,
+            trainer.profiler,
+            trainer._signal_connector,
+            trainer.strategy.cluster_environment,
+        ]
+        state.own_attributes += [
+            (trainer.lightning_module, _MODULE_INTERNALS),
+            (trainer._checkpoint_connector, ("_loaded_checkpoint",)),
+            (trainer.strategy, ("_parallel_devices", "_launcher")),
+            *((loop, (*_LOADER_ATTRIBUTES, "_results")) for loop in loops),
+            *((logger, ("_experiment",)) for logger in trainer.loggers),
+        ]
+        quiet = (kinds.ProgressBar, kinds.Checkpoint, kinds.ModelSummary, kinds.DeviceStatsMonitor)
+        self._reporting = [one for one in trainer.callbacks if isinstance(one, quiet) or uses_tracker(one)]
+        self.hold_back(one for one in self._reporting if not isinstance(one, quiet))
+        self.session.proofs.replaying.skipped_files.add(inspect.getfile(kinds.ModelCheckpoint))
+        parts = [part for part in (*trainer.callbacks, *trainer.loggers) if part not in bars]
+        named = {f"{index} {type(part).__name__}": part for index, part in enumerate(parts)}
+        state.earlier_entries |= {
+            "callbacks": functools.partial(earlier.set_objects, named),
+            "trainer": functools.partial(
+                earlier.set_objects, {"logged": trainer._logger_connector, "step": self._step}
+            ),
+            "globals": lambda changed: earlier.set_globals(
+                state.variables.objects() | {"datamodule": trainer.datamodule}, changed
+            ),
+        }
 
     def _counters(self) -> dict[str, Any]:
         loop = self._loop
@@ -181,22 +204,13 @@ class _FitRun(Run):
         }
         return {**progress, **trackers, "fit": self._trainer.fit_loop, "epoch": loop, "val": loop.val_loop}
 
-    def training_loaders(self) -> list[Any]:
-        return list(self._trainer.fit_loop._combined_loader.flattened)
-
-    def keeps_state(self, module: nn.Module) -> bool:
-        metric = any(kind.__module__ == "torchmetrics.metric" for kind in type(module).__mro__)
-        return (
-            metric or isinstance(module, self._adapter.package.LightningModule) or super().keeps_state(module)
-        )
-
     def _wrap_loop(self) -> None:
         trainer, loop = self._trainer, self._loop
         self._advance_end = loop.on_advance_end
         wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
             (loop, "advance", self._advance),
             (loop, "on_advance_end", lambda *_: None),  # `_advance` calls it
-            (loop, "_should_check_val_fx", lambda check, fetcher: self.session.is_owner and check(fetcher)),
+            (loop, "_should_check_val_fx", self._should_validate),
             (loop, "_update_learning_rates", self._update_learning_rates),
             (loop.automatic_optimization, "_make_closure", self._make_closure),
             (trainer.fit_loop, "on_run_end", self._run_end),
@@ -247,6 +261,12 @@ class _FitRun(Run):
         while self.was_restored():
             with contextlib.suppress(Restart):
                 self._after_restore()
+
+    def _should_validate(self, check: Callable[[Any], bool], fetcher: Any) -> bool:
+        is_due = (self.session.is_owner or is_shadowing()) and check(fetcher)
+        if is_due:
+            self.session.proofs.interrupt("the trainer validates")
+        return is_due and self.session.is_owner
 
     def _next(self) -> Any:
         assert self._feed is not None
@@ -303,7 +323,7 @@ class _FitRun(Run):
                 self._step.output = {} if result.loss is None else result.asdict()
             return loss
 
-        if self.session.standbys.follower is not None:
+        if self.session.standbys.follower is not None or self.session.proofs.replaying.is_following:
             return step(**kwargs)  # a standby applies its rank's gradients
         self._stepped = True
         kind = type(optimizer)
@@ -320,7 +340,7 @@ class _FitRun(Run):
         return step(closure=evaluate_and_vote, **kwargs)
 
     def _update_learning_rates(self, update: Callable[..., None], **arguments: Any) -> None:
-        if self.session.is_owner or not arguments["update_plateau_schedulers"]:  # they need a validation
+        if self.session.is_owner or is_shadowing() or not arguments["update_plateau_schedulers"]:
             update(**arguments)
 
     def _run_end(self, end: Callable[[], None]) -> None:
@@ -335,7 +355,8 @@ class _FitRun(Run):
     def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
         if not self.session.is_owner:
             return
-        save(filepath, *args, **kwargs)
+        with self.session.proofs.unrecorded():
+            save(filepath, *args, **kwargs)
         if self._trainer.is_global_zero and not self.muted:
             self.session.saved(filepath)
 
@@ -345,11 +366,22 @@ class _FitRun(Run):
         saved_since = os.path.exists(filepath) and since_s <= os.path.getmtime(filepath) <= until_s
         return exists(callback, f"{filepath}.absent" if saved_since else filepath, trainer)
 
-    def start_callbacks(self) -> None:
-        trainer = self._trainer
-        self._validation.set_up()
-        for hook in _START_HOOKS:
-            self._adapter.hooks._call_callback_hooks(trainer, hook)
+    @contextlib.contextmanager
+    def only_callbacks(self, *, reporting: bool) -> Iterator[None]:
+        """Let the trainer call only those that save or report, or only the others."""
+        everyone = self._trainer.callbacks
+        self._trainer.callbacks = [one for one in everyone if (one in self._reporting) == reporting]
+        try:
+            yield
+        finally:
+            self._trainer.callbacks = everyone
+
+    def start_callbacks(self, *, reporting: bool) -> None:
+        if reporting:
+            self._validation.set_up()
+        with self.only_callbacks(reporting=reporting):
+            for hook in _START_HOOKS:
+                self._adapter.call_hooks(self._trainer, hook)
 
     def unmute(self) -> None:
         if self.muted and self.session.is_owner:

@@ -6,6 +6,8 @@ from typing import Any
 
 import torch
 
+from gridagent.train.collectives.fake_group import FakeGroup
+from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import ReplayedLoader
 from gridagent.train.frameworks.run import wrap
 
@@ -25,10 +27,12 @@ class Fetcher(ReplayedLoader):
     def __init__(self, fit_loop: Any, opened: Callable[[], None]) -> None:
         super().__init__(fit_loop)
         self._loop, self._opening, self._attached = fit_loop, False, True
+        self._loaded_epoch = -1
 
         def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
             if not self._attached or self._opening or fetcher is not fit_loop._data_fetcher:
                 return original(fetcher)
+            self._loaded_epoch = -1  # Lightning may have made new loaders
             opened()
             return fetcher
 
@@ -61,9 +65,25 @@ class Fetcher(ReplayedLoader):
             yield (item[0], 0, 0), fetcher.done  # `advance` counts the batches itself
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "fetched": getattr(self.fetcher, "fetched", 0)}
+        state = {**super().state_dict(), "fetched": getattr(self.fetcher, "fetched", 0)}
+        reloads = self._loop.trainer.reload_dataloaders_every_n_epochs
+        return state | ({"loaded_in_epoch": self._loop._last_train_dl_reload_epoch} if reloads else {})
+
+    def _reload(self, epoch: int) -> None:
+        """Have the script make the loaders of that epoch."""
+        progress = self._loop.epoch_progress.current
+        present, progress.processed = progress.processed, epoch
+        self.close()
+        self._loop._combined_loader, self._opening, self._loaded_epoch = None, True, epoch
+        try:
+            with CONTEXT.registry.answering_locally(FakeGroup):
+                self._loop.setup_data()
+        finally:
+            progress.processed, self._opening = present, False
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        if "loaded_in_epoch" in state and (self.differs or state["loaded_in_epoch"] != self._loaded_epoch):
+            self._reload(state["loaded_in_epoch"])
         # After a resume from a checkpoint Lightning counts batches that it has not read.
         self.fetcher.fetched = self._position["batches"]
         super().load_state_dict(state)

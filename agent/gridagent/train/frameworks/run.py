@@ -2,9 +2,10 @@
 
 import contextlib
 import functools
+import inspect
 import logging
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch.distributed as dist
@@ -13,18 +14,18 @@ from torch import nn
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
-from gridagent.train.data.loaders import generators_of
 from gridagent.train.frameworks import start_hooks
-from gridagent.train.frameworks.object_state import ObjectState, is_user_defined
 from gridagent.train.frameworks.support import NOTICES, version_of
-from gridagent.train.frameworks.variables import Unmoved, Variables
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.session import Session
-from gridagent.train.state.attributes import unwrap
-from gridagent.train.state.instances import instances
+from gridagent.train.state import earlier
+from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
 from gridagent.train.unsupported import unsupported
+from gridagent.train.variables.bytecode import nested_codes
+from gridagent.train.variables.process import TRACKERS, package_of
+from gridagent.train.variables.scopes import SCALARS
 from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
@@ -75,73 +76,81 @@ def session_blocker() -> str:
     return unsupported()
 
 
+def is_shadowing() -> bool:
+    """Return whether this process computes a rank's steps beside it, for a proof."""
+    return CONTEXT.session is not None and CONTEXT.session.proofs.is_replaying
+
+
+def uses_tracker(callback: Any) -> bool:
+    """Return whether a callback's code names a tracker or a client, whose calls cannot be held back."""
+    functions = (f for kind in type(callback).__mro__ for f in vars(kind).values() if inspect.isfunction(f))
+    for function in functions:
+        for name in (
+            name for code in (function.__code__, *nested_codes(function.__code__)) for name in code.co_names
+        ):
+            found = function.__globals__.get(name, name)
+            origin = found.__name__ if inspect.ismodule(found) else getattr(found, "__module__", name)
+            if package_of(origin) in (*TRACKERS, "subprocess") or str(origin).startswith(
+                "torch.utils.tensorboard"
+            ):
+                return True
+    return any(
+        package_of(type(value).__module__) in TRACKERS for value in getattr(callback, "__dict__", {}).values()
+    )
+
+
+class Counters:
+    """All numbers, flags and strings of several objects, as one registered object: a loop's position."""
+
+    def __init__(self, objects: Mapping[str, Any], skip: Collection[str] = ()) -> None:
+        self._objects, self._skip = objects, skip
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        return {
+            name: {
+                key: value
+                for key, value in sorted(vars(owner).items())
+                if (type(value) in SCALARS or isinstance(value, float)) and key not in self._skip
+            }
+            for name, owner in self._objects.items()
+        }
+
+    def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
+        for name, values in state.items():
+            vars(self._objects[name]).update(values)
+
+
+class _AdaptedSession(Session):
+    is_adapted = True
+
+
 class Run:
-    """One training run of a framework. A subclass wraps the loop and calls `begin`, `end_step`, `close`."""
+    """One training run of a framework. A subclass wraps the loop, and calls `end_step` and `close`."""
 
     count = 0  #: runs of this process so far
 
-    def __init__(
-        self,
-        package: str,
-        model: nn.Module,
-        objects: Mapping[str, Any],
-        *,
-        callbacks: ObjectState,
-        step: int,
-        module_internals: Collection[str] = (),
-        holders: Mapping[str, Any] | None = None,
-    ) -> None:
+    def __init__(self, package: str, model: nn.Module, objects: Mapping[str, Any], *, step: int) -> None:
         """Make the session.
 
         Args:
             package: the framework, for the notice.
             model: with its DDP wrapper.
-            objects: what `Session` gets beside the model and the callbacks.
-            callbacks: their state. A new process gets it after it has started them.
+            objects: what `Session` gets beside the model: optimizers, the loop's position, and the trainer.
             step: steps done before this run.
-            module_internals: attributes that the framework keeps on modules, and that need not move.
-            holders: objects of the script that hold data besides their state, by name.
         """
         if is_wanted(os.environ):
             refuse(package, "use Session in a loop of your own")
         Run.count += 1
-        self.muted = False  #: suppress side effects that the rank has already had
-        self._callbacks = callbacks
-        known = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
-        callbacks.known |= known.union(id(value) for value in objects.values() if value is not None)
-        own = {path: part for path, part in unwrap(model).named_modules() if self.keeps_state(part)}
-        modules = ObjectState(own, known=callbacks.known, skip=module_internals)
-        states = [callbacks, *(value for value in objects.values() if isinstance(value, ObjectState))]
-        owners = [*(owner for state in states for owner in state.owners()), *own.values()]
-        # A loader's generators move with its position.
-        loaders = generators_of(instances("torch.utils.data", "DataLoader")).values()
-        known = callbacks.known.union(map(id, (*owners, *loaders, *(holders or {}).values())))
-        self._globals = Variables([*owners, *model.modules()], known, holders)
-        generators = self._globals.generators()
-        self._globals.known.update(map(id, generators.values()))
-        self.session = session = Session(
-            model=model,
-            **objects,
-            **generators,
-            modules=modules,
-            callbacks=callbacks,
-            globals=self._globals,
-            start_hooks=start_hooks.OBSERVED,
-        )
-        self._states, self._modules = [*states, self._globals], modules
-        self._unmoved: Unmoved | None = None
-        session.unverified = lambda: self._unmoved.changed() if self._unmoved else []
-
-        def covered() -> set[str]:
-            internals = [(path, key) for path, _ in unwrap(model).named_modules() for key in module_internals]
-            places = (*modules.covered(), *self._globals.covered(), *internals)
-            return {f"model/{f'{path}.{key}'.lstrip('.')}" for path, key in places}
-
-        session.state.moved_otherwise = covered
+        self.session = session = _AdaptedSession(model=model, **objects, start_hooks=start_hooks.OBSERVED)
+        self.muted = not session.is_owner  #: suppress side effects that the rank has already had
+        self._is_started = session.is_owner
+        session.state.earlier_entries |= {
+            "modules": functools.partial(earlier.set_objects, dict(unwrap(model).named_modules())),
+            "globals": lambda changed: earlier.set_globals(session.state.variables.objects(), changed),
+        }
         session.attempts.restarts = True
-        session.starting = self._take_over
+        session.restored, session.starting = self._on_restore, self._take_over
         self._takeovers = session.takeovers
-        callbacks.deferred = self._globals.deferred = self.muted = not session.is_owner
         if session.is_owner:
             session.step = step
             place = f"rank {session.rank} of {session.job}"
@@ -150,24 +159,39 @@ class Run:
                 f" {place} can move"
             )
 
-    def keeps_state(self, module: nn.Module) -> bool:
-        """Return whether this module might keep lists or tensors besides its parameters and buffers."""
-        return any(map(is_user_defined, type(module).__mro__))
-
-    def training_loaders(self) -> list[Any]:
-        """Return the loaders whose collators and data sets are to be watched."""
-        return []
-
     @contextlib.contextmanager
     def without_effects(self) -> Iterator[None]:
-        """Undo the random draws and attribute changes of hooks that the rank has already run."""
-        rng = Rng.read(self.session.state.generators)
-        with self._modules.unchanged(), self._globals.unchanged():
-            yield
+        """Undo the random draws and changes of hooks that the rank has already run."""
+        state = self.session.state
+        rng, variables = Rng.read(state.generators), state.variables.capture(whole=True)
+        yield
+        state.variables.restore(variables)
         rng.put_back()
 
-    def start_callbacks(self) -> None:
-        """In a new process: call the hooks with which a run begins, which were held back."""
+    def hold_back(self, callbacks: Iterable[Any]) -> None:
+        """Note the script's callbacks that do not run in shadow steps."""
+        if names := ", ".join(type(callback).__name__ for callback in callbacks):
+            self.session.proofs.replaying.held_back = (
+                f"a spare does not run {names}, since that reports to a tracker"
+            )
+
+    @contextlib.contextmanager
+    def guarding_proof(self) -> Iterator[None]:
+        """Enclose a call of callbacks. In shadow steps one may fail for want of a tracker or a checkpoint."""
+        try:
+            yield
+        except Exception as error:
+            if not is_shadowing():
+                raise
+            self.session.proofs.replaying.stop(
+                f"a callback raised {type(error).__name__} on the spare: {error}"
+            )
+
+    def start_callbacks(self, *, reporting: bool) -> None:
+        """In a new process: call the hooks with which a run begins, which were held back.
+
+        `reporting`: those of the callbacks that save or report, which wait until it holds the rank.
+        """
 
     def unmute(self) -> None:
         """Stop suppressing side effects."""
@@ -177,9 +201,6 @@ class Run:
 
     def end_step(self, loss: Any) -> None:
         """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""
-        if self._unmoved is None and self.session.is_owner:  # a spare repeats what the first step sets up
-            self._unmoved = Unmoved(self._states, self._globals.known, self.training_loaders())
-            self._unmoved.record_baseline()
         self.session.end_step(loss=loss)
         if self.session.takeovers != self._takeovers:
             raise Restart
@@ -189,29 +210,21 @@ class Run:
         restored, self._takeovers = self.session.takeovers != self._takeovers, self.session.takeovers
         return restored
 
+    def _on_restore(self) -> None:
+        if not (self._is_started or self.session.resuming):
+            self._start(reporting=False)
+
     def _take_over(self) -> None:
-        try:
-            with start_hooks.undone(self.session.state), _local_collectives():
-                self.start_callbacks()
-        except Exception:  # this process already holds the rank
-            _log.exception("a callback failed to start on rank %s; training continues", self.session.rank)
-        self._callbacks.apply()
-        self._globals.apply()
+        if not self._is_started:
+            self._start(reporting=False)
+        self._start(reporting=True)
         if not self.session.runtime.repeats_effects:
             self.unmute()
 
-
-@contextlib.contextmanager
-def _local_collectives() -> Iterator[None]:
-    """Temporarily answer collectives locally: the other ranks completed them long ago."""
-    registry = CONTEXT.registry
-    real = {group: group.inner for group in registry.groups()}
-    registry.fake_group_factory = FakeGroup
-    for group in real:
-        group.inner = FakeGroup(group.rank(), group.size())
-    try:
-        yield
-    finally:
-        registry.fake_group_factory = None
-        for group, inner in real.items():
-            group.inner = inner
+    def _start(self, *, reporting: bool) -> None:
+        self._is_started = True
+        with start_hooks.undone(self.session.state), CONTEXT.registry.answering_locally(FakeGroup):
+            try:
+                self.start_callbacks(reporting=reporting)
+            except Exception:  # the rank's own has started
+                _log.exception("a callback failed to start on rank %s; training continues", self.session.rank)

@@ -13,6 +13,7 @@ from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.inventory import RankState, local
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.undo import Window
+from gridagent.train.variables.variables import is_same
 
 #: Registered with the session. Copying the parameters takes time and memory, so it is done only if needed.
 OBSERVED = {"change_parameters": False}
@@ -39,8 +40,13 @@ def undone(state: RankState) -> Iterator[None]:
     finally:
         for parameter, copy in copies:
             parameter.copy_(copy)
+        # Loading again also fills what the hooks have made, and what could not be made without them.
+        variables = state.variables
+        is_changed = bool(variables.missed) or not is_same(window.variables, variables.capture())
         if not window.save_error:
-            window.restore()
+            window.restore(variables=is_changed and not variables.load_again)
+        if is_changed and variables.load_again:
+            variables.load_again()
         rng.put_back()
 
 

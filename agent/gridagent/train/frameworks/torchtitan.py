@@ -21,15 +21,22 @@ from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import LoaderWithEpochs
-from gridagent.train.frameworks.object_state import ObjectState
-from gridagent.train.frameworks.run import Run, is_warming, session_blocker, wrap
+from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker, wrap
 from gridagent.train.frameworks.support import NOTICES, untested
+from gridagent.train.state import earlier
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
 
 _log = logging.getLogger("gridagent.train")
-#: Attributes of the metrics processor that measure this process or belong to it.
-_LOCAL = ("ntokens_since_last_log", "data_loading_times", "time_last_log", "logger", "device_memory_monitor")
+#: Attributes of the metrics processor and the validation data that measure this process or belong to it.
+_LOCAL = (
+    "ntokens_since_last_log",
+    "data_loading_times",
+    "time_last_log",
+    "logger",
+    "device_memory_monitor",
+    "_data",
+)
 
 
 def install(_package: ModuleType) -> None:
@@ -170,11 +177,11 @@ class _TitanRun(Run):
             loader = getattr(trainer.validator, "validation_dataloader", None)
             if hasattr(dataset := getattr(loader, "dataset", None), "__dict__"):
                 others["validation_data"] = dataset
-        moved = (parts, trainer.optimizers, trainer.lr_schedulers, trainer.dataloader, *others.values())
-        known = [id(part) for part in (*moved, *objects.values(), *model.modules(), *model.parameters())]
-        skip = (*_LOCAL, "step", "ntokens_seen", "validation_dataloader", "_data")
-        callbacks = ObjectState(others, known=known, skip=skip)
-        super().__init__("torchtitan", model, objects, callbacks=callbacks, step=trainer.step)
+        super().__init__("torchtitan", model, objects, step=trainer.step)
+        state = self.session.state
+        state.own_objects.append(trainer.checkpointer)
+        state.own_attributes += [(owner, _LOCAL) for owner in others.values()]
+        state.earlier_entries["callbacks"] = functools.partial(earlier.set_objects, others)
         self._wrap_loop()
 
     def _wrap_loop(self) -> None:
@@ -204,7 +211,9 @@ class _TitanRun(Run):
         except _stock_globals(self._trainer, "train")["DataloaderExhaustedError"]:
             self._close()
             raise
-        if self.session.is_owner:  # the loop has counted one more if the job went back between two steps
+        if (
+            self.session.is_owner or is_shadowing()
+        ):  # the loop has counted one more if the job went back between two steps
             self._trainer.step = self.session.step
         self._log_step()
 
@@ -282,11 +291,13 @@ class _TitanRun(Run):
             return
         log = getattr(CONTEXT.registry.failures, "between", None)
         write = functools.partial(save, step, last_step=last_step)
-        saved = self._between(log.run_once, write) if log else self._between(write)
+        with self.session.proofs.unrecorded():
+            saved = self._between(log.run_once, write) if log else self._between(write)
         if saved and self.session.rank == 0 and not self.muted:
             self.session.saved(checkpointer._create_checkpoint_id(step))
 
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        self.session.proofs.interrupt("the trainer validates")
         self._between(validate, *args, **kwargs)
         self._flush()
 
@@ -320,7 +331,7 @@ class _TitanRun(Run):
     def _late_profiler(self, start: Callable[..., Any], *args: Any, **kwargs: Any) -> _LateProfiler:
         return _LateProfiler(functools.partial(start, *args, **kwargs), self._trainer)
 
-    def start_callbacks(self) -> None:
+    def start_callbacks(self, *, reporting: bool) -> None:
         metrics = self._trainer.metrics_processor
         metrics.ntokens_since_last_log, metrics.time_last_log = 0, time.perf_counter()
         metrics.data_loading_times.clear()

@@ -66,7 +66,7 @@ class Channels:
         """Answer a member's key exchange. Raises `HandoverError` if it is not part of this handover."""
         party = f"{request.role}:{request.rank}"
         known = (request.role, request.rank) in self._members
-        if not known or request.purpose not in ("star", "state", "shadow", "startup"):
+        if not known or request.purpose not in ("star", "state", "shadow", "proof", "startup"):
             raise HandoverError(f"{party} is not a member of handover {self._handover}")
         listener = self.listen()
         self._exchanged_keys[request.public_key] = f"{request.purpose} {party}"
@@ -183,7 +183,7 @@ class Channels:
         if purpose == "star":
             self._star.add(party, channel)
             return
-        if purpose == "shadow":
+        if purpose in ("shadow", "proof"):
             channel.use_lane("replication")
         if purpose == "state":
             transfer_key.forget(self._handover)

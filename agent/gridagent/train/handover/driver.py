@@ -64,6 +64,7 @@ from gridagent.train.transport.encrypted import ChannelError, PeerGoneError
 from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.pieces import TransferError
 from gridagent.train.transport.transfer import TransferReport
+from gridagent.train.variables.variables import MISSED_MAX
 
 #: Delay before a closed channel is reported, so that the side that closed it can report the cause first.
 _SYMPTOM_S = 0.5
@@ -205,10 +206,6 @@ class Driver:
             self.post(
                 "member", Refuse("process groups were created or destroyed after the handover was prepared")
             )
-        is_source = self._member is not None and self._member.me.role == "source"
-        is_source |= bool(self._dead_sources) and self._boundary < 0  # it gives a share back
-        if is_source and not self._parts.attempts.is_aborted and (why := self._parts.script.objection(step)):
-            self.post("member", Refuse(why))
         for name in ("member", *self._dead_sources):
             self.post(name, ReachedBoundary(step))
 
@@ -427,6 +424,7 @@ class Driver:
             "bytes": report.nbytes,
             "digests": report.digests,
             "key_id": report.key_id,
+            "missed": report.missed[:MISSED_MAX],
             "transferred": report.transferred and wire.plain(report.transferred),
         }
         if self._coordinator is not None:

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.handover.standby import Standbys
+from gridagent.train.proof.proving import Proofs
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.runtime import Runtime
-from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import Shares
 
@@ -23,4 +23,4 @@ class Parts:
     snapshots: Snapshots
     saver: Saver
     sharing: Shares
-    script: ScriptWatch
+    proofs: Proofs

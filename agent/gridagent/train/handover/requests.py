@@ -16,6 +16,7 @@ from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
 from gridagent.train.handover.parts import Parts
+from gridagent.train.proof.proving import PURPOSE
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.transport.encrypted import KeyPair
 
@@ -139,6 +140,8 @@ class Handovers:
         request = msgspec.convert(args, wire.MeetRequest)
         if request.purpose == "shadow":
             return wire.plain(self._parts.standbys.meet(request))
+        if request.purpose == PURPOSE:
+            return wire.plain(self._parts.proofs.meet(request))
         return wire.plain(self._get(request.handover, wait_s=MEET_TIMEOUT_S).meet(request))
 
     def _join(self, args: dict[str, Any]) -> Any:

@@ -1,5 +1,6 @@
 """Set up a hot standby: a rank (the leader) and a warm spare (the follower) connect."""
 
+import functools
 import threading
 import time
 from typing import Any
@@ -58,7 +59,8 @@ class Standbys:
         try:
             feeds = self._feeds
             transport = channels.open_transport(source.rank, request.transport, sends=True)
-            if differs := preview.offer(channel, feeds, lambda: preview.rank_preview(feeds)):
+            read = functools.partial(preview.rank_preview, self._runtime, feeds)
+            if differs := preview.offer(channel, feeds, lambda more: read(with_variables=more)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan will report this and can be applied")
             leader: Leader = self._runtime.at_boundary(
                 lambda: self._lead(transport, target.session), request.ttl_s
@@ -158,6 +160,8 @@ class Standbys:
             self._runtime.step = min(
                 (probe.step for probe in offered.probes.values()), default=self._runtime.step
             )
+            if offered.variables is not None:
+                self._runtime.state.variables.load(offered.variables, {})
             return self._feeds.check(offered.positions, offered.probes)
 
         found: wire.Joined = self._runtime.at_boundary(check, preview.SKIP_S)

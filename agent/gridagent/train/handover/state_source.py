@@ -29,6 +29,7 @@ from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.pieces import TransferError
 from gridagent.train.transport.transfer import TransferReport, receive_state, send_state
+from gridagent.train.variables.variables import Sent, describe
 
 
 class StateSource:
@@ -59,7 +60,7 @@ class StateSource:
         if not self._sources[rank].state_from:
             channel = channels.state(rank, self._ttl_s)
             channels.open_transport(rank, self._planned_transport, sends=True)
-            preview.offer(channel, self._parts.feeds, lambda: self._preview(rank, boundary))
+            preview.offer(channel, self._parts.feeds, lambda more: self._preview(rank, boundary, more))
 
     def prepare(self, channels: Channels) -> None:
         """As target, open the transport, and position and check the loaders. In the joining thread."""
@@ -76,27 +77,29 @@ class StateSource:
             pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
             self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
-    def _preview(self, rank: int, boundary: int) -> preview.Preview:
-        feeds, buddy = self._parts.feeds, self._parts.attempts.buddy_exchange.store
-        if rank == self._runtime.rank and not self._stalled:
-            return preview.rank_preview(feeds)
-        if rank in self._runtime.absent:
-            return preview.Preview(self._parts.sharing.positions(rank))
-        if buddy is None:
-            return preview.Preview(last=True)
-        if rank == self._runtime.rank:
-            return preview.Preview(buddy.ended.loaders if buddy.ended else {}, last=True)
-        peer_state = buddy.peer_states.get(boundary)
-        return preview.Preview(
-            peer_state.buddy_state.loaders if peer_state else {}, buddy.probes(boundary), last=True
-        )
+    def _preview(self, rank: int, boundary: int, with_variables: bool) -> preview.Preview:
+        runtime, buddy = self._runtime, self._parts.attempts.buddy_exchange.store
+        if rank == runtime.rank and not self._stalled:
+            return preview.rank_preview(runtime, self._parts.feeds, with_variables=with_variables)
+        found, variables = preview.Preview(last=True), Sent()
+        if rank in runtime.absent:
+            found = preview.Preview(self._parts.sharing.positions(rank))
+        elif buddy and rank == runtime.rank and buddy.ended:
+            found = preview.Preview(buddy.ended.loaders, last=True)
+            variables = runtime.state.variables.send(buddy.ended.variables) if with_variables else variables
+        elif buddy and rank != runtime.rank and (peer := buddy.peer_states.get(boundary)):
+            found = preview.Preview(peer.buddy_state.loaders, buddy.probes(boundary), last=True)
+            variables = peer.buddy_state.variables
+        return msgspec.structs.replace(found, variables=variables) if with_variables else found
 
     def send(self, transport: Transport, rank: int, boundary: int) -> TransferReport:
         """As source, send the state of our own rank or of a dead one."""
         runtime, channel = self._runtime, transport.channel
         if not self._sources[rank].state_from:
             entries, rng_entries = self._state(rank, boundary)
-            return send_state(transport, entries, rng_entries, self._damage)
+            report = send_state(transport, entries, rng_entries, self._damage)
+            report.missed = list(map(describe, runtime.state.variables.stuck))
+            return report
         partial.send(channel, Head("boundary"))
         reply = partial.receive(channel)
         if reply.digests:
@@ -143,6 +146,7 @@ class StateSource:
         mark = self._sources[runtime.rank].mark
         runtime.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
         runtime.take_over(boundary)
+        report.missed = list(map(describe, runtime.state.variables.missed))
         return report
 
     def roll_back(self) -> None:
@@ -195,12 +199,10 @@ class StateSource:
     def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
         runtime, source = self._runtime, self._sources[rank]
         if rank == runtime.rank:
-            live = not self._parts.attempts.is_aborted
-            return (
-                (runtime.state.inventory(), runtime.state.rng_entries)
-                if live
-                else own_state(runtime, self._parts.attempts, boundary)
-            )
+            if self._parts.attempts.is_aborted:
+                return own_state(runtime, self._parts.attempts, boundary)
+            runtime.state.variables.look_closely()
+            return runtime.state.inventory(variables=True), runtime.state.rng_entries
         if rank in runtime.absent:
             return self._parts.sharing.state_of(rank)
         memory = self._parts.attempts.buddy_exchange

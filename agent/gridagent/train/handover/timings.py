@@ -29,6 +29,7 @@ class CutoverLog:
         self._bytes: dict[str, int] = {}  #: rank -> what it moved
         self._digests: dict[str, dict[str, str]] = {}
         self._key_ids: dict[str, str] = {}
+        self._missed: dict[str, None] = {}
         self._transfers: dict[str, wire.Transferred] = {}
 
     def entered(self, machine: str, phase: Phase) -> None:
@@ -65,6 +66,7 @@ class CutoverLog:
 
     def measured(self, metrics: dict[str, Any]) -> None:
         """Record the metrics of one end of a transfer. Of several timings, the slowest counts."""
+        self._missed |= dict.fromkeys(map(str, metrics.get("missed", ())))
         for part, value in metrics["parts_ms"].items():
             self._parts_ms[part] = max(self._parts_ms.get(part, 0.0), float(value))
             self._starts_s.append(self._clock() - value / 1e3)  # an older source does not say when it blocked
@@ -99,6 +101,7 @@ class CutoverLog:
             digests=self._digests,
             key_ids={rank: key for rank, key in self._key_ids.items() if rank not in unencrypted},
             transfers=self._transfers,
+            missed=list(self._missed),
             owners={str(rank): session_of(party) for rank, party in ended.owners},
             t_boundary_unix_s=self._ended_unix_s - (ended_s - began_s),
             t_resume_unix_s=self._ended_unix_s,

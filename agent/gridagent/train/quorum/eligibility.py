@@ -29,8 +29,9 @@ def check(state: RankState) -> None:
     for code, text, _ in state.blockers(aborted=True):
         if code in ("unregistered-model", "unregistered-optimizer"):
             raise SessionError(text)
-        if code == "comm-hook":
-            refuse("a DDP communication hook with state", "remove it")
+    hook_states = (hook_state for replica in state.replicas for _, hook_state in replica._comm_hooks)
+    if not all(hook_state is None or isinstance(hook_state, dist.ProcessGroup) for hook_state in hook_states):
+        refuse("a DDP communication hook with state", "remove it")
     for part in (part for module in state.modules.values() for part in module.modules()):
         if isinstance(part, nn.SyncBatchNorm):
             refuse("SyncBatchNorm", "use BatchNorm")

@@ -36,11 +36,11 @@ class SharedState:
         self._changed = threading.Condition()
         self._offered: tuple[int, int, Positions, list[Entry]] | None = None
 
-    def entries(self) -> list[Entry]:
+    def entries(self, *, variables: bool = False) -> list[Entry]:
         """Return the state without loaders and random states, which follow from the step."""
         for module in self._sharded:  # an evaluation leaves the root's parameters gathered
             module.reshard()  # type: ignore[operator]
-        return [entry for entry in self._state.inventory() if entry.category != "rng"]
+        return [entry for entry in self._state.inventory(variables=variables) if entry.category != "rng"]
 
     def offer(self, step: int, samples: int, positions: Positions) -> list[Entry]:
         """Serve the present state until `withdraw`, and return it."""
@@ -48,7 +48,7 @@ class SharedState:
             Entry(e.name, e.category, e.data.clone())
             if isinstance(e.data, Tensor) and e.category not in _STEADY
             else e
-            for e in self.entries()
+            for e in self.entries(variables=True)
         ]
         device.synchronize()
         with self._changed:
@@ -92,4 +92,4 @@ class SharedState:
         for entry in (*misfits, *own.values()):
             if entry.category in ("parameters", "buffers") and "#extra" not in entry.name:
                 raise StateError(f"{entry.name} differs from the job's: build the same model on all ranks")
-        self._state.apply(received)
+        self._state.apply(received, changes_only=True)

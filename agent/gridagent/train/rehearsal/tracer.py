@@ -65,8 +65,7 @@ class Tracer:
         state, parts = self._runtime.state, defaultdict(list)
         for entry in state.inventory():
             name = entry.name.partition("#")[0] if entry.category in ("rng", "other") else entry.category
-            if name not in state.logs:  # a framework's logs hold times of day
-                parts[name].append(entry)
+            parts[name].append(entry)
         for name, loader in state.loaders.items():
             if isinstance(loader, ReplayedLoader):
                 position = sorted(

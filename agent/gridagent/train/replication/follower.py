@@ -83,17 +83,19 @@ class Follower:
             and self._commits + (self._update is not None) == 1
         )
 
-    def _follow(self) -> None:
+    def follow(self) -> Head:
+        """Follow in the calling thread, and return the rank's farewell. Raises whatever ends that."""
         with device.selected():
             try:
                 while (head := partial.receive(self._channel)).kind != "farewell":
                     self._handle(head)
             finally:
                 device.synchronize()  # the training thread may have another stream
+        return head
 
     def _run(self) -> None:
         try:
-            self._follow()
+            self.follow()
         except Exception as error:  # also from the script's own optimizer
             if not isinstance(error, ChannelError):
                 self.last_header = Head("ended")  # it may have stopped half way

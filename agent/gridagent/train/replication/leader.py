@@ -28,8 +28,8 @@ from gridagent import wire
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
+from gridagent.train.state.modules import unwrap
 from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, plain_groups
 from gridagent.train.transport import partial as parcel
 from gridagent.train.transport.encrypted import ChannelError
@@ -68,6 +68,9 @@ class Leader:
         self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
         bytes_per_s = _TIMEOUT_DEVICE_BYTES_PER_S if device.current() else _TIMEOUT_BYTES_PER_S
         self._channel.settimeout(_TIMEOUT_S + state_bytes / bytes_per_s)
+        self._members = {
+            name: _count_members(optimizer) for name, optimizer in runtime.state.optimizers.items()
+        }
         self._hooks: list[Any] = []
         for name, optimizer in runtime.state.optimizers.items():
             offer = partial(self._offer, name)
@@ -85,6 +88,9 @@ class Leader:
             if self._groups != CONTEXT.registry.created:
                 raise StateError("process groups were created or destroyed after the standby warmed up")
             step = self._runtime.step
+            self._members = {
+                name: _count_members(one) for name, one in self._runtime.state.optimizers.items()
+            }
             parcel.send(self._channel, Head("compare", step))
             entries = parcel.live_inventory(self._runtime.state)
             ours = parcel.checksums(entries, step)
@@ -117,9 +123,16 @@ class Leader:
 
     def close(self) -> None:
         """Ask the standby to exit, if it is still connected. Do not call within an optimizer's step."""
-        with suppress(ChannelError):
-            parcel.send(self._channel, Head("farewell"))
+        self.detach()
         self._stop("its rank has exited")
+
+    def detach(self, about: str = "") -> None:
+        """End the following, and leave the transport to the caller.
+
+        Do not call within an optimizer's step.
+        """
+        with suppress(ChannelError):
+            parcel.send(self._channel, Head("farewell", about=about))
         for hook in self._hooks:
             hook.remove()
 
@@ -135,6 +148,8 @@ class Leader:
         self._offered = ""
         closure = kwargs.get("closure") or any(args[1:])
         if self.drop_reason or self._stepping or closure or self._broken():
+            return
+        if self._members.get(name) != _count_members(optimizer):  # the standby learns of them at the boundary
             return
         with self._drop_on_error(), self._timing():
             scaled = {
@@ -198,6 +213,10 @@ class Leader:
         self.drop_reason = self.drop_reason or drop_reason
         self._transport.close()
         self.settled.set()
+
+
+def _count_members(optimizer: torch.optim.Optimizer) -> list[int]:
+    return [len(group["params"]) for group in optimizer.param_groups]
 
 
 def _units(state: RankState) -> dict[int, dict[str, int]]:

@@ -7,12 +7,15 @@ import msgspec
 from torch import Tensor
 
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, RankState, StateError, attribute_entries, rng_entries_of
+from gridagent.train.state.fingerprint import checksum
+from gridagent.train.state.inventory import Entry, RankState, StateError, rng_entries_of, variable_entries
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.buddy import Boundary, Buddy, Packed, PeerState, packed
 from gridagent.train.step.undo import SavedObject, Window
+from gridagent.train.variables.records import Stuck, carried_forward
+from gridagent.train.variables.variables import Sent
 
 
 def rebuild_peer_state(
@@ -89,7 +92,7 @@ def peer_digest(window: Window, buddy: Buddy, peer: PeerState) -> str:
         packed(window.ended_trees[name]) if name in peer.replicated else buddy_state.trees[name]
         for name in window.ended_trees
     ]
-    objects = [*buddy_state.extra, *trees, *buddy_state.loaders.values(), window.ended_attributes]
+    objects = [*buddy_state.extra, *trees, *buddy_state.loaders.values()]
     return buddy.digest(buddy_state.rng, buddy.buffers.replaced(peer.copy, live), objects)
 
 
@@ -116,7 +119,7 @@ def state_at_boundary(
     entries = _replica(state, window, values)
     for (name, _), kept in zip(buddy.buffers.extra, ended.extra, strict=True):
         entries += [replace(entry, category="buffers") for entry in kept.entries(name)]
-    entries += _attributes(window)
+    entries += variable_entries(state.variables.send(ended.variables), ended.variables.large)
     for name in state.trees:
         entries += window.ended_trees[name].entries(name)
     for name in state.loaders:
@@ -133,7 +136,9 @@ def assemble(
     """Build `rebuild_peer_state`'s result from a replica at the same step, whose end `window` has."""
     buffers, entries = _peer_parts(state, window, buddy, peer)
     rng = unpack_rng_entries(peer.buddy_state.rng)
-    return [*_replica(state, window, buffers), *entries, *rng], lambda: rng
+    drifting = {name: part.tensor() for name, part in peer.buddy_state.drifting.items()}
+    entries += variable_entries(*peer_variables(state, buddy, peer))
+    return [*_replica(state, window, buffers | drifting), *entries, *rng], lambda: rng
 
 
 def _peer_parts(
@@ -157,7 +162,6 @@ def _peer_parts(
     entries: list[Entry] = []
     for (name, _), extra in zip(buddy.buffers.extra, buddy_state.extra, strict=True):
         entries += _unpacked(name, "buffers", extra)
-    entries += _attributes(window)
     for name in state.trees:
         entries += _tree(name, peer, window.ended_trees[name])
     for name, position in buddy_state.loaders.items():
@@ -170,21 +174,50 @@ def _changed_buffers(buddy: Buddy, peer: PeerState) -> set[int]:
     return set() if peer.buddy_state.final else buddy.tail.union(peer.buddy_state.tail)
 
 
-def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> list[Entry]:
-    """Return this replica's parameters and optimizer state, with the given buffers."""
-    entries: list[Entry] = []
+def _replica(state: RankState, window: Window, given: dict[str, Tensor]) -> list[Entry]:
+    """Return this replica's parameters and optimizer state, with the `given` buffers and other tensors."""
+    entries = state.marker_entries()
     with window.as_ended():
         for entry in state.inventory(loaders=False):
-            if entry.category in ("parameters", "optimizer") or entry.name in state.logs:
+            if entry.name in given:
+                entries.append(replace(entry, data=given[entry.name]))
+            elif entry.category in ("parameters", "optimizer"):
                 entries.append(entry)
-            elif entry.name in buffers:
-                entries.append(Entry(entry.name, "buffers", buffers[entry.name]))
     return entries
 
 
-def _attributes(window: Window) -> list[Entry]:
-    """Return this replica's plain module attributes. A dead rank's mark shows whether it had the same."""
-    return [e for name, values in window.ended_attributes.items() for e in attribute_entries(name, values)]
+def peer_variables(state: RankState, buddy: Buddy, peer: PeerState) -> tuple[Sent, dict[str, Tensor]]:
+    """Return the peer's variables after its last step, and those of its large tensors that we have too."""
+    theirs, ours = peer.buddy_state.variables, peer.our_variables
+    if buddy.ended is None:
+        return theirs, {}
+    ended = buddy.ended.variables
+    large = {
+        name: tensor for name, tensor in ended.large.items() if theirs.sums.get(name) == ours.sums.get(name)
+    }
+    if not peer.buddy_state.final and theirs.start:
+        after = state.variables.send(ended)
+        changes = msgspec.msgpack.encode(carried_forward(theirs.records(), ours.records(), after.records()))
+        theirs = msgspec.structs.replace(theirs, changes=changes, blobs=after.blobs | theirs.blobs)
+    return theirs, large
+
+
+def variable_doubts(buddy: Buddy, peer: PeerState) -> tuple[list[Stuck], list[Stuck]]:
+    """Return the peer's variables that a recovery is known to get wrong, and those that it may."""
+    theirs, ours = peer.buddy_state.variables, peer.our_variables
+    wrong, doubtful = list[Stuck](), theirs.stuck()
+    changes, large = theirs.records(), buddy.ended.variables.large if buddy.ended else {}
+    for name, their_sum in theirs.sums.items():
+        is_state = name in changes and not changes[name][0]  # else it is new in each step, such as a batch
+        if ours.sums.get(name) != their_sum or name not in large:
+            (wrong if is_state else doubtful).append(
+                Stuck(name, "it is too large for another rank to keep a copy")
+            )
+        elif peer.buddy_state.final and checksum(large[name]) != their_sum:
+            wrong.append(
+                Stuck(name, "it is large, and changes between a step's end and the next optimizer step")
+            )
+    return wrong, doubtful
 
 
 def _tree(name: str, peer: PeerState, now: SavedObject) -> list[Entry]:

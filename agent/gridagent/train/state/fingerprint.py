@@ -38,12 +38,12 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
     Changes that cancel out in every lane are missed. `whole`: SHA-256 of every byte, as for small tensors.
     """
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    for part in (tensor,) if whole else _condensed(tensor, _LANES):
+    for part in (tensor,) if whole else condensed(tensor, _LANES):
         digest.update(memory_of(part.cpu().contiguous()))
     return digest.hexdigest()
 
 
-def _condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
+def condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
     """Return the lane sums and the bytes after the last full row; a small tensor unchanged."""
     if tensor.nbytes < _SMALL_BYTES:
         return (tensor,)
@@ -61,7 +61,7 @@ def checksum_of_all(tensors: Iterable[Tensor]) -> str:
     """
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for tensor in tensors:
-        for part in _condensed(tensor, _FEW_LANES):
+        for part in condensed(tensor, _FEW_LANES):
             alike.setdefault((part.device, part.dtype), []).append(part.flatten())
     digest = hashlib.sha256()
     for parts in alike.values():

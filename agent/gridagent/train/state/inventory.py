@@ -14,8 +14,10 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor, nn
 
@@ -23,23 +25,35 @@ from gridagent.errors import GridagentError
 from gridagent.plural import plural
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
-from gridagent.train.state.attributes import Attributes, derived, has_extra_state, unwrap
+from gridagent.train.state import earlier, registered
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
+from gridagent.train.state.modules import unreduced_parameters, unwrap, with_extra_state
 from gridagent.train.state.optimizers import (
     extra_state,
     indexed,
     keep_zeroed,
     kept_elsewhere,
     set_extra_state,
+    set_members,
     zeroed,
 )
-from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
+from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack, unpack_on_host
 from gridagent.train.state.rng import DEVICE_RNG, Rng, scramble
 from gridagent.train.state.shares import SHARES, HeldShares, pack_shares, unpack_shares
+from gridagent.train.variables.baseline import Snapshot
+from gridagent.train.variables.encoding import HIDDEN_POSITION
+from gridagent.train.variables.kinds import Registered
+from gridagent.train.variables.records import Stuck
+from gridagent.train.variables.scopes import SCALARS, TrainedFlags
+from gridagent.train.variables.variables import Sent, Variables, describe, is_same
 from gridagent.wire import Hash
 
 CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
+#: The entry with what `variables/` has found.
+VARIABLES = "session.variables"
+#: The entry by which a checkpoint's modules are recognised. Earlier releases kept changed attributes in it.
+ATTRIBUTES = "#attributes"
 
 
 class StateError(GridagentError):
@@ -94,47 +108,63 @@ class RankState:
 
     def __init__(self, objects: Mapping[str, Any] | None = None) -> None:
         self.modules: dict[str, nn.Module] = {}
-        self.attributes: dict[str, Attributes] = {}  #: of modules and optimizers
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.trees: dict[str, Any] = {}  #: objects with state_dict/load_state_dict, or dicts
         self.loaders: dict[str, Any] = {}  #: same, but reading their state may have side effects
         self.generators: dict[str, torch.Generator] = {}
-        #: Append-only and equal on all ranks: not saved for an aborted step, and a replica supplies its own.
-        self.logs: dict[str, Any] = {}
-        #: Returns the module attributes that a registered object transfers, as "model/path.name".
-        self.moved_otherwise: Callable[[], set[str]] = set
         self.gradients, self.shares = GradientWatch(), HeldShares()
-        given = {name: value for name, value in (objects or {}).items() if value is not None}
-        #: ids of everything that is transferred in its own right, wherever else it is referenced
-        self._known = {part_id for value in given.values() for part_id in _ids(value)}
-        #: `load_state_dict` replaces these. Kept, so that no other list or dict gets a known id
-        self._first_groups: list[Any] = []
-        for name, value in given.items():
-            self.register(name, value)
+        self.variables = Variables(self._registered)
+        #: Besides `variables/process.py`, what is the process's own: objects, and attributes with their
+        #: owners.
+        self.own_objects: list[Any] = []
+        self.own_attributes: list[tuple[Any, Collection[str]]] = []
+        #: By entry name: load what earlier releases stored there, and what is among the variables now.
+        self.earlier_entries: dict[str, Callable[[Any], None]] = {}
+        self._first_members: dict[str, list[list[Tensor]]] = {}
+        self._drifting: set[int] = set()
+        self._applied: Snapshot | None = None
+        for name, value in (objects or {}).items():
+            if value is not None:
+                self.register(name, value)
 
     def register(self, name: str, value: Any) -> None:
         """Add an object under a name that must be the same on every rank. Raises `StateError`."""
-        if name in {*self.modules, *self.optimizers, *self.trees, *self.loaders, *self.generators}:
+        if name in self.variables.roots:
             raise StateError(f"two objects are registered as {name!r}")
-        self._known.update(_ids(value))
+        if type(value) in SCALARS:
+            raise StateError(
+                f"{name}: a {type(value).__name__} cannot be registered, and need not be: the script's"
+                " variables"
+                " move with the rank"
+            )
+        self.variables.roots[name] = value
         if isinstance(value, nn.Module):
             self.modules[name] = value
-            self.attributes[name] = Attributes(value, self._known)
+            self.variables.roots[f"{name} (requires_grad)"] = TrainedFlags(list(value.parameters()))
         elif isinstance(value, torch.optim.Optimizer):
             self.optimizers[name] = value
-            self._first_groups.append(value.param_groups)
-            self.attributes[name] = Attributes(value, self._known)
+            self._first_members[name] = _members(value)
         elif isinstance(value, torch.Generator):
             self.generators[name] = value
         elif is_loader(name, value):
             self.loaders[name] = adapt(value)
         elif isinstance(value, dict) or (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
             self.trees[name] = value
-        else:
-            raise StateError(
-                f"{name}: a {type(value).__name__} cannot be registered. Pass a module, an optimizer, a "
-                "torch.Generator, a DataLoader, a dict, or an object with state_dict() and load_state_dict()"
-            )
+
+    def _registered(self) -> Registered:
+        found = Registered(left_alone={id(value): value for value in self.own_objects})
+        for name, module in self.modules.items():
+            registered.add_module(found, name, module)
+        for name, optimizer in self.optimizers.items():
+            registered.add_optimizer(found, name, optimizer)
+        for name, generator in self.generators.items():
+            found.add(name, generator)
+        for name, loader in self.loaders.items():
+            registered.add_loader(found, name, loader)
+        for tree in self.trees.values():
+            registered.add_tree(found, tree)
+        found.skipped |= {id(owner): names for owner, names in self.own_attributes}
+        return found
 
     # ---------------------------------------------------------------------------------------- reading
 
@@ -154,30 +184,53 @@ class RankState:
         }
         return [ddp for _, ddp in sorted(found.items())]
 
-    def values(self) -> dict[str, str]:
-        """Return short digests of the numbers that the script set on its modules before registering them.
+    @cached_property
+    def _unreduced(self) -> list[nn.Parameter]:
+        return [parameter for replica in self.replicas for parameter in unreduced_parameters(replica)]
 
-        Two processes of a rank would compute different results if these differ. Such a number may come from
-        a collective, which a spare's fake process group answers differently.
-        """
+    def drifting(self) -> set[int]:
+        """Return the ids of parameters that train although DDP does not keep them equal on all ranks."""
+        states = [optimizer.state for optimizer in self.optimizers.values()]
+        self._drifting.update(
+            id(p) for p in self._unreduced if p.requires_grad or any(p in state for state in states)
+        )
+        return self._drifting
+
+    def drifting_entries(self) -> list[Entry]:
+        """Return the entries of the `drifting` parameters, and of their optimizer state."""
+        if not (drifting := self.drifting()):
+            return []
+        names = {name for parameter_id, name in self._parameter_names().items() if parameter_id in drifting}
+        for name, optimizer in self.optimizers.items():
+            for index, parameter in enumerate(indexed(optimizer)):
+                if id(parameter) in drifting:
+                    names.update(f"{name}/{index}/{key}" for key in optimizer.state.get(parameter, ()))
+        return [entry for entry in self.inventory(loaders=False) if entry.name in names]
+
+    def _parameter_names(self) -> dict[int, str]:
         return {
-            f"value {name}{where}": hashlib.sha256(repr(value).encode()).hexdigest()[:8]
-            for name, attributes in self.attributes.items()
-            for where, value in attributes.first()
+            id(parameter): f"{name}/{key}"
+            for name, module in reversed(self.modules.items())
+            for key, parameter in unwrap(module).named_parameters()
         }
 
-    def inventory(self, *, loaders: bool = True) -> list[Entry]:
-        """List all parts of the state in a fixed order. Raises `StateError` for a value that cannot move."""
+    def inventory(self, *, loaders: bool = True, variables: bool = False) -> list[Entry]:
+        """List the parts of the state in a fixed order. Raises `StateError` for a value that cannot move.
+
+        The `variables` hold times of day, so that two runs of a job differ in them.
+        """
         device.synchronize_all()  # a side stream of the script may still write, for instance an EMA
         entries: list[Entry] = []
         for name, module in self.modules.items():
             entries += _module_entries(name, unwrap(module))
-        for name, attributes in self.attributes.items():
-            entries += attribute_entries(name, attributes.now())
+        entries += self.marker_entries()
         for name, optimizer in self.optimizers.items():
-            entries += _optimizer_entries(name, optimizer)
-        for name, tree in {**self.trees, **self.logs}.items():
-            entries += tree_entries(name, "other", tree if isinstance(tree, dict) else tree.state_dict())
+            entries += _optimizer_entries(name, optimizer, self._changed_members(name))
+        for name, tree in self.trees.items():
+            entries += object_entries(name, tree)
+        if variables:
+            snapshot = self.variables.capture(whole=True)
+            entries += variable_entries(self.variables.send(snapshot), snapshot.large)
         if self.shares.ended:
             entries.append(Entry(SHARES, "other", pack_shares(self.shares.ended)))
         if loaders:
@@ -185,6 +238,23 @@ class RankState:
                 entries += tree_entries(name, "other", loader.state_dict())
         entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
         return entries
+
+    def marker_entries(self) -> list[Entry]:
+        """Return the entries that name the modules and optimizers."""
+        return [Entry(f"{name}{ATTRIBUTES}", "other", _EMPTY) for name in (*self.modules, *self.optimizers)]
+
+    def _changed_members(self, name: str) -> list[list[int | str]]:
+        """Name the parameters of each group, if the script has added or removed any. Raises `StateError`."""
+        now, first = _members(self.optimizers[name]), self._first_members[name]
+        if [list(map(id, group)) for group in now] == [list(map(id, group)) for group in first]:
+            return []
+        names: dict[int, int | str] = {id(p): at for at, p in enumerate(chain.from_iterable(first))}
+        names |= self._parameter_names()
+        if not all(id(parameter) in names for group in now for parameter in group):
+            raise StateError(
+                f"{name} has got a parameter that is in no registered module: add it to the model"
+            )
+        return [[names[id(parameter)] for parameter in group] for group in now]
 
     def rng_entries(self) -> list[Entry]:
         """Return the entries of the rank's random states."""
@@ -196,50 +266,37 @@ class RankState:
         `aborted`: the gradients are those of an aborted step and will be discarded.
         """
         found: list[tuple[str, str, bool]] = []
-        loose, moved = set(), self.moved_otherwise()
         for name, module in self.modules.items():
-            for path in (path for path in _loose_tensors(name, unwrap(module)) if path not in moved):
-                loose.add(path)
-                text = f"{path} is a tensor that is neither a parameter nor a buffer: use register_buffer()"
-                found.append(("unregistered-tensor", text, True))
             if not aborted and (left := self.gradients.carried(unwrap(module))):
                 text = f"{name}/{left} keeps its gradient from step to step: call zero_grad() in each step"
                 found.append(("gradient-at-boundary", text, True))
-        return found + self._unregistered() + self.caveats(loose)
+        return found + self._unregistered() + self._loader_blockers()
 
-    def caveats(self, loose: Collection[str] = ()) -> list[tuple[str, str, bool]]:
-        """Return the `blockers` about values that no copy of the state includes. Reads no tensor."""
-        found: list[tuple[str, str, bool]] = []
-        loose = self.moved_otherwise().union(loose)
-        for name, attributes in self.attributes.items():
-            changes = {f"{name}/{where}": why for where, why in attributes.untransferred_changes().items()}
-            found += [
-                ("changed-attribute", f"{p} {why}", False) for p, why in changes.items() if p not in loose
-            ]
-        found += self._communication()
-        for name, loader in self.loaders.items():
-            workers = getattr(unwrapped(loader), "num_workers", 0)
-            if workers and not isinstance(loader, ReplayedLoader):
-                text = f"{name} has workers with random state: seed each sample, or use num_workers=0"
-                found.append(("loader-workers", text, False))
-        return found
+    def caveats(self) -> list[str]:
+        """Return what no copy of the state includes. Reads no tensor."""
+        return [*map(describe, self.variables.stuck), *(text for _, text, _ in self._loader_blockers())]
 
-    def _communication(self) -> list[tuple[str, str, bool]]:
-        """Return blockers for DDP communication hooks that keep state."""
-        found = []
-        for hook, state in (pair for module in self.replicas for pair in module._comm_hooks):
-            if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
-                kind = getattr(hook, "__name__", type(hook).__name__)
-                text = f"DDP's communication hook {kind} keeps a {type(state).__name__}"
-                found.append(("comm-hook", f"{text}, which does not move with the rank", False))
-        return found
+    def is_training_data(self, stuck: Stuck) -> bool:
+        """Return whether it is an iterator that a new process is known to read differently."""
+        return stuck.why.startswith(HIDDEN_POSITION) and bool(stuck.loop or not self.loaders)
+
+    def _loader_blockers(self) -> list[tuple[str, str, bool]]:
+        return [
+            (
+                "loader-workers",
+                f"{name} has workers with random state: seed each sample, or use num_workers=0",
+                False,
+            )
+            for name, loader in self.loaders.items()
+            if getattr(unwrapped(loader), "num_workers", 0) and not isinstance(loader, ReplayedLoader)
+        ]
 
     def _unregistered(self) -> list[tuple[str, str, bool]]:
         """Return blockers for an unregistered model or optimizer, which would silently be left behind."""
         known = {id(parameter) for m in self.modules.values() for parameter in m.parameters()}
         found = []
         for name, optimizer in self.optimizers.items():
-            unknown = sum(id(p) not in known for group in optimizer.param_groups for p in group["params"])
+            unknown = sum(not (id(p) in known or self.variables.holds(p)) for p in indexed(optimizer))
             if unknown:
                 text = (
                     f"{name} has {plural(unknown, 'parameter')} in no registered module: pass the model to"
@@ -264,34 +321,64 @@ class RankState:
                     entry.data.fill_(77)
         scramble(self.generators)
 
-    def apply(self, received: dict[str, Entry]) -> None:
-        """Load the received parts that did not arrive in place; `apply_rng` sets the RNG states afterwards.
+    def apply(self, received: dict[str, Entry], *, changes_only: bool = False) -> None:
+        """Load the received parts that did not arrive in place; `apply_rng` must follow. Raises `StateError`.
 
-        `received` maps names to entries with the received tensors or bytes. Raises `StateError`.
+        Args:
+            received: maps names to entries with the received tensors or bytes.
+            changes_only: they are of another run of the job, whose start-up values do not apply.
         """
         try:
+            sent, large = received_variables(received) if VARIABLES in received else (None, {})
+            if changes_only or sent is None or sent.changes_only:
+                self.variables.reset()
             for name, module in self.modules.items():
                 _apply_extra_state(name, unwrap(module), received)
             self.apply_optimizers(received)
             self.shares.settle(unpack_shares(received[SHARES].data) if SHARES in received else {})
-            for name, tree in {**self.trees, **self.logs, **self.loaders}.items():
-                if isinstance(tree, dict):
-                    put_back(*_packed(name, received), tree, name, fill=True, landed=_landed(received))
-                else:
-                    tree.load_state_dict(received_tree(name, received))
+            for name, tree in self.trees.items():
+                _apply_tree(name, tree, received)
+            if sent is None:
+                self._apply_earlier(received)
+            else:
+                self.variables.load(sent, large, changes_only=changes_only)
+            self._applied = self.variables.capture(whole=True)
+            for name, loader in self.loaders.items():
+                loader.load_state_dict(received_tree(name, received))
         except Exception as error:  # the script's own load_state_dict may raise anything
             raise StateError(f"cannot load the received state: {type(error).__name__}: {error}") from error
+
+    def _apply_earlier(self, received: dict[str, Entry]) -> None:
+        for name, owner in (self.modules | self.optimizers).items():
+            earlier.set_attributes(owner, received_tree(f"{name}{ATTRIBUTES}", received))
+        for name, load in self.earlier_entries.items():
+            if name in received:
+                load(received_tree(name, received))
+        for name, entry in received.items():
+            if entry.category == "rng" and isinstance(entry.data, Tensor) and "." in name:
+                earlier.set_generator(self.variables.objects(), name.removeprefix("rng/"), entry.data)
 
     def apply_optimizers(self, received: dict[str, Entry]) -> None:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
         for name, optimizer in self.optimizers.items():
+            scalars = received_tree(f"{name}#scalars", received)
+            if "members" in scalars or self._changed_members(name):
+                set_members(optimizer, self._find_members(name, scalars.get("members")))
             set_extra_state(optimizer, received_tree(f"{name}#further", received))
-            _apply_optimizer(name, optimizer, received)
-        for name, attributes in self.attributes.items():
-            attributes.put(received_tree(f"{name}#attributes", received))
+            _apply_optimizer(name, optimizer, scalars, received)
+
+    def _find_members(self, name: str, names: list[list[int | str]] | None) -> list[list[Tensor]]:
+        first = self._first_members[name]
+        known: dict[int | str, Tensor] = dict(enumerate(chain.from_iterable(first)))
+        for owner, module in self.modules.items():
+            known |= {f"{owner}/{key}": parameter for key, parameter in unwrap(module).named_parameters()}
+        return first if names is None else [[known[key] for key in group] for group in names]
 
     def apply_rng(self, received: dict[str, Entry]) -> None:
         """Set every random state, as the very last step of a restore. Raises `StateError`."""
+        applied, self._applied = self._applied, None
+        if applied and not is_same(applied, self.variables.capture(whole=True)):
+            self.variables.restore(applied)  # a loader has read batches to find its position
         try:
             torch.set_rng_state(_tensor(received["rng/torch"]))
             if own := device.current():
@@ -305,15 +392,11 @@ class RankState:
             raise StateError(f"cannot load a random state: {type(error).__name__}: {error}") from error
 
 
-def _ids(value: Any) -> Iterable[int]:
-    """Yield the ids of a registered object and its parts."""
-    yield id(value)
-    if isinstance(value, nn.Module):
-        yield from map(id, value.modules())
-        yield from map(id, value.parameters())
-        yield from map(id, value.buffers())
-    elif isinstance(value, torch.optim.Optimizer):
-        yield from (id(value.state), id(value.param_groups), *map(id, value.param_groups))
+_EMPTY, _NONE = pack({}, []), pack(None, [])
+
+
+def _members(optimizer: torch.optim.Optimizer) -> list[list[Tensor]]:
+    return [list(group["params"]) for group in optimizer.param_groups]
 
 
 def _tensor(entry: Entry) -> Tensor:
@@ -333,31 +416,47 @@ def _module_entries(name: str, module: nn.Module) -> list[Entry]:
     return entries
 
 
-def attribute_entries(name: str, changed: dict[str, Any]) -> list[Entry]:
-    """Return the entries of a registered module's plain values."""
-    return tree_entries(f"{name}#attributes", "other", changed)
+def object_entries(name: str, tree: Any) -> list[Entry]:
+    """Return the entries of a registered dict or state_dict. The variables have what `pack` refuses."""
+    state = tree if isinstance(tree, dict) else tree.state_dict()
+    try:
+        return tree_entries(name, "other", state)
+    except StateError:
+        return [Entry(name, "other", _NONE)]
 
 
-def with_extra_state(module: nn.Module) -> Iterable[tuple[str, nn.Module]]:
-    """Yield (path, module) for every submodule that has extra state."""
-    for path, child in module.named_modules():
-        if has_extra_state(child):
-            yield path, child
+def load_object(name: str, tree: Any, packed: bytes, tensors: list[Tensor], **options: Any) -> None:
+    """Undo `object_entries`. `options`: of `put_back`. Raises `PackError`, and what the object does."""
+    if packed == _NONE:
+        return
+    if isinstance(tree, dict):
+        put_back(packed, tensors, tree, name, **options)
+    else:
+        tree.load_state_dict(unpack(packed, tensors))
+
+
+def _apply_tree(name: str, tree: Any, received: dict[str, Entry]) -> None:
+    try:
+        load_object(name, tree, *_packed(name, received), fill=True, landed=_landed(received))
+    except PackError:  # such as a container of a class that this process has none of yet
+        if VARIABLES not in received:
+            raise
+
+
+def variable_entries(sent: Sent, large: Mapping[str, Tensor]) -> list[Entry]:
+    """Return the entries of the script's variables."""
+    return tree_entries(VARIABLES, "other", (msgspec.msgpack.encode(sent), dict(large)))
+
+
+def received_variables(received: dict[str, Entry]) -> tuple[Sent, dict[str, Tensor]]:
+    """Undo `variable_entries`. The tensors stay where they have arrived."""
+    data, large = unpack_on_host(*_packed(VARIABLES, received))
+    return msgspec.msgpack.decode(data, type=Sent), large
 
 
 def _apply_extra_state(name: str, module: nn.Module, received: dict[str, Entry]) -> None:
     for path, child in with_extra_state(module):
         child.set_extra_state(received_tree(f"{name}/{path}#extra", received))
-
-
-def _loose_tensors(name: str, module: nn.Module) -> list[str]:
-    """Return the tensor attributes that are neither parameters nor buffers, and so are not transferred."""
-    found = []
-    for path, child in module.named_modules():
-        for key, value in vars(child).items():
-            if not key.startswith("_") and isinstance(value, Tensor) and not derived(child, key):
-                found.append(f"{name}/{path}.{key}" if path else f"{name}/{key}")
-    return found
 
 
 def rng_entries_of(rng: Rng) -> list[Entry]:
@@ -412,7 +511,9 @@ def is_sharded(value: Any) -> bool:
     return hasattr(value, "_local_tensor")
 
 
-def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entry]:
+def _optimizer_entries(
+    name: str, optimizer: torch.optim.Optimizer, members: list[list[int | str]]
+) -> list[Entry]:
     """Return an entry for each tensor of the per-parameter state, and packed entries for the rest.
 
     The packed tree marks the state values that are tensors, so that a missing tensor is noticed. Raises
@@ -437,14 +538,16 @@ def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entr
                 plain[key] = ("tensor",)
         groups.append(plain)
     shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
-    scalars = {"state": states, "groups": groups, "shared": shared}
+    scalars: dict[str, Any] = {"state": states, "groups": groups, "shared": shared}
     scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
+    scalars |= {"members": members} if members else {}
     entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
     return entries + tree_entries(f"{name}#further", "optimizer", extra_state(optimizer))
 
 
-def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict[str, Entry]) -> None:
-    scalars = received_tree(f"{name}#scalars", received)
+def _apply_optimizer(
+    name: str, optimizer: torch.optim.Optimizer, scalars: dict[str, Any], received: dict[str, Entry]
+) -> None:
     for key in [key for key in optimizer.state if isinstance(key, str)]:
         del optimizer.state[key]
     optimizer.state.update(scalars["shared"])

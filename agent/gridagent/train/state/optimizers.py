@@ -101,6 +101,32 @@ def put_back_groups(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
                 group[key] = value
 
 
+def set_members(optimizer: Optimizer, members: list[list[Tensor]]) -> None:
+    """Give it groups with these parameters. A new group has the default settings."""
+    groups = optimizer.param_groups
+    del groups[len(members) :]
+    groups += [{"params": [], **optimizer.defaults} for _ in members[len(groups) :]]
+    for group, parameters in zip(groups, members, strict=True):
+        group["params"] = list(parameters)
+    kept = set(map(id, indexed(optimizer)))
+    for parameter in [key for key in optimizer.state if isinstance(key, Tensor) and id(key) not in kept]:
+        del optimizer.state[parameter]
+
+
+class SavedGroups:
+    """An optimizer's groups at one moment: which there are, their parameters, and their settings."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer, self._settings = optimizer, plain_groups(optimizer)
+        self._groups = [(group, list(group["params"])) for group in optimizer.param_groups]
+
+    def put_back(self) -> None:
+        self._optimizer.param_groups[:] = [group for group, _ in self._groups]
+        for group, parameters in self._groups:
+            group["params"][:] = parameters
+        put_back_groups(self._optimizer, self._settings)
+
+
 def kept_elsewhere(optimizer: Optimizer) -> str:
     """Return why an optimizer's state cannot be read from `optimizer.state`; "" if it can.
 

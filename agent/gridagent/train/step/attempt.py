@@ -18,6 +18,7 @@ import torch
 
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
 from gridagent.train.context import CONTEXT
+from gridagent.train.data.batch import Batch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
@@ -34,6 +35,8 @@ from gridagent.train.step.ddp import add_exits, can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
 from gridagent.train.step.undo import Window
+from gridagent.train.variables.baseline import Snapshot
+from gridagent.train.variables.variables import is_same
 
 _log = logging.getLogger("gridagent.train")
 #: How many of a process's first steps are checked for anything that would prevent a repeat.
@@ -79,6 +82,12 @@ class Attempts:
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
         self._contents = ""  #: checksum, taken at the abort, of the state that is not restored
         self._checks_left = _CHECKED_STEPS
+        self._fetch_changes_variables = False
+        self.known_blocker = ""  #: why one of the checked steps could not have been repeated
+        self.is_voting = False  #: the training thread waits for the other ranks to end the step
+        self.before_step: Callable[[], None] | None = (
+            None  #: in a spare: does what a rank does as a step begins
+        )
 
     # ------------------------------------------------------------------- queries and commands
 
@@ -137,6 +146,10 @@ class Attempts:
             return ""
         return self._unrepeatable() or self._window.repeat_blocker()
 
+    def check_next_steps(self) -> None:
+        """Find out again, as in the first steps, whether a step could be repeated. See `known_blocker`."""
+        self._checks_left, self.known_blocker = _CHECKED_STEPS, ""
+
     def rewind(self) -> None:
         """Restore the state at the start of the window. The step can then only be repeated.
 
@@ -165,6 +178,8 @@ class Attempts:
                 self._begin(None)
             self._failures.armed, self._failures.grace_s = True, 0.0
             self._open, self._fed = True, self._fed + self._fed_now
+        elif self.before_step and not self._micros:
+            self.before_step()
         self._micros += 1
         return self
 
@@ -196,36 +211,54 @@ class Attempts:
         if active:
             self._on_first_batch()
         again = self._batches.pop_repeat(feed.loader)
+        before = (
+            self._runtime.state.variables.capture() if active and self._micros and self._checks_left else None
+        )
         batch = again.value if again else self.passes.next(feed, in_attempt=self._inside)
         if active:
             self._begin(again.rng if again else None)
-            self._batches.add(feed.loader, batch, in_attempt=self._inside and self._open)
+            variables = self._variables_after_fetch(again, before) if self._micros else None
+            self._batches.add(feed.loader, batch, variables, in_attempt=self._inside and self._open)
             if self._inside and not self._fed_now:
                 self._fed_now, self._fed = True, self._fed + 1
         return batch
 
-    def end_step(self) -> None:
+    def _variables_after_fetch(self, again: Batch | None, before: Snapshot | None) -> Snapshot | None:
+        """A repeated batch is not fetched again, so what its data set and collator changed is restored."""
+        variables = self._runtime.state.variables
+        if again and again.variables:
+            variables.restore(again.variables)
+        if not (before or self._fetch_changes_variables):
+            return None
+        after = variables.capture()
+        self._fetch_changes_variables |= before is not None and not is_same(before, after)
+        return after
+
+    def end_step(self, after_vote: Callable[[], None]) -> None:
         """Vote if that is still due, and check what changed after the vote. Runs before a step is counted."""
         if not self._inside:
             raise SessionError(
                 "session.end_step() outside of session.attempt(): call it as the last line of the block"
             )
-        if self._failures is not None and self._failures.armed:
-            if not self._open:
-                raise SessionError("session.end_step() twice in one session.attempt()")
-            self.vote()
-            if self._failures.got_placeholder:
-                requeue(
-                    self._runtime,
-                    f"a collective failed after step {self._runtime.step} was applied"
-                    f" ({self._failures.failure}), which cannot be repeated",
-                )
-            if self.enabled:
-                self.buddy_exchange.check_tail(
-                    loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed
-                )
-                if why := self._try_exchange(self.buddy_exchange.exchange_final):
-                    self._failures.fail(why)
+        if self._failures is None or not self._failures.armed:
+            after_vote()
+            return
+        if not self._open:
+            raise SessionError("session.end_step() twice in one session.attempt()")
+        self.vote()
+        if self._failures.got_placeholder:
+            requeue(
+                self._runtime,
+                f"a collective failed after step {self._runtime.step} was applied"
+                f" ({self._failures.failure}), which cannot be repeated",
+            )
+        after_vote()
+        if self.enabled:
+            self.buddy_exchange.check_tail(
+                loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed
+            )
+            if why := self._try_exchange(self.buddy_exchange.exchange_final):
+                self._failures.fail(why)
 
     def ended(self) -> None:
         """Close the window of a step that has been counted; the next batch begins a new one."""
@@ -233,7 +266,7 @@ class Attempts:
             if (read := self.buddy_exchange.ended) is None:
                 self._window.ended()
             else:
-                self._window.ended(read.trees, read.attributes)
+                self._window.ended(read.trees, read.variables)
             self._runtime.state.shares.settle(self._runtime.state.shares.now)
             self._ended, self._micros_before = True, self._micros
         if self._failures is not None:
@@ -272,7 +305,9 @@ class Attempts:
             self._before_vote()
             self.entered = True
             self._kept_at_vote = len(self._batches.kept)
-            if why := self._try_vote():  # by now nothing holds the works that failed
+            self.is_voting = True
+            why, self.is_voting = self._try_vote(), False
+            if why:  # by now nothing holds the works that failed
                 self._failures.fail(why)
         if self._failures.failure:
             self._block_until_recovery()
@@ -288,7 +323,7 @@ class Attempts:
         if self._checks_left and not self._apply:
             self._checks_left -= 1
             if why := self.repeat_blocker():
-                self._checks_left = 0
+                self._checks_left, self.known_blocker = 0, why
                 _log.warning("if a peer dies in a step like this one, the job exits: %s", why)
 
     # ---------------------------------------------------------------------------- internals

@@ -7,6 +7,7 @@ from gridagent.train.data.batch import Batch, tensor_addresses
 from gridagent.train.state.inventory import RankState
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Packed, read_loaders
+from gridagent.train.variables.baseline import Snapshot
 
 
 class StepBatches:
@@ -19,11 +20,13 @@ class StepBatches:
         self._to_repeat: dict[int, deque[Batch]] = {}
         self._positions: dict[str, Packed] = {}  #: where the other loaders were as the step began
 
-    def add(self, loader: Any, batch: Any, *, in_attempt: bool) -> None:
+    def add(self, loader: Any, batch: Any, variables: Snapshot | None, *, in_attempt: bool) -> None:
         """Keep a batch that the script is about to get. Outside an attempt the script may still skip it."""
         if not (self.kept or self._waiting):
             self._positions = self._other_positions(loader)
-        self._waiting[id(loader)] = Batch.capture(id(loader), batch, Rng.read(self._state.generators))
+        self._waiting[id(loader)] = Batch.capture(
+            id(loader), batch, Rng.read(self._state.generators), variables
+        )
         if in_attempt:
             self.use()
 

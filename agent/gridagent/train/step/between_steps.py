@@ -174,7 +174,9 @@ class CollectiveLog:
                 raise
             why = str(error)
         else:
+            call.group.blocked_in = call.method
             why = _failure(failures, work)
+            call.group.blocked_in = ""
             del work  # it keeps its group's sockets open
             if failures.is_wrong_call(wrong := RuntimeError(why)):
                 self._to_resend.popleft()

@@ -1,10 +1,9 @@
 """Buddy state: the small per-rank state that no replica has, sent to another rank before each vote.
 
-Rank r sends its random states, buffers, loader position and plain values to its buddy (`ring.py`).
-The state sent in the vote of step T is the sender's state at the start of step T+1, provided that nothing
-changes it after the vote. `check_tail` verifies that. If it does not hold, and until it has held once, a
-final state follows at the end of the step. State rebuilt from a buddy state is compared with the mark that
-the rank itself wrote at the end of its last step (`state/fingerprint.py`).
+Rank r sends its random states, buffers, loader position and variables to its buddy (`ring.py`): in the vote
+of step T, and as a final state at the end of that step. If it dies between the two, the first has to do. That
+is its state at the start of step T+1 if nothing changes after the vote, which `check_tail` verifies. State
+rebuilt from a buddy state is compared with the mark that the rank itself wrote (`state/fingerprint.py`).
 """
 
 import contextlib
@@ -13,7 +12,7 @@ import logging
 import os
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import msgspec
@@ -38,10 +37,11 @@ from gridagent.train.step.undo import (
     BufferCopy,
     Buffers,
     SavedObject,
-    changed_attributes,
     digest_of,
     save_trees,
 )
+from gridagent.train.variables.baseline import Snapshot
+from gridagent.train.variables.variables import Sent
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
@@ -51,7 +51,13 @@ _HEAD_BYTES = 8
 _INITIAL_CAPACITY_BYTES = (
     16 << 10
 )  #: initial capacity of the first message; both ends grow it by the same rule
-
+#: Of parameters that differ between replicas, with their optimizer state.
+_DRIFTING_BYTES_MAX = 32 << 20
+_DRIFTING = (
+    "it trains parameters that were frozen when DistributedDataParallel was made, which DDP does not keep"
+    " equal"
+    " on all ranks"
+)
 _NO_STEP_YET = "no step has finished since the rank started sending buddy state"
 
 
@@ -119,6 +125,9 @@ class BuddyState(msgspec.Struct, frozen=True, array_like=True):
     fetched: dict[str, Fetched] = {}  #: in this step, by loader
     followed: bool = False  #: a final buddy state follows
     final: bool = False  #: it was written at the end of the step, so nothing has changed since
+    variables: Sent = Sent()  #: blobs that were in the previous buddy state are empty
+    drifting: dict[str, Part] = {}  #: entries in which a replica differs
+    check: dict[str, str] = {}  #: for a proof: its id under "", and checksums of the rank's entries
 
 
 _decode = msgspec.msgpack.Decoder(BuddyState).decode
@@ -132,6 +141,7 @@ class PeerState:
     copy: BufferCopy
     replicated: frozenset[str]  #: registered objects whose values have always equalled ours
     ours: dict[str, SavedObject]
+    our_variables: Sent = field(default_factory=Sent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +155,7 @@ class _Own:
     trees: dict[str, SavedObject]
     loaders: dict[str, Packed]
     drawn: bool  #: reading a loader's state drew random numbers
+    variables: Snapshot
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +168,7 @@ class Boundary:
     extra: list[SavedObject]
     trees: dict[str, SavedObject]
     loaders: dict[str, Packed]
-    attributes: dict[str, dict[str, Any]]
+    variables: Snapshot
 
     def with_shares(self, shares: dict[int, Share]) -> "Boundary":
         """Return this boundary for a rank that has adopted more shares at it."""
@@ -165,7 +176,9 @@ class Boundary:
 
     def as_sent(self, *, drawn: bool) -> _Own:
         """Return it as the final state of the step before."""
-        return _Own(self.step - 1, self.rng, self.buffers, self.extra, self.trees, self.loaders, drawn)
+        return _Own(
+            self.step - 1, self.rng, self.buffers, self.extra, self.trees, self.loaders, drawn, self.variables
+        )
 
 
 class Buddy:
@@ -188,10 +201,13 @@ class Buddy:
         self._rank_specific: set[str] = set()  #: rank-specific objects: they have differed from the peer's
         self._sent: list[Tensor] = []  #: large buffers as last sent
         self._large: list[Tensor] = []  #: the peer's large buffers
+        self._variables = Sent()  #: ours, as last sent
+        self._blobs: dict[str, bytes] = {}  #: those of the peer's last buddy state
+        self.check: Callable[[], dict[str, str]] = dict  #: fills `BuddyState.check`
 
     def forget_sent(self) -> None:
         """Forget the exchanged large buffers: new connections start with complete states."""
-        self._sent, self._large = [], []
+        self._sent, self._large, self._variables = [], [], Sent()
 
     def write(self, step: int, fetched: dict[str, Fetched] | None = None) -> bytes:
         """Encode our buddy state for the vote of `step`, or only the error if the state cannot be read."""
@@ -199,10 +215,10 @@ class Buddy:
         try:
             own = self._own = self._read(step)
         except Exception as error:  # including those of a registered object's state_dict
-            self._own, self._sent = None, []
+            self._own, self._sent, self._variables = None, [], Sent()
             why = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
             return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
-        self.follows = bool(self.unusable or self.tail & self.differing)
+        self.follows = True
         return self._encode_state(own, final=False)
 
     def write_final(self) -> bytes:
@@ -231,7 +247,15 @@ class Buddy:
 
     def _encode_state(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
-        unusable = "" if final else self.unusable
+        drifting = self._state.drifting_entries() if final else []
+        unusable = "" if final else self.unusable or _DRIFTING * bool(self._state.drifting())
+        if sum(entry.nbytes for entry in drifting) > _DRIFTING_BYTES_MAX:
+            drifting, unusable = [], f"{_DRIFTING}: turn on snapshots, or add a standby"
+        known, self._variables = (
+            self._variables.blobs,
+            self._state.variables.send(own.variables, with_sums=True),
+        )
+        blobs = {digest: b"" if digest in known else blob for digest, blob in self._variables.blobs.items()}
         buddy_state = BuddyState(
             own.step,
             "reading a loader's state draws random numbers" if own.drawn else unusable,
@@ -249,6 +273,9 @@ class Buddy:
             self._fetched,
             followed=self.follows and not final,
             final=final,
+            variables=msgspec.structs.replace(self._variables, blobs=blobs),
+            drifting={e.name: Part.from_tensor(e.data) for e in drifting if isinstance(e.data, Tensor)},
+            check=self.check() if final else {},
         )
         self._sent = own.buffers.large
         return _encode(buddy_state)
@@ -277,7 +304,12 @@ class Buddy:
         """
         try:
             state = _decode(data)
-        except msgspec.MsgspecError as error:
+            self._blobs = {
+                digest: blob or self._blobs[digest] for digest, blob in state.variables.blobs.items()
+            }
+            variables = msgspec.structs.replace(state.variables, blobs=self._blobs)
+            state = msgspec.structs.replace(state, variables=variables)
+        except (msgspec.MsgspecError, KeyError) as error:
             raise StateError(f"the buddy state of another rank is damaged: {error}") from None
         if state.step != step:
             raise SessionError(
@@ -304,7 +336,7 @@ class Buddy:
             )
             self.differing |= self.buffers.changed(copy, self._own.buffers, self.differing)
         self.peer_states[step + 1] = PeerState(
-            state, copy, frozenset(ours.keys() - self._rank_specific), ours
+            state, copy, frozenset(ours.keys() - self._rank_specific), ours, self._variables
         )
 
     def applied(self, step: int) -> None:
@@ -320,8 +352,8 @@ class Buddy:
             device.synchronize_all()  # reading them would wait for the current stream only
         at_end = (read_loaders(self._state.loaders) if loaders else own.loaders) | self._shares()
         rng, copy = Rng.read(self._state.generators), self.buffers.copy()
-        trees, attributes = save_trees(self._state), changed_attributes(self._state)
-        now = Boundary(own.step + 1, rng, copy, self._read_extra(), trees, at_end, attributes)
+        trees, variables = save_trees(self._state), self._state.variables.capture()
+        now = Boundary(own.step + 1, rng, copy, self._read_extra(), trees, at_end, variables)
         self.ended = now
         changed = [] if own.rng.same(now.rng) else ["random states"]
         self.tail |= self.buffers.changed(own.buffers, now.buffers, self.tail)
@@ -349,7 +381,8 @@ class Buddy:
         if drawn:
             rng.put_back()
         extra, trees = self._read_extra(), save_trees(self._state)
-        return _Own(step, rng, self.buffers.copy(), extra, trees, loaders | self._shares(), drawn)
+        variables = self._state.variables.capture()
+        return _Own(step, rng, self.buffers.copy(), extra, trees, loaders | self._shares(), drawn, variables)
 
     def _shares(self) -> dict[str, Packed]:
         return _as_loader(self._state.shares.now)
@@ -362,12 +395,12 @@ class Buddy:
         if (now := self.ended) is None:
             return ""
         objects = [*map(packed, now.extra), *map(packed, now.trees.values()), *now.loaders.values()]
-        return self.digest(now.rng.pack(), now.buffers, [*objects, now.attributes])
+        return self.digest(now.rng.pack(), now.buffers, objects)
 
     def digest(self, rng: bytes, copy: BufferCopy, objects: list[Any]) -> str:
         """Return a digest that is equal on two ranks with equal states.
 
-        `objects` holds extra states, registered objects, loaders, and the modules' changed plain values.
+        `objects` holds extra states, registered objects and loaders.
         """
         return fingerprint(self._layout, rng, copy.flats, [*map(digest_of, copy.large), *objects])
 

@@ -24,7 +24,14 @@ from gridagent.train.data.loaders import ReplayedLoader, copy_epochs, reads_same
 from gridagent.train.data.trail import Move, Trail
 from gridagent.train.exit import requeue
 from gridagent.train.runtime import Runtime
-from gridagent.train.state.inventory import Entry, RankState, StateError, rng_entries_of, tree_entries
+from gridagent.train.state.inventory import (
+    Entry,
+    RankState,
+    StateError,
+    rng_entries_of,
+    tree_entries,
+    variable_entries,
+)
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
@@ -65,6 +72,8 @@ def share_entries(state: RankState, rank: int) -> list[Entry]:
     share, (name,) = state.shares.ended[rank], state.loaders
     ours = [e for e in state.inventory(loaders=False) if e.category != "rng" and e.name != SHARES]
     loader = tree_entries(name, "other", _position(share).value())
+    snapshot = state.variables.capture(whole=True)
+    ours += variable_entries(state.variables.send(snapshot, changes_only=True), snapshot.large)
     return [*ours, *loader, *rng_entries_of(Rng.unpack(share.rng))]
 
 

@@ -1,33 +1,35 @@
 """Save what a step changes before the optimizer runs, and restore it if the step is aborted.
 
-Saved at the start of the step's window: random states, buffers, and plain values of the registered objects
-and of the optimizers' groups. Parameters, optimizer state and large tensors of other objects are not saved:
-nothing may change them before the vote, and `rewind` refuses if something did.
+Saved at the start of the step's window: random states, buffers, the script's variables, and plain values of
+the registered objects and of the optimizers' groups. Parameters, optimizer state and large tensors of other
+objects are not saved: nothing may change them before the vote, and `rewind` refuses if something did.
 """
 
+import contextlib
 import hashlib
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.inventory import (
     Entry,
     RankState,
     StateError,
+    load_object,
     local,
+    object_entries,
     tree_entries,
-    with_extra_state,
 )
-from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, plain_groups, put_back_groups
-from gridagent.train.state.packing import PackError, memory_of, put_back, unpack
+from gridagent.train.state.modules import unwrap, with_extra_state
+from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
+from gridagent.train.state.packing import PackError, memory_of, unpack
 from gridagent.train.state.rng import Rng
+from gridagent.train.variables.baseline import Snapshot
 
 #: Buffers and tensors up to this size are copied each time. Larger buffers are compared each time and copied
 #: if they changed; larger tensors of other objects are compared by identity and version.
@@ -170,7 +172,12 @@ class SavedObject:
     @classmethod
     def capture(cls, name: str, value: Any) -> "SavedObject":
         """Save a value such as a state dict. Raises `StateError`."""
-        packed, *rest = tree_entries(name, "other", value)
+        return cls.of(tree_entries(name, "other", value))
+
+    @classmethod
+    def of(cls, entries: list[Entry]) -> "SavedObject":
+        """Save the entries of one object."""
+        packed, *rest = entries
         assert isinstance(packed.data, bytes)
         tensors = [entry.data for entry in rest if isinstance(entry.data, Tensor)]
         copies = [
@@ -224,15 +231,7 @@ def digest_of(tensor: Tensor) -> bytes:
 
 def save_trees(state: RankState) -> dict[str, SavedObject]:
     """Save the current state of each registered object."""
-    return {
-        name: SavedObject.capture(name, tree if isinstance(tree, dict) else tree.state_dict())
-        for name, tree in state.trees.items()
-    }
-
-
-def changed_attributes(state: RankState) -> dict[str, dict[str, Any]]:
-    """Return the modules' plain values that training has changed."""
-    return {name: attributes.now() for name, attributes in state.attributes.items()}
+    return {name: SavedObject.of(object_entries(name, tree)) for name, tree in state.trees.items()}
 
 
 def _equal(first: Tensor, second: Tensor) -> bool:
@@ -251,12 +250,12 @@ class Window:
         self._copy = BufferCopy([], [])
         self._extra: list[SavedObject] = []
         self._trees: dict[str, SavedObject] = {}
-        self._attributes: list[list[Any]] = []
+        self.variables = Snapshot(failure="no step has begun")
         self._optimizers: list[Any] = []
-        self._groups: list[list[dict[str, Any]]] = []
+        self._groups: list[SavedGroups] = []
         self.ended_trees: dict[str, SavedObject] = {}  #: at the end of the previous step
-        self.ended_attributes: dict[str, dict[str, Any]] = {}  #: the same, see `Attributes.changed`
-        self._ended_groups: list[list[dict[str, Any]]] = []
+        self._ended_variables = self.variables
+        self._ended_groups: list[SavedGroups] = []
         self._ended_versions: list[int] = []
         self._ended_optimizers: list[Any] = []
         self.save_error = ""  #: why the state could not be saved at the start of this window
@@ -268,17 +267,13 @@ class Window:
         """Save the state at the start of a window. `rewind` reports any error in reading it."""
         self.save_error = _error_from(self._keep)
 
-    def ended(
-        self,
-        trees: dict[str, SavedObject] | None = None,
-        attributes: dict[str, dict[str, Any]] | None = None,
-    ) -> None:
+    def ended(self, trees: dict[str, SavedObject] | None = None, variables: Snapshot | None = None) -> None:
         """Save the plain values at the end of a step, the boundary at which a rank's state is transferred.
 
         The next window begins only with the next batch, and a script may step a scheduler in between. Pass
-        `trees` and `attributes` if `save_trees` and `changed_attributes` have just read them.
+        `trees` and `variables` if they have just been read.
         """
-        self._ended_error = _error_from(lambda: self._keep_boundary(trees, attributes))
+        self._ended_error = _error_from(lambda: self._keep_boundary(trees, variables))
 
     def repeat_blocker(self) -> str:
         """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
@@ -327,22 +322,20 @@ class Window:
             SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra
         ]
         self._trees = save_trees(state)
-        self._attributes = [attributes.read() for attributes in state.attributes.values()]
+        self.variables = state.variables.capture()
         self._optimizers = self._read_optimizers()
         self._groups = self._read_groups()
         self._versions = [parameter._version for parameter in self._parameters]
         self._had_no_grad = [parameter.grad is None for parameter in self._parameters]
 
-    def _keep_boundary(
-        self, trees: dict[str, SavedObject] | None, attributes: dict[str, dict[str, Any]] | None
-    ) -> None:
+    def _keep_boundary(self, trees: dict[str, SavedObject] | None, variables: Snapshot | None) -> None:
         self._ended_versions = [parameter._version for parameter in self._parameters]
         self.ended_trees = save_trees(self._state) if trees is None else trees
-        self.ended_attributes = changed_attributes(self._state) if attributes is None else attributes
+        self._ended_variables = variables or self._state.variables.capture()
         self._ended_optimizers = self._read_optimizers()
         self._ended_groups = self._read_groups()
 
-    @contextmanager
+    @contextlib.contextmanager
     def as_ended(self) -> Iterator[None]:
         """Temporarily give the optimizers' groups their values from the end of the previous step.
 
@@ -357,8 +350,8 @@ class Window:
         finally:
             self._put_back_groups(now)
 
-    def _read_groups(self) -> list[list[dict[str, Any]]]:
-        return [plain_groups(optimizer) for optimizer in self._state.optimizers.values()]
+    def _read_groups(self) -> list[SavedGroups]:
+        return [SavedGroups(optimizer) for optimizer in self._state.optimizers.values()]
 
     def _read_optimizers(self) -> list[Any]:
         """Return the optimizers' per-parameter state, with tensors as identity and version."""
@@ -369,9 +362,9 @@ class Window:
             for value in slots.values()
         ]
 
-    def _put_back_groups(self, groups_of: list[list[dict[str, Any]]]) -> None:
-        for optimizer, groups in zip(self._state.optimizers.values(), groups_of, strict=True):
-            put_back_groups(optimizer, groups)
+    def _put_back_groups(self, saved: list[SavedGroups]) -> None:
+        for groups in saved:
+            groups.put_back()
 
     def rewind(self) -> None:
         """Restore the state at the start of the window. Raises `StateError` if that is impossible."""
@@ -379,7 +372,7 @@ class Window:
             raise StateError(why)
         self.restore()
 
-    def restore(self) -> None:
+    def restore(self, *, variables: bool = True) -> None:
         """Restore what `begin` saved, which is neither parameters nor the optimizers' moments."""
         state = self._state
         for optimizer in state.optimizers.values():
@@ -390,10 +383,10 @@ class Window:
             if not kept.same(now[name]):
                 _put_back_tree(name, state.trees[name], kept)
             if isinstance(scaler := state.trees[name], torch.amp.GradScaler):
-                scaler._per_optimizer_states.clear()
-        for attributes, values in zip(state.attributes.values(), self._attributes, strict=True):
-            attributes.put_back(values)
+                getattr(scaler, "_per_optimizer_states", {}).clear()  # a disabled one has none
         self._put_back_groups(self._groups)
+        if variables:
+            state.variables.restore(self.variables)
         for parameter, had_no_grad in zip(self._parameters, self._had_no_grad, strict=True):
             if had_no_grad:
                 parameter.grad = None
@@ -410,9 +403,8 @@ class Window:
         for name, kept in self.ended_trees.items():
             if not kept.same(now[name]):
                 _put_back_tree(name, self._state.trees[name], kept)
-        for name, changed in self.ended_attributes.items():
-            self._state.attributes[name].put(changed)
         self._put_back_groups(self._ended_groups)
+        self._state.variables.restore(self._ended_variables)
         self.buffers.put_back(buffers)
 
 
@@ -450,10 +442,5 @@ def _put_back_tree(name: str, tree: Any, kept: SavedObject) -> None:
         for live, copy in zip(kept.tensors, kept.copies, strict=True):
             if copy is not None and not torch.equal(live, copy):
                 live.copy_(copy)
-    if not isinstance(tree, dict):
-        tree.load_state_dict(unpack(kept.packed, kept.tensors))
-        return
-    try:
-        put_back(kept.packed, kept.tensors, tree, name, fill=False)
-    except PackError as error:
-        raise StateError(str(error)) from None
+    with contextlib.suppress(PackError):  # the variables have it too
+        load_object(name, tree, kept.packed, kept.tensors, fill=False)

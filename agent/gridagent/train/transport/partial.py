@@ -165,7 +165,7 @@ def live_inventory(state: RankState) -> list[Entry]:
     """Return the inventory of a running rank. Random numbers that a loader draws meanwhile are undone."""
     rng = Rng.read(state.generators)
     try:
-        entries = [entry for entry in state.inventory() if entry.category != "rng"]
+        entries = [entry for entry in state.inventory(variables=True) if entry.category != "rng"]
     finally:
         rng.put_back()
     return [*entries, *state.rng_entries()]
@@ -200,9 +200,11 @@ def copy_into_live(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> 
     return settled
 
 
-def install(state: RankState, settled: dict[str, Entry], before_rng: Callable[[], None]) -> None:
+def install(
+    state: RankState, settled: dict[str, Entry], before_rng: Callable[[], None], *, changes_only: bool = False
+) -> None:
     """Apply the entries that are not in place yet, and read back. Raises `StateError`, `TransferError`."""
-    state.apply(settled)
+    state.apply(settled, changes_only=changes_only)
     before_rng()
     state.apply_rng(settled)
     if found := read_back(state, settled):

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.state.inventory import Entry, RankState, category_digests
+from gridagent.train.state.inventory import ATTRIBUTES, Entry, RankState, category_digests
 from gridagent.train.state.inventory import digests as state_digests
 from gridagent.train.transport.encrypted import GATHER_BYTES
 from gridagent.train.transport.fault_injection import NO_DAMAGE, Damage
@@ -53,6 +53,7 @@ class TransferReport:
     parts_ms: dict[str, float] = field(default_factory=dict)
     key_id: str = ""  #: of the channel
     transferred: Transferred | None = None  #: None at a target, unless it was a hot standby
+    missed: list[str] = field(default_factory=list)  #: variables that could not be set, or sent
 
 
 # ------------------------------------------------------------------------------------------------ source
@@ -259,7 +260,7 @@ def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
         elif (
             entry.nbytes <= _SMALL_BYTES
             and entry.category in ("rng", "other", "optimizer")
-            and not _same(entry, other)
+            and not (entry.name.endswith(ATTRIBUTES) or _same(entry, other))
         ):
             found.append(f"{entry.name} ({entry.category}) reads back differently after it was set")
     return found

@@ -20,12 +20,13 @@ def limited_picture(whole: Picture, sight: Sight, findings: Callable[[str], list
         for job in whole.jobs
         if job.saved and share.owns_job(job.name) and job.saved.t_unix_s > share.since_unix_s.get(job.name, 0)
     }
+    proved = {job.name: job.proved for job in whole.jobs if share.owns_job(job.name)}
     health = whole.health
     picture = Picture(
         t_unix_s=whole.t_unix_s,
         health=health
         and replace(health, journal_seq=sight.seq, rollout=health.rollout and sight.rollout(health.rollout)),
-        jobs=[job_row(job, saved.get(job.name)) for job in jobs(nodes)],
+        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in jobs(nodes)],
         spares=spares(nodes),
         incidents=[incident_row(incident) for incident in sight.incidents.recent(whole.t_unix_s)],
         runs=[run for run in whole.runs if run.id in share.runs],

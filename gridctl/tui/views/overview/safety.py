@@ -63,9 +63,38 @@ def judge(job: JobRow, picture: Picture) -> Safety:
         return Safety("AT RISK", why)
     if why := _doubt(job, picture):
         return Safety("UNKNOWN", why)
-    if why := _gaps(job, picture):
+    if why := _gaps(job, picture) or _unproved(job, picture):
         return Safety("EXPOSED", why)
-    return Safety("SAFE", "on healthy nodes, with spares and a recent checkpoint")
+    proved = _proved(job, picture)
+    return Safety(
+        "SAFE",
+        "on healthy nodes, with spares and a recent checkpoint"
+        + f"; proved: {', '.join(proved)}" * bool(proved),
+    )
+
+
+def _proved(job: JobRow, picture: Picture) -> list[str]:
+    """Return the rungs that the job both has and is known to survive."""
+    guards = job.safeguards
+    assert guards is not None
+    has = {
+        "swap": True,
+        "standby": _standbys(job, picture) >= job.ranks,
+        "replica": guards.replicas,
+        "snapshot": 0 < guards.snapshot_steps < job.step,
+    }
+    rungs = [rung for rung in (job.proved.rungs if job.proved else ()) if has.get(rung)]
+    return rungs + ["restart"] * (guards.restarted and guards.restarts_left > 0)
+
+
+def _unproved(job: JobRow, picture: Picture) -> str:
+    """Return why no recovery of the job is proved. Quorum steps and older agents have no proofs."""
+    assert job.safeguards is not None
+    if job.quorum or set(_proved(job, picture)) - {"swap"}:
+        return ""
+    if job.proved:
+        return f"no recovery is proved: {job.proved.why_not}"
+    return "" if job.safeguards.waits else "no restart has been tried"
 
 
 def _threat(job: JobRow, picture: Picture) -> str:

@@ -12,7 +12,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from gridagent.train.data import loaders
 from gridagent.train.data.batch import Sample
 from gridagent.train.data.loaders import adapt
-from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.state.packing import pack, unpack
 from gridagent.train.state.rng import Rng
 
@@ -143,11 +142,6 @@ def test_a_state_from_before_sampler_epochs_were_kept_still_loads():
     next(batches)
     second.load_state_dict(first.state_dict())
     assert torch.equal(next(iter(second)), next(batches))
-
-
-def test_an_iterator_cannot_be_registered():
-    with pytest.raises(StateError, match="list_iterator cannot be registered"):
-        RankState({"loader": iter([1])})
 
 
 def test_an_exhausted_iteration_does_not_restart():

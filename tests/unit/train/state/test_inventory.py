@@ -2,7 +2,6 @@
 
 import functools
 import random
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -148,10 +147,10 @@ def test_a_digest_covers_every_bit_and_the_names() -> None:
     assert digests(state.inventory())["other"] != after["other"]
 
 
-def test_unsupported_objects_and_duplicate_names_cannot_be_registered() -> None:
+def test_numbers_and_duplicate_names_cannot_be_registered() -> None:
     state = RankState()
-    with pytest.raises(StateError, match=r"logger: a .* cannot be registered"):
-        state.register("logger", sys.stdout)
+    with pytest.raises(StateError, match=r"best: a float cannot be registered"):
+        state.register("best", 0.5)
     state.register("own", {})
     with pytest.raises(StateError, match="two objects"):
         state.register("own", {})
@@ -169,11 +168,7 @@ def test_blockers() -> None:
 
     state.register("loader", Workers())
     found = {code: (text, fatal) for code, text, fatal in state.blockers()}
-    assert found.keys() == {
-        "unregistered-tensor", "gradient-at-boundary", "loader-workers", "unregistered-optimizer"
-    }  # fmt: skip
-    assert found["unregistered-tensor"][1]
-    assert "model/anchor" in found["unregistered-tensor"][0]
+    assert found.keys() == {"gradient-at-boundary", "loader-workers", "unregistered-optimizer"}
     assert "zero_grad" in found["gradient-at-boundary"][0]
     assert not found["loader-workers"][1]
 
@@ -191,27 +186,10 @@ def test_parameters_of_an_unregistered_model_are_a_fatal_blocker() -> None:
     assert state.blockers() == []
 
 
-def test_a_set_in_registered_state_is_refused() -> None:
-    state = RankState()
-    state.register("own", {"seen": {1, 2}})
-    with pytest.raises(StateError, match=r"own\.seen: set cannot be moved"):
-        state.inventory()
-
-
-class Scaled(nn.Linear):
-    """A user-defined module with numbers that it was given or has computed."""
-
-    def __init__(self, mean: float) -> None:
-        super().__init__(2, 2)
-        self.mean, self.masked, self.device_index = mean, False, 3
-
-
-def test_numbers_of_the_scripts_modules_are_reported_for_comparison() -> None:
-    one, same, other = (RankState({"model": Scaled(mean)}).values() for mean in (0.5, 0.5, 0.25))
-    assert one.keys() == {"value model.mean", "value model.masked"}
-    assert one == same
-    assert {name for name in one if one[name] != other[name]} == {"value model.mean"}
-    assert RankState({"model": nn.Sequential(nn.Dropout(0.1), nn.Linear(2, 2))}).values() == {}
+def test_what_a_registered_dict_cannot_pack_moves_among_the_variables() -> None:
+    source, target = RankState({"own": {"seen": {1, 2}}}), RankState({"own": (own := {"seen": set()})})
+    target.apply({entry.name: entry for entry in source.inventory(variables=True)})
+    assert own == {"seen": {1, 2}}
 
 
 @pytest.mark.parametrize(

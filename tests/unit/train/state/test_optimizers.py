@@ -82,7 +82,7 @@ def trained(kind: Any, steps: int) -> tuple[RankState, Any]:
 
 
 def moved(source: RankState, target: RankState) -> None:
-    target.apply({entry.name: entry for entry in source.inventory()})
+    target.apply({entry.name: entry for entry in source.inventory(variables=True)})
     for one, other in zip(source.inventory(), target.inventory(), strict=True):
         assert (one.name, one.shape) == (other.name, other.shape)
         if isinstance(one.data, bytes):
@@ -95,30 +95,27 @@ def test_an_optimizers_own_counters_move() -> None:
     (source, ours), (target, theirs) = trained(Counting, 5), trained(Counting, 2)
     groups, state = theirs.param_groups, theirs.state
     first = groups[0]
+    ours.past.append(1)
     moved(source, target)
     assert (theirs.count, theirs._seen, theirs.state["shared"]) == (5, 10, {"k": 5})
     assert (theirs.param_groups, groups[0], theirs.state) == (groups, first, state)
     assert all(one is two for one, two in zip(theirs.param_groups, [first], strict=True))
     assert source.blockers() == []
-    ours.past.append(1)
-    assert [(code, text[:22], fatal) for code, text, fatal in source.blockers()] == [
-        ("changed-attribute", "optimizer/past changed", False)
-    ]
+    assert theirs.past == [1]
 
 
-def test_state_exposed_only_by_state_dict_moves_and_its_container_is_reported() -> None:
+def test_state_exposed_only_by_state_dict_moves() -> None:
     (source, _), (target, theirs) = trained(Slow, 5), trained(Slow, 2)
     moved(source, target)
     assert torch.equal(theirs.slow["weights"], torch.full((2,), 5.0))
-    assert [text[:22] for _, text, _ in source.blockers()] == ["optimizer/slow changed"]
+    assert source.blockers() == []
 
 
-def test_state_of_a_parameter_that_left_its_group_is_reported() -> None:
-    state, optimizer = trained(torch.optim.Adam, 2)
-    assert state.blockers() == []
-    optimizer.param_groups[0]["params"].pop()
-    ((_, text, fatal),) = state.blockers()
-    assert (text[:49], fatal) == ("optimizer/state of parameters in no group changed", False)
+def test_a_parameter_that_left_its_group_leaves_it_in_the_new_process_too() -> None:
+    (source, ours), (target, theirs) = trained(torch.optim.Adam, 3), trained(torch.optim.Adam, 2)
+    ours.param_groups[0]["params"].pop()
+    moved(source, target)
+    assert [tuple(parameter.shape) for parameter in theirs.param_groups[0]["params"]] == [(2, 2)]
 
 
 def test_a_state_that_is_kept_elsewhere_forbids_a_swap() -> None:

@@ -16,7 +16,7 @@ from torch import nn
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
 from gridagent.train.replication.reconstruct import assemble, state_at_boundary, unpack_rng_entries
-from gridagent.train.state.inventory import Entry, RankState, StateError, digests
+from gridagent.train.state.inventory import VARIABLES, Entry, RankState, StateError, digests
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Buddy
 from gridagent.train.step.ring import shift
@@ -120,7 +120,11 @@ def step_of(peer: Rank, donor: Rank, step: int, tail: Callable[[], None] = lambd
 def assembled(donor: Rank, step: int) -> list[Entry]:
     entries, live_rng = assemble(donor.state, donor.window, donor.buddy, donor.buddy.peer_states[step])
     assert digests(live_rng())["rng"] == digests(entries)["rng"]
-    return entries
+    return registered(entries)
+
+
+def registered(entries: list[Entry]) -> list[Entry]:
+    return [entry for entry in entries if not entry.name.startswith(VARIABLES)]
 
 
 def test_a_donor_replica_rebuilds_its_peers_state_exactly() -> None:
@@ -172,7 +176,7 @@ def test_a_rank_rebuilds_its_own_state_during_an_aborted_step() -> None:
     rank.forward_backward(2)
     rank.window.rewind()
     assert rank.buddy.ended is not None
-    entries, _ = state_at_boundary(rank.state, rank.window, rank.buddy, rank.buddy.ended)
+    entries = registered(state_at_boundary(rank.state, rank.window, rank.buddy, rank.buddy.ended)[0])
     assert sorted(e.name for e in entries) == sorted(e.name for e in truth)
     assert digests(entries) == wanted
 
@@ -304,16 +308,16 @@ def test_an_object_with_unreadable_state_does_not_stop_training() -> None:
     peer, donor = Rank(0), Rank(1)
     for step in range(3):
         if step == 1:
-            peer.own["odd"] = {1, 2}
+            peer.schedule.state_dict = lambda: 1 / 0
         step_of(peer, donor, step)
     with pytest.raises(
         StateError,
-        match=r"cannot read the state of a registered object: StateError: own\.odd: set cannot be moved",
+        match=r"cannot read the state of a registered object: ZeroDivisionError",
     ):
         assembled(donor, 3)
     with pytest.raises(StateError, match="cannot read the state of a registered object"):
         peer.window.rewind()
-    del peer.own["odd"]
+    del peer.schedule.state_dict
     rng = step_of(peer, donor, 3)
     rng.put_back()
     assert digests(assembled(donor, 4)) == digests(peer.state.inventory())

@@ -1,0 +1,138 @@
+"""Find ranks that wait for each other in different collectives, within seconds instead of at the timeout.
+
+State that matters only now and then escapes a proof, and shows as such a deadlock after a move. A rank that
+has waited for a while says so in the store. Only if all ranks do, and no collective has all its members, is
+it one.
+"""
+
+import contextlib
+import os
+import sys
+import threading
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+import torch
+from torch.distributed import distributed_c10d as c10d
+
+import gridagent
+from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.collectives.tally import named, poll_interval_s
+
+_POLL_S, _WAITED_S = 0.5, 2.0
+#: The longer a rank has waited, the less often it says so: its peer may well be evaluating.
+_BACK_OFF = 0.1
+_LIBRARIES = (
+    os.path.dirname(gridagent.__file__) + os.sep,
+    os.path.dirname(torch.__file__) + os.sep,
+    os.path.dirname(os.__file__) + os.sep + "queue.py",
+)
+VOTE = "the end of its step"
+
+
+class Waiting(msgspec.Struct, frozen=True):
+    """What one rank waits for."""
+
+    step: int
+    where: str
+    #: Of each group with an incomplete collective: its name, its members, and what the rank has called.
+    calls: tuple[tuple[str, tuple[int, ...], str], ...]
+
+
+def deadlock(waiting: Mapping[int, Waiting]) -> str:
+    """Describe the deadlock of all ranks of a job; "" if one of their collectives can complete."""
+    callers: dict[tuple[str, tuple[int, ...], str], set[int]] = defaultdict(set)
+    for rank, one in waiting.items():
+        for call in one.calls:
+            callers[call].add(rank)
+    methods = {method for _, _, method in callers}
+    if (
+        any(ranks.issuperset(members) for (_, members, _), ranks in callers.items())
+        or {"send", "recv"} <= methods
+    ):
+        return ""
+    places: dict[str, list[int]] = defaultdict(list)
+    for rank, one in waiting.items():
+        what = " and ".join(dict.fromkeys(method for _, _, method in one.calls))
+        places[f"{what} at {one.where}, in step {one.step}"].append(rank)
+    lines = (
+        f"{named(ranks)} in {place}" for place, ranks in sorted(places.items(), key=lambda pair: len(pair[1]))
+    )
+    return f"the ranks wait in different collectives: {'; '.join(lines)}"
+
+
+class MismatchWatch:
+    """A thread in each rank of a job in which one has moved. Each calls `found` with the text."""
+
+    def __init__(
+        self,
+        registry: GroupRegistry,
+        position: Callable[[], tuple[int, int, bool]],
+        found: Callable[[str], None],
+    ) -> None:
+        """`position` returns the generation, the step, and whether the rank waits in its vote."""
+        self._registry, self._position, self._found = registry, position, found
+        self._trainer = threading.get_ident()
+        self._beats = 0
+        self._last_seen: dict[int, tuple[int, Waiting]] = {}
+        threading.Thread(target=self._run, name="gridagent-mismatch", daemon=True).start()
+
+    def _run(self) -> None:
+        last, since_s = None, time.monotonic()
+        while True:
+            waited_s = time.monotonic() - since_s
+            groups = self._registry.groups()
+            time.sleep(max(_POLL_S, _BACK_OFF * waited_s, poll_interval_s(groups[0].size() if groups else 1)))
+            del groups
+            with contextlib.suppress(RuntimeError, ValueError, LookupError):  # the groups are being replaced
+                if (now := (self._position(), self._registry.calls, self._waiting())) != last or now[
+                    2
+                ] is None:
+                    last, since_s = now, time.monotonic()
+                elif time.monotonic() - since_s >= _WAITED_S and (text := self._ask(now[0][0], now[2])):
+                    self._found(text)
+
+    def _waiting(self) -> Waiting | None:
+        _, step, is_voting = self._position()
+        groups = self._registry.groups()
+        if not groups or any(group.inner is None for group in groups) or self._registry.gate_closed:
+            return None
+        calls = [(g.group_name, tuple(g.ranks), method) for g in groups for method in g.incomplete()]
+        calls += [("", tuple(groups[0].ranks), VOTE)] * is_voting
+        frames = traceback.walk_stack(sys._current_frames()[self._trainer])
+        outside = (
+            (f.f_code.co_filename, line)
+            for f, line in frames
+            if not f.f_code.co_filename.startswith(_LIBRARIES)
+        )
+        file, line = next(outside, ("?", 0))
+        return Waiting(step, f"{os.path.basename(file)}:{line}", tuple(calls)) if calls else None
+
+    def _ask(self, epoch: int, waiting: Waiting) -> str:
+        store, world = c10d._get_default_store(), self._registry.groups()[0]
+        prefix, self._beats = f"gridagent/waiting/{epoch}", self._beats + 1
+        store.set(f"{prefix}/{world.rank()}", msgspec.msgpack.encode((self._beats, waiting)))  # type: ignore[arg-type]
+        if store.check([f"{prefix}/verdict"]):
+            return store.get(f"{prefix}/verdict").decode()
+        keys = [f"{prefix}/{rank}" for rank in world.ranks]
+        if world.rank() == 0 and store.check(keys) and (text := self._judge(map(store.get, keys))):
+            store.set(f"{prefix}/verdict", text)
+            time.sleep(_WAITED_S)  # this process may host the store
+            return text
+        return ""
+
+    def _judge(self, entries: Iterable[bytes]) -> str:
+        """An entry counts only if its rank has written it again, unchanged, since the last look."""
+        seen = {
+            rank: msgspec.msgpack.decode(data, type=tuple[int, Waiting]) for rank, data in enumerate(entries)
+        }
+        before = self._last_seen
+        if {rank: one for rank, (_, one) in seen.items()} != {rank: one for rank, (_, one) in before.items()}:
+            self._last_seen = seen
+        elif all(beats > before[rank][0] + 1 for rank, (beats, _) in seen.items()):
+            self._last_seen = seen
+            return deadlock({rank: one for rank, (_, one) in seen.items()})
+        return ""

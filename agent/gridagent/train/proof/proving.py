@@ -1,0 +1,264 @@
+"""The command `prove` at the rank, at the spare, and at the rank's donor.
+
+The spare first follows the rank like a hot standby, which spreads the copy of its state over several steps.
+Once it has all of it at one boundary, the rank records its next steps, and the spare computes them.
+"""
+
+import contextlib
+import functools
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train.context import CONTEXT
+from gridagent.train.data import preview
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.errors import HandoverError
+from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
+from gridagent.train.proof import recovery
+from gridagent.train.proof.recorder import Recorder
+from gridagent.train.proof.replaying import Replaying
+from gridagent.train.replication.leader import Leader
+from gridagent.train.runtime import Runtime
+from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.eligibility import wrapper_optimizer
+from gridagent.train.transport import partial
+from gridagent.train.transport.encrypted import ChannelError
+from gridagent.train.transport.interface import Transport
+from gridagent.train.transport.pieces import TransferError
+from gridagent.wire.proof import Proof, Prove
+
+PURPOSE = "proof"
+_POLL_S = 0.01
+#: The rest of the command's time is for its reply.
+_TTL_SHARE = 0.9
+
+
+@dataclass
+class _Leading:
+    """The rank's part in one try."""
+
+    order: Prove
+    transport: Transport
+    leader: Leader
+    recorder: Recorder | None = None
+
+
+class Proofs:
+    """This process's part in shadow steps. At most one proof runs at a time."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        feeds: Feeds,
+        attempts: Attempts,
+        check_loaders: Callable[[preview.Preview], wire.Joined],
+    ) -> None:
+        self.replaying = Replaying(runtime, feeds, attempts)
+        self.structure = ""  #: see `wire.Protection.structure`
+        self._runtime, self._feeds, self._attempts, self._check_loaders = (
+            runtime,
+            feeds,
+            attempts,
+            check_loaders,
+        )
+        self._leading: _Leading | None = None
+        self._channels: dict[str, Channels] = {}
+        self._expecting = threading.Condition()
+        self._rebuilt: dict[str, Proof] = {}  #: as a donor, by handover
+
+    # ------------------------------------------------------------------------------ the training thread
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether this is a spare that computes a rank's steps."""
+        return self.replaying.is_playing
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether this is a rank that needs to take more steps for a proof."""
+        leading = self._leading
+        return leading is not None and (leading.recorder is None or leading.recorder.is_recording)
+
+    def step_ended(self, loss: float | None) -> None:
+        """In a rank: go on with the copy or the recording, and answer a peer's check."""
+        buddy = self._attempts.buddy_exchange.store
+        if (
+            buddy
+            and (peer := buddy.peer_states.get(self._runtime.step))
+            and (check := peer.buddy_state.check)
+        ):
+            self._rebuilt = {check[""]: recovery.rebuild_peer(self._runtime, self._attempts)}
+        if (leading := self._leading) is None:
+            return
+        if leading.recorder is not None:
+            leading.recorder.step_ended(self._runtime.step - 1, loss)
+            if not leading.recorder.is_recording:
+                CONTEXT.registry.tape = self._leading = None
+            return
+        leading.leader.step_ended()
+        if leading.leader.settled.is_set():
+            leading.leader.detach(about="attempts" * self._attempts.enabled)
+            state, skipped = self._runtime.state, self.replaying.skipped_files
+            if not leading.leader.drop_reason:
+                CONTEXT.registry.tape = leading.recorder = Recorder(
+                    state, leading.transport, leading.order.steps, skipped
+                )
+            else:
+                self._leading = None
+
+    def interrupt(self, why: str) -> None:
+        """Note that the rank does something that a spare leaves out, and that may change the next step."""
+        self.replaying.stop(why)
+        if (leading := self._leading) and leading.recorder:
+            leading.recorder.end(why, may_retry=True)
+
+    @contextlib.contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Enclose what a spare leaves out, and what does not change the next step."""
+        recorder = self._leading and self._leading.recorder
+        if recorder:
+            recorder.is_paused = True
+        try:
+            yield
+        finally:
+            if recorder:
+                recorder.is_paused = False
+
+    def close(self) -> None:
+        """End the proof, since training has ended."""
+        self.replaying.close()
+        if (leading := self._leading) is not None:
+            leading.recorder.end("training has finished") if leading.recorder else leading.leader.close()
+        CONTEXT.registry.tape = self._leading = None
+
+    # ------------------------------------------------------------------------------ threads of the link
+
+    def prove(self, args: dict[str, Any]) -> Any:
+        """Handle the command, and return a `Proof`. Raises `HandoverError`."""
+        order = msgspec.convert(args, Prove)
+        source, target = order.members
+        until_s = time.monotonic() + _TTL_SHARE * order.ttl_s
+        if CONTEXT.session_id == order.donor:
+            self._wait(lambda: order.handover in self._rebuilt, until_s)
+            return wire.plain(
+                self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
+            )
+        channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+        is_target = CONTEXT.session_id == target.session
+        try:
+            if is_target:
+                with self._expecting:
+                    self._channels = {order.handover: channels}
+                    self._expecting.notify_all()
+            else:
+                assert CONTEXT.link is not None
+                channels.call(CONTEXT.link, target, PURPOSE, source)
+            channels.state(source.rank, MEET_TIMEOUT_S)
+            transport = channels.open_transport(source.rank, "tcp", sends=not is_target)
+            proof = self._run(order, transport, until_s, is_target=is_target)
+            return wire.plain(msgspec.structs.replace(proof, rank=source.rank))
+        except (ChannelError, TransferError) as error:
+            raise HandoverError(f"the shadow steps broke off: {error}") from None
+        finally:
+            self._channels = {}
+            channels.close()
+
+    def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
+        """Answer the other end's key exchange. Raises `HandoverError`."""
+        with self._expecting:
+            channels = self._expecting.wait_for(lambda: self._channels.get(request.handover), MEET_TIMEOUT_S)
+        if channels is None:
+            raise HandoverError("this process was not asked to compute a rank's steps")
+        return channels.meet(request)
+
+    def _run(self, order: Prove, transport: Transport, until_s: float, *, is_target: bool) -> Proof:
+        if is_target == self._runtime.is_owner and not (order.referee and not is_target):
+            raise HandoverError("shadow steps go from a rank to a warm spare")
+        if order.referee:
+            return (
+                self.replaying.referee(order, transport) if is_target else self.replaying.pass_on(transport)
+            )
+        channel = transport.channel
+        if not is_target:
+            return self._lead(order, transport, until_s)
+        if why := channel.receive_value(str):
+            return self.replaying.not_checked(why)
+        preview.follow(channel, self._check_loaders)
+        return self.replaying.follow(order, transport)
+
+    def _lead(self, order: Prove, transport: Transport, until_s: float) -> Proof:
+        runtime, attempts, channel = self._runtime, self._attempts, transport.channel
+        channel.send_value(why := self._obstacle())
+        recorded_bytes, is_wanted = 0, not why
+        if order.recovery:
+            runtime.at_boundary(functools.partial(self._check_recovery, order), order.ttl_s)
+        if is_wanted:
+            read = functools.partial(preview.rank_preview, runtime, self._feeds)
+            preview.offer(channel, self._feeds, lambda more: read(with_variables=more))
+        while is_wanted:
+            recorded_bytes += self._record(order, transport, until_s)
+            channel.settimeout(max(1.0, until_s - time.monotonic()))
+            is_wanted = channel.receive_value(bool)
+        no_recovery = recovery.why_no_recovery(attempts) if order.recovery else ""
+        return Proof(recorded_bytes=recorded_bytes, no_recovery=no_recovery, structure=self.structure)
+
+    def _obstacle(self) -> str:
+        if hidden := wrapper_optimizer(self._runtime.state):
+            return f"{hidden} is a wrapper around another optimizer: register the inner one"
+        return "the job has shrunk" if self._runtime.absent else ""
+
+    def _check_recovery(self, order: Prove) -> None:
+        """Have the next steps checked for what prevents a repeat, and the buddy state by the donor."""
+        self._attempts.check_next_steps()
+        buddy = self._attempts.buddy_exchange.store
+        if buddy is None or not order.donor:
+            return
+
+        def check() -> dict[str, str]:
+            buddy.check = dict
+            return {"": order.handover, **recovery.checksums(partial.live_inventory(self._runtime.state))}
+
+        buddy.check = check
+
+    def _record(self, order: Prove, transport: Transport, until_s: float) -> int:
+        """Copy the state, record some steps, and return the recording's size."""
+        made: queue.SimpleQueue[_Leading] = queue.SimpleQueue()
+
+        def begin() -> None:
+            if self._leading is not None and self.is_leading:
+                raise HandoverError("another proof of this rank is under way")
+            self._runtime.state.variables.look_closely()
+            leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
+            self._leading = _Leading(order, transport, leader)
+            made.put(self._leading)
+
+        self._runtime.at_boundary(begin, max(1.0, until_s - time.monotonic()))
+        leading = made.get()
+        try:
+            self._wait(
+                lambda: leading.leader.drop_reason or (leading.recorder and leading.recorder.done.is_set()),
+                until_s,
+            )
+        finally:
+            if leading.recorder is not None:
+                leading.recorder.end("too few steps ran in time")
+        if leading.recorder is None or leading.recorder.error:
+            why = leading.recorder.error if leading.recorder else leading.leader.drop_reason
+            raise HandoverError(f"the shadow steps broke off: {why or 'too few steps ran'}")
+        leading.recorder.done.wait(MEET_TIMEOUT_S)
+        return leading.recorder.sent_bytes
+
+    def _wait(self, is_done: Callable[[], object], until_s: float) -> None:
+        while not is_done() and time.monotonic() < until_s:
+            if self._attempts.broken:  # the recovery waits for this run's end
+                raise HandoverError("the job stalled during the shadow steps")
+            if CONTEXT.session is None:
+                raise HandoverError("training has finished")
+            time.sleep(_POLL_S)

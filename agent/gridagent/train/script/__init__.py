@@ -1,1 +1,0 @@
-"""Find state that a training script carries from step to step and has not registered."""

@@ -1,0 +1,30 @@
+"""Questions about registered modules."""
+
+from collections.abc import Iterator
+
+from torch import nn
+
+
+def unwrap(module: nn.Module) -> nn.Module:
+    """Return the user's module inside DistributedDataParallel."""
+    if isinstance(module, nn.parallel.DistributedDataParallel):
+        inner: nn.Module = module.module
+        return inner
+    return module
+
+
+def with_extra_state(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield (path, module) for every submodule that has extra state."""
+    for path, child in module.named_modules():
+        if type(child).get_extra_state is not nn.Module.get_extra_state:
+            yield path, child
+
+
+def unreduced_parameters(replica: nn.parallel.DistributedDataParallel) -> list[nn.Parameter]:
+    """Return those that were frozen when DDP was made. It never reduces their gradients."""
+    frozen = [parameter for parameter in replica.parameters() if not parameter.requires_grad]
+    trained = sum(parameter.requires_grad for parameter in replica.parameters())
+    reduced = (
+        replica._get_ddp_logging_data().get("num_parameter_tensors", trained) if replica.logger else trained
+    )
+    return frozen if trained >= reduced else []

@@ -1,0 +1,148 @@
+"""The content of tensors and numpy arrays."""
+
+import hashlib
+import sys
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from gridagent.train import device
+from gridagent.train.state.fingerprint import checksum
+from gridagent.train.state.packing import memory_of
+
+#: Up to this size a change is found for certain. Beyond it, only if it bumps the version or hits a sample.
+_WHOLE_BYTES_MAX = 1 << 20
+_SAMPLES = 4096
+
+
+class Layout(NamedTuple):
+    """All of an array but its values."""
+
+    form: str  #: tensor, parameter, sharded or numpy
+    dtype: str
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]  #: kernels are chosen by them; () if it is contiguous
+    is_on_device: bool
+    requires_grad: bool
+
+
+def memory(value: Any) -> Tensor | None:
+    """Return a plain tensor that shares the value's memory; None if there can be none."""
+    if not isinstance(value, Tensor):
+        return _numpy_memory(value)
+    if type(value).__name__ == "AsyncCollectiveTensor":
+        value = value.wait()  # type: ignore[attr-defined]
+    inner: Tensor = getattr(value, "_local_tensor", value)
+    is_plain = type(inner) in (Tensor, nn.Parameter) and inner.layout == torch.strided
+    if not is_plain or inner.is_meta or inner.is_quantized or inner.is_nested or inner.is_conj():
+        return None
+    # FSDP frees the storage of a gathered parameter, and keeps the tensor.
+    return None if inner.numel() and not inner.untyped_storage().nbytes() else inner.detach()
+
+
+def _numpy_memory(array: Any) -> Tensor | None:
+    if not array.flags.writeable or type(array).__name__ not in ("ndarray", "memmap"):
+        return None
+    try:
+        return torch.from_numpy(array)
+    except (TypeError, ValueError):  # strings, objects, negative strides
+        return None
+
+
+def layout_of(value: Any, data: Tensor) -> Layout:
+    """Describe an array. `data` is its `memory`."""
+    is_tensor = isinstance(value, Tensor)
+    form = "parameter" if isinstance(value, nn.Parameter) else "tensor" if is_tensor else "numpy"
+    return Layout(
+        "sharded" if hasattr(value, "_local_tensor") else form,
+        str(data.dtype).removeprefix("torch."),
+        tuple(data.shape),
+        () if data.is_contiguous() else torch.empty_like(data, device="meta").stride(),
+        not data.is_cpu,
+        is_tensor and value.requires_grad and value.grad_fn is None,
+    )
+
+
+def is_activation(value: Any) -> bool:
+    """Return whether it is part of a step's graph."""
+    return isinstance(value, Tensor) and value.grad_fn is not None
+
+
+def version_of(value: Any) -> int:
+    """Return a number that rises when torch writes to the tensor; -1 if there is none."""
+    return value._version if isinstance(value, Tensor) and not value.is_inference() else -1
+
+
+def digest(data: Tensor) -> str:
+    """Return a digest of the values, or of a sample of them."""
+    if data.nbytes > _WHOLE_BYTES_MAX:
+        sample = data.view(-1) if data.is_contiguous() else data[(0,) * (data.dim() - 1)]
+        data = sample[:: max(1, len(sample) // _SAMPLES) | 1]
+    return hashlib.sha256(checksum(data).encode()).hexdigest()[:16]
+
+
+def to_bytes(data: Tensor) -> bytes:
+    """Return a tensor's values."""
+    return bytes(memory_of(data.cpu().contiguous()))
+
+
+def from_bytes(layout: Layout, values: bytes | Tensor) -> Tensor:
+    """Undo `to_bytes`."""
+    if isinstance(values, Tensor):
+        return values
+    data = torch.empty(layout.shape, dtype=_dtype(layout), device="cpu")
+    memory_of(data)[:] = values
+    return data
+
+
+def _dtype(layout: Layout) -> torch.dtype:
+    if not isinstance(found := vars(torch).get(layout.dtype), torch.dtype):
+        raise ValueError(f"unknown dtype {layout.dtype}")
+    return found
+
+
+def make(layout: Layout) -> Any:
+    """Return an array with undefined values. Raises `TypeError`."""
+    if layout.form == "sharded":
+        raise TypeError("this process has no such DTensor")
+    where = (device.current() or device.accelerator_type()) if layout.is_on_device else "cpu"
+    data = torch.empty(layout.shape, dtype=_dtype(layout), device=where)
+    return dressed(data.new_empty_strided(layout.shape, layout.strides) if layout.strides else data, layout)
+
+
+def dressed(data: Tensor, layout: Layout) -> Any:
+    """Return what has `data` as its `memory`."""
+    if layout.form == "numpy" and "numpy" in sys.modules:
+        return data.numpy()
+    return (
+        nn.Parameter(data, layout.requires_grad)
+        if layout.form == "parameter"
+        else data.requires_grad_(layout.requires_grad)
+    )
+
+
+def fits(value: Any, layout: Layout) -> bool:
+    """Return whether values of this layout can be copied into an array."""
+    if (data := memory(value)) is None:
+        return False
+    own = layout_of(value, data)
+    return (*own[:3], own.is_on_device) == (*layout[:2], tuple(layout.shape), layout.is_on_device)
+
+
+def fill(value: Any, layout: Layout, values: Tensor) -> None:
+    """Set an array that `fits`. An equal one is not written to: a batch's version is watched."""
+    data = memory(value)
+    assert data is not None
+    is_same = data.data_ptr() == values.data_ptr() or torch.equal(data, values.to(data.device))
+    if not is_same:
+        with torch.inference_mode(data.is_inference()):
+            data.copy_(values)
+    if isinstance(value, Tensor) and value.grad_fn is None and value.requires_grad != layout.requires_grad:
+        value.requires_grad_(layout.requires_grad)
+
+
+def span(data: Tensor) -> tuple[int, int]:
+    """Return the addresses of a tensor's first byte, and of the byte after its last."""
+    last = sum((size - 1) * stride for size, stride in zip(data.shape, data.stride(), strict=True))
+    return data.data_ptr(), data.data_ptr() + (last + 1) * data.element_size()

@@ -1,0 +1,295 @@
+"""The objects as they were after the process's first step, and what has changed in them since.
+
+Most never change. Their values are compared by identity in one pass, at a few nanoseconds each.
+"""
+
+import contextlib
+import hashlib
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from itertools import chain, compress
+from operator import attrgetter, is_, ne
+from typing import Any
+
+import msgspec
+from torch import Tensor
+
+from gridagent.train.variables import arrays, encoding, kinds
+from gridagent.train.variables.chunks import Chunks
+from gridagent.train.variables.encoding import (
+    DELETED,
+    INLINE,
+    STUCK,
+    VIEW,
+    Encoder,
+    Index,
+    Limits,
+    Record,
+    TooLarge,
+)
+from gridagent.train.variables.kinds import Kind, Surroundings
+from gridagent.train.variables.process import Process
+from gridagent.train.variables.records import CONTENT, ROOT, reachable
+from gridagent.train.variables.scopes import SCALARS, Scope
+
+#: Of a larger container no copy is kept, so that a change is found only in its samples.
+_COPIED_ITEMS_MAX = 200_000
+_GONE = object()
+_version = attrgetter("_version")
+encode = msgspec.msgpack.Encoder(enc_hook=arrays.to_bytes).encode
+
+
+@dataclass(slots=True, eq=False)
+class Node:
+    """An object of the baseline."""
+
+    name: str
+    value: Any
+    kind: Kind
+    attributes: dict[str, Any]
+    items: Any  #: a copy
+    content: Any  #: of an array: its digest
+    sample: list[Any] | None = None  #: of a large container
+    has_changed: bool = False  #: an array's values, or a large container's
+
+
+@dataclass
+class Snapshot:
+    """How the objects differ from the baseline at one moment. A record without a kind has only changes."""
+
+    changes: dict[str, Record] = field(default_factory=dict)
+    objects: dict[str, Any] = field(default_factory=dict)  #: those that are new
+    large: dict[str, Tensor] = field(default_factory=dict)  #: not copied
+    blobs: dict[str, bytes] = field(default_factory=dict)
+    chunk_items: dict[str, list[Any]] = field(default_factory=dict)
+    failure: str = ""  #: why it is empty
+
+
+class Baseline:
+    """All methods but `start` need the script's stack to be entered."""
+
+    def __init__(self, root: Scope, around: Surroundings) -> None:
+        self._around, self._chunks, self.index = around, Chunks(), Index()
+        self._note_registered()
+        encoder = Encoder(around, self.index, Chunks(), encoding.START, is_start=True)
+        encoder.walk(encoder.value, root, ROOT)
+        self.records, self.blobs = encoder.records, encoder.blobs
+        self.chunk_items = encoder.chunk_items
+        self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
+        self.index.names = {id(node.value): name for name, node in self.nodes.items()}
+        self.index.taken = set(self.nodes)
+        self._too_large: set[str] = set()
+        self._start: tuple[str, bytes] | None = None
+        self._sort(())
+
+    def start(self) -> tuple[str, bytes]:
+        """Return the digest and the bytes of the records, which have the start-up values."""
+        if self._start is None:
+            data = encode((Process.this(), self.records, self.blobs))
+            self._start = hashlib.blake2b(data, digest_size=12).hexdigest(), data
+        return self._start
+
+    def _note_registered(self) -> None:
+        owners = {at: owner for at, owner in self.index.owners.items() if owner[0][0] == encoding.NODE}
+        for name, value in self._around.registered.objects.items():
+            if (
+                isinstance(value, Tensor)
+                and (data := arrays.memory(value)) is not None
+                and data.is_contiguous()
+            ):
+                owners.setdefault(data.untyped_storage().data_ptr(), ((encoding.REGISTERED, name), data))
+        self.index.owners = owners
+
+    def _node(self, name: str, value: Any) -> Node:
+        tag, _, _, items, content = self.records[name]
+        kind = kinds.BY_TAG[tag]
+        attributes, container = kind.attributes(value, self._around), kind.items(value)
+        node = Node(name, value, kind, attributes, None, content)
+        if container is not None and kinds.count_items(container) <= _COPIED_ITEMS_MAX:
+            node.items = kinds.copy_items(container)
+        if isinstance(items, str):
+            node.sample = encoding.sample(container)
+        if kind is kinds.ARRAY:
+            node.content = None if content[1] == VIEW else _digest(value)
+        for held in (attributes, node.items):  # holding an activation would keep its memory for good
+            for key, item in _pairs(held) if node.sample is None else ():
+                if issubclass(type(item), Tensor) and arrays.is_activation(item):
+                    held[key] = _GONE
+        return node
+
+    # ---------------------------------------------------------------------------------------- scanning
+
+    def _sort(self, hot: Collection[Node]) -> None:
+        """Sort the nodes into those that are compared in one pass, and the hot ones, which are read."""
+        self._hot = dict.fromkeys(hot)
+        self._viewed: list[Node] = []
+        self._views: list[Collection[Any]] = []
+        for node in self.nodes.values():
+            views = None if node.sample is not None else node.kind.views(node.value)
+            is_small_numpy = (
+                not isinstance(node.value, Tensor) and node.kind is kinds.ARRAY and self._is_inline(node)
+            )
+            if views is None or node.has_changed or is_small_numpy or self._holds_gone(node):
+                self._hot[node] = None
+            elif node not in self._hot:
+                self._viewed += [node] * len(views)
+                self._views += views
+        self._keep_views()
+        arrays_ = (
+            n for n in self.nodes.values() if n.kind is kinds.ARRAY and n.content and not n.has_changed
+        )
+        self._versioned = [node for node in arrays_ if arrays.version_of(node.value) >= 0]
+        self._tensors = [node.value for node in self._versioned]
+        self._versions = list(map(_version, self._tensors))
+
+    def _keep_views(self) -> None:
+        self._seen = list(map(list, self._views))
+        self._lengths, self._flat = list(map(len, self._seen)), list(chain.from_iterable(self._seen))
+
+    def _is_inline(self, node: Node) -> bool:
+        return bool(self.records[node.name][4][1] == INLINE)
+
+    def _holds_gone(self, node: Node) -> bool:
+        return any(item is _GONE for held in (node.attributes, node.items) for _, item in _pairs(held))
+
+    def _scan(self) -> None:
+        """Make each node hot in which something has changed."""
+        if list(map(len, self._views)) != self._lengths or not all(
+            map(is_, chain.from_iterable(self._views), self._flat)
+        ):
+            for node, view, seen in zip(self._viewed, self._views, self._seen, strict=True):
+                if len(view) != len(seen) or not all(map(is_, view, seen)):
+                    self._hot[node] = None
+            cold = [node not in self._hot for node in self._viewed]
+            self._viewed, self._views = list(compress(self._viewed, cold)), list(compress(self._views, cold))
+            self._keep_views()
+        if (versions := list(map(_version, self._tensors))) != self._versions:
+            for node in compress(self._versioned, map(ne, versions, self._versions)):
+                node.has_changed, self._hot[node] = True, None
+            self._versions = versions
+
+    def look_closely(self) -> Snapshot:
+        """Find what a scan misses, such as writes through `.data`, and forget what the script has let go."""
+        self._scan()
+        self._note_registered()
+        self._chunks.check()
+        self._too_large.clear()
+        for node in self.nodes.values():
+            if node.kind is kinds.ARRAY and node.content and not node.has_changed:
+                node.has_changed = _digest(node.value) != node.content
+            elif node.sample is not None and node.items is not None and not node.has_changed:
+                node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
+        self._hot = dict.fromkeys(self.nodes.values())
+        snapshot = self.capture(encoding.WHOLE)
+        # A function that is not running now may be called again, with the same arguments.
+        roots = [name for name, node in self.nodes.items() if node.kind is kinds.VALUES]
+        self._forget(self.nodes.keys() - reachable(self.records, snapshot.changes, roots).keys())
+        self._sort([node for name, node in self.nodes.items() if name in snapshot.changes])
+        return snapshot
+
+    def _forget(self, names: set[str]) -> None:
+        """Drop nodes that nothing leads to any more, such as the first batch."""
+        gone = {id(self.nodes.pop(name).value) for name in names}
+        self.index.names = {
+            address: name for address, name in self.index.names.items() if address not in gone
+        }
+        self.index.owners = {at: owner for at, owner in self.index.owners.items() if owner[0][1] not in names}
+        held: Any
+        for node in self.nodes.values() if gone else ():
+            for held in (node.attributes, node.items if node.sample is None else None):
+                for key in [key for key, item in _pairs(held) if _leads_to(item, gone)]:
+                    held[key] = _GONE
+
+    # --------------------------------------------------------------------------------------- capturing
+
+    def capture(self, limits: Limits) -> Snapshot:
+        """Return what has changed."""
+        self._scan()
+        encoder, changes = Encoder(self._around, self.index, self._chunks, limits), {}
+        for node in self._hot:
+            if record := self._changes(node, encoder, limits):
+                changes[node.name] = record
+        self._chunks.forget_unused()
+        return Snapshot(
+            changes | encoder.records, encoder.objects, encoder.large, encoder.blobs, encoder.chunk_items
+        )
+
+    def _changes(self, node: Node, encoder: Encoder, limits: Limits) -> Record | None:
+        def walk(name: str, encode: Any, *args: Any) -> Any:
+            if limits is not encoding.EACH_STEP or name not in self._too_large:
+                with contextlib.suppress(TooLarge):
+                    return encoder.walk(encode, *args)
+                self._too_large.add(name)
+            each_step = " in every step" * (limits is encoding.EACH_STEP)
+            return (STUCK, f"it is too large to be sent{each_step}")
+
+        value, before, name = node.value, node.attributes, node.name
+        now = node.kind.attributes(value, self._around)
+        attributes = {
+            key: walk(encoding.part_name(name, key), encoder.attribute, name, key, item)
+            for key, item in now.items()
+            if before.get(key, _GONE) is not item
+        }
+        if len(now) - len(attributes) != len(before):
+            attributes |= {key: (DELETED,) for key in before if key not in now}
+        items = content = None
+        if node.kind is kinds.ARRAY:
+            if not (node.has_changed or isinstance(value, Tensor)) and node.content and self._is_inline(node):
+                node.has_changed = _digest(value) != node.content
+            content = (
+                walk(name, lambda: encoder.array(name, value, is_old=True)) if node.has_changed else None
+            )
+        elif node.kind.items(value) is not None:
+            items, content = self._changed_items(node, encoder, walk)
+        elif (found := node.kind.content(value)) != node.content:
+            content = [found]
+        if refusal := next((part for part in (items, content) if type(part) is tuple), None):
+            attributes[CONTENT], items, content = refusal, None, None
+        return ["", "", attributes, items, content] if attributes or items is not None or content else None
+
+    def _changed_items(self, node: Node, encoder: Encoder, walk: Any) -> tuple[Any, Any]:
+        """Return the items, and True if they are all of a dict's."""
+        if node.sample is not None:
+            now = encoding.sample(node.value)
+            node.has_changed |= now[0] != node.sample[0] or not _identical(now[1:], node.sample[1:])
+            return (
+                (walk(node.name, encoder.items, node.name, node.value), True)
+                if node.has_changed
+                else (None, None)
+            )
+        now, before = kinds.copy_items(node.value), node.items
+        if _identical(now, before):
+            return None, None
+        if isinstance(now, list) or len(now) < len(before) or not all(map(_is_same_key, now, before)):
+            return walk(node.name, encoder.items, node.name, node.value), True
+        changed = (
+            (at, pair) for at, pair in enumerate(now.items()) if before.get(pair[0], _GONE) is not pair[1]
+        )
+        return walk(node.name, encoder.pairs, node.name, changed), None
+
+
+def _pairs(held: Any) -> list[tuple[Any, Any]]:
+    return list(held.items() if isinstance(held, dict) else enumerate(held or ()))
+
+
+def _leads_to(value: Any, addresses: set[int]) -> bool:
+    return id(value) in addresses or (
+        type(value) is tuple and any(_leads_to(part, addresses) for part in value)
+    )
+
+
+def _digest(value: Any) -> str:
+    data = arrays.memory(value)
+    return "freed" if data is None else f"{tuple(data.shape)} {arrays.digest(data)}"
+
+
+def _is_same_key(key: Any, other: Any) -> bool:
+    return key is other or (type(key) in SCALARS and type(key) is type(other) and key == other)
+
+
+def _identical(items: Any, others: Any) -> bool:
+    if len(items) != len(others):
+        return False
+    if isinstance(items, dict):
+        return all(map(is_, items.values(), others.values())) and all(map(_is_same_key, items, others))
+    return all(map(is_, items, others))

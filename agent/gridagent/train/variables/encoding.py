@@ -1,0 +1,311 @@
+"""The walk: turn the objects that some values lead to into records, each named by the way to it.
+
+A record is `[kind, type, attributes, items, content]`, and a value in it is a scalar or a tagged tuple.
+Records refer to each other by name, so aliases and cycles survive.
+"""
+
+import functools
+import hashlib
+import types
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+from torch import Tensor, nn
+from torch.distributed import ProcessGroup
+from torch.utils.data import Dataset
+
+from gridagent.train.variables import arrays, kinds, process, values
+from gridagent.train.variables.chunks import Chunks
+from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
+from gridagent.train.variables.scopes import SCALARS
+
+Record = list[Any]
+#: Tags of values. KEPT: the process keeps its own. STUCK: so it does, but the value should have moved.
+NODE, REGISTERED, GROUP, KEPT, STUCK, DELETED = "node", "registered", "group", "kept", "stuck", "deleted"
+TUPLE, FROZENSET, SLICE, METHOD, PARTIAL = "tuple", "frozenset", "slice", "method", "partial"
+CODE, ID, CHUNK = "code", "id", "chunk"
+#: Tags of an array's values. LARGE: they travel apart. DIGEST: they have not changed, and do not travel.
+INLINE, LARGE, DIGEST, VIEW = "inline", "large", "digest", "view"
+HIDDEN_POSITION = "an iterator's position cannot be read"
+#: A container with more at start-up is data: it is sampled, and sent only once it has changed.
+_ITEMS_MAX, _OBJECTS_MAX, _DATASET_ITEMS_MAX = 4096, 512, 64
+_SAMPLES = 32
+#: Addresses are larger, and counters rarely.
+_ID_MIN = 1 << 40
+
+
+@dataclass(frozen=True)
+class Limits:
+    """How much one variable may lead to, and which arrays are copied."""
+
+    objects: int
+    values: int
+    array_bytes: int
+    arrays_bytes: int
+    host_bytes: int = 1 << 62  #: of an array that is not copied
+
+
+#: What is saved in every step, and what is saved for a planned move.
+EACH_STEP = Limits(1_000, 20_000, 1 << 20, 8 << 20, 256 << 20)
+WHOLE = Limits(100_000, 5_000_000, 1 << 20, 8 << 20)
+START = Limits(50_000, 5_000_000, 64 << 10, 4 << 20)
+
+
+class TooLarge(Exception):
+    """A variable leads to more than the limits allow."""
+
+
+@dataclass
+class Index:
+    """What the walk has met in this process."""
+
+    names: dict[int, str] = field(default_factory=dict)  #: of the objects of the baseline, by id
+    taken: set[str] = field(default_factory=set)
+    owners: dict[int, tuple[tuple[str, str], Tensor]] = field(default_factory=dict)  #: of memory, by storage
+    classes: dict[str, type] = field(default_factory=dict)
+    code: dict[str, Any] = field(default_factory=dict)
+
+
+def part_name(owner: str, attribute: str) -> str:
+    """Return the name of an attribute, as a script would write it."""
+    return f"{owner}.{attribute}" if owner and attribute else owner or attribute
+
+
+def item_name(owner: str, key: Any, index: int) -> str:
+    """Return the name of an item. A key that is an object or an address differs between processes."""
+    is_stable = type(key) is str or (type(key) is int and abs(key) < _ID_MIN)
+    return f"{owner}[{key!a:.60}]" if is_stable else f"{owner}[#{index}]"
+
+
+def sample(container: Any) -> list[Any]:
+    """Return the length and a few values of a large container."""
+    count, base = kinds.count_items(container), kinds.container_class(type(container))
+    if base is list:
+        return [count, *list.__getitem__(container, slice(-1, None, -max(1, count // _SAMPLES)))]
+    ends = (
+        (base.values(container) if issubclass(base, dict) else container) if base is not set and count else ()
+    )
+    return [count, *(next(way(ends)) for way in (iter, reversed) if ends)]
+
+
+def sample_digest(container: Any) -> str:
+    """Return what another process compares its own large container with."""
+    plain = [item for item in sample(container) if type(item) in SCALARS and values.is_native(item)]
+    return hashlib.sha256(msgspec.msgpack.encode(plain)).hexdigest()[:16]
+
+
+class Encoder:
+    """One walk. It stops at the objects of `index`, unless it `is_start` and so makes them."""
+
+    def __init__(
+        self, around: Surroundings, index: Index, chunks: Chunks, limits: Limits, *, is_start: bool = False
+    ) -> None:
+        self.records: dict[str, Record] = {}
+        self.objects: dict[str, Any] = {}
+        self.large: dict[str, Tensor] = {}
+        self.blobs: dict[str, bytes] = {}
+        self.chunk_items: dict[str, list[Any]] = {}
+        self._around, self._index, self._chunks, self._limits = around, index, chunks, limits
+        self._is_start = is_start
+        self._names: dict[int, str] = {}
+        self._owners = index.owners if is_start else {}
+        self._queue: deque[tuple[str, Any, Kind, bool]] = deque()
+        self._in_dataset = False
+        self._objects_left = self._values_left = 0
+        self._bytes_left = limits.arrays_bytes
+
+    def walk(self, encode: Any, *args: Any) -> Any:
+        """Call one of the methods below, and record what that leads to. Raises `TooLarge`, and forgets it."""
+        self._objects_left, self._values_left = self._limits.objects, self._limits.values
+        count = len(self.objects)
+        try:
+            encoded = encode(*args)
+            while self._queue:
+                self._record_next()
+        except TooLarge:
+            self._queue.clear()
+            for name in list(self.objects)[count:]:
+                del self._names[id(self.objects.pop(name))]
+                self.records.pop(name, None)
+                self.large.pop(name, None)
+            self._owners = {at: owner for at, owner in self._owners.items() if owner[0][1] in self.objects}
+            raise
+        return encoded
+
+    def _record_next(self) -> None:
+        name, value, kind, self._in_dataset = self._queue.popleft()
+        self._in_dataset |= issubclass(type(value), Dataset)
+        self._index.classes.setdefault(kinds.name_of(type(value)), type(value))
+        self.records[name] = self.record(name, value, kind)
+
+    def record(self, name: str, value: Any, kind: Kind) -> Record:
+        """Describe a whole object."""
+        attributes, container = kind.attributes(value, self._around), kind.items(value)
+        encoded = {key: self.attribute(name, key, item) for key, item in attributes.items()}
+        content = self.array(name, value) if kind is kinds.ARRAY else kind.content(value)
+        is_data = container is not None and self._is_start and self._is_data(container)
+        items = (
+            sample_digest(container)
+            if is_data
+            else None
+            if container is None
+            else self.items(name, container)
+        )
+        return [kind.tag, kind.type_name(value), encoded, items, content]
+
+    def _is_data(self, container: Any) -> bool:
+        count = kinds.count_items(container)
+        if self._in_dataset or count <= _OBJECTS_MAX or issubclass(type(container), dict):
+            return count > (_DATASET_ITEMS_MAX if self._in_dataset else _ITEMS_MAX)
+        first = next(kinds.container_class(type(container)).__iter__(container))
+        return count > _ITEMS_MAX or not (
+            type(first) in SCALARS or id(first) in self._around.registered.names
+        )
+
+    def attribute(self, owner: str, key: str, value: Any) -> Any:
+        """Encode an attribute's value."""
+        if self._is_start and process.may_be_secret(key, value):
+            return (KEPT,)
+        return self.value(value, "" if type(value) in SCALARS else part_name(owner, key))
+
+    def items(self, name: str, container: Any) -> Any:
+        """Encode all that a container holds."""
+        items = kinds.copy_items(container)
+        if isinstance(items, dict):
+            return self.pairs(name, enumerate(items.items()))
+        encoded, done = self._chunks.split(container, items, self._index.names, flat_only=self._is_start)
+        found: list[Any] = []
+        for start, stop, digest in (*encoded, (done, len(items), "")):
+            if digest:
+                found.append((CHUNK, digest))
+                self.blobs[digest], self.chunk_items[digest] = self._chunks.blob(container, digest)
+            else:
+                found += [self.value(items[index], f"{name}[{index}]") for index in range(start, stop)]
+        return found
+
+    def pairs(self, name: str, numbered: Iterable[tuple[int, tuple[Any, Any]]]) -> dict[Any, Any]:
+        """Encode some items of a dict."""
+        found = {}
+        for index, (key, item) in numbered:
+            is_secret = self._is_start and process.may_be_secret(key, item)
+            where = "" if type(item) in SCALARS and type(key) is str else item_name(name, key, index)
+            found[self.value(key, f"{where} key")] = (KEPT,) if is_secret else self.value(item, where)
+        return found
+
+    def value(self, value: Any, name: str) -> Any:
+        """Encode a value. An object is only named here, and recorded later."""
+        self._values_left -= 1
+        if self._values_left < 0:
+            raise TooLarge
+        kind = type(value)
+        if kind in SCALARS and values.is_native(value):
+            return (ID, found) if kind is int and value > _ID_MIN and (found := self._name(value)) else value
+        if found := self._name(id(value)):
+            return found
+        if id(value) in self._around.registered.left_alone:
+            return (KEPT,)
+        return values.encode(value) or self._composite(value, name) or self._object(value, name)
+
+    def _name(self, address: int) -> tuple[str, str] | None:
+        if name := self._around.registered.names.get(address):
+            return (REGISTERED, name)
+        name = self._index.names.get(address) or self._names.get(address)
+        return None if name is None else (NODE, name)
+
+    def _composite(self, value: Any, name: str) -> tuple[Any, ...] | None:
+        """Encode what cannot change itself, but may hold what can."""
+        kind = type(value)
+        if issubclass(kind, tuple):
+            if self._is_start and tuple.__len__(value) > _OBJECTS_MAX:
+                return (KEPT,)
+            self._index.classes.setdefault(kinds.name_of(kind), kind)
+            return (TUPLE, kinds.name_of(kind), *self._parts(tuple.__iter__(value), name))
+        if kind is frozenset:
+            return (KEPT,) if len(value) > _OBJECTS_MAX else (FROZENSET, "", *self._parts(value, name))
+        if kind is slice:
+            return (SLICE, "", *self._parts((value.start, value.stop, value.step), name))
+        if kind is functools.partial:
+            return (PARTIAL, "", *self._parts((value.func, value.args, value.keywords), name))
+        if kind in (types.MethodType, types.BuiltinMethodType, types.MethodWrapperType):
+            owner, function = value.__self__, getattr(value, "__func__", None)
+            if owner is not None and not issubclass(type(owner), types.ModuleType):
+                parts = self._parts((owner, function)[: 1 + (type(function) is types.FunctionType)], name)
+                return (METHOD, getattr(value, "__name__", ""), *parts)
+        return (GROUP, value.group_name) if issubclass(kind, ProcessGroup) and hasattr(value, "key") else None
+
+    def _parts(self, parts: Iterable[Any], name: str) -> list[Any]:
+        return [self.value(part, f"{name}[{index}]") for index, part in enumerate(parts)]
+
+    def _object(self, value: Any, name: str) -> tuple[Any, ...]:
+        kind = kinds.kind_of(value, self._around.stack)
+        if kind is Leaf.HANDLE:
+            return (KEPT,)
+        if kind is Leaf.CODE:
+            self._index.code.setdefault(code := values.code_name(value), value)
+            return (CODE, code)
+        if isinstance(kind, Leaf):
+            if hasattr(type(value), "__next__"):
+                return (STUCK, f"{HIDDEN_POSITION} ({type(value).__name__})")
+            return self._cannot_move(f"a {type(value).__name__} cannot be sent")
+        if kind is kinds.ARRAY and (refused := self._refuse_array(value)):
+            return refused
+        self._objects_left -= 1
+        if self._objects_left < 0 and not self._is_start:
+            raise TooLarge
+        if self._objects_left < 0:
+            return (STUCK, "the script has too many objects to follow them all")
+        name = kind.own_name(value) or name
+        while name in self._index.taken or name in self.objects:
+            name += "'"
+        self._names[id(value)], self.objects[name] = name, value
+        self._queue.append((name, value, kind, self._in_dataset))
+        return (NODE, name)
+
+    def _cannot_move(self, why: str) -> tuple[Any, ...]:
+        """What was there at start-up is the same in a new process."""
+        return (KEPT,) if self._is_start else (STUCK, why)
+
+    def _refuse_array(self, value: Any) -> tuple[Any, ...] | None:
+        if (data := arrays.memory(value)) is None:
+            return self._cannot_move(f"such a {type(value).__name__} cannot be sent")
+        if data.data_ptr() in self._around.registered.moved_memory:
+            return (KEPT,)
+        is_large = data.nbytes > self._limits.array_bytes
+        if arrays.is_activation(value) and (self._is_start or (is_large and self._limits is EACH_STEP)):
+            return self._cannot_move("keeping it would take too much memory")
+        if data.is_cpu and data.nbytes > self._limits.host_bytes and not self._view(value, data):
+            return self._cannot_move("it is too large to be checked in every step")
+        return None
+
+    def array(self, name: str, value: Any, *, is_old: bool = False) -> list[Any]:
+        """Encode an array's content. `is_old`: it is of the baseline, and changes in place."""
+        data = arrays.memory(value)
+        if data is None:
+            raise TooLarge
+        layout = arrays.layout_of(value, data)
+        if not is_old and (view := self._view(value, data)):
+            return [layout, VIEW, view]
+        if data.is_contiguous() and data.nbytes and not is_old:
+            self._owners.setdefault(data.untyped_storage().data_ptr(), ((NODE, name), data))
+        if data.nbytes <= min(self._bytes_left, (START if is_old else self._limits).array_bytes):
+            self._bytes_left -= data.nbytes
+            return [layout, INLINE, data.clone()]
+        if self._is_start:
+            return [layout, DIGEST, arrays.digest(data)]
+        if data.is_cpu and data.nbytes > self._limits.host_bytes:
+            raise TooLarge
+        self.large[name] = data
+        return [layout, LARGE, None]
+
+    def _view(self, value: Any, data: Tensor) -> tuple[Any, ...] | None:
+        """Return where an array lies in the memory of another."""
+        storage = data.untyped_storage().data_ptr()
+        owner, whole = self._index.owners.get(storage) or self._owners.get(storage) or (None, data)
+        if owner is None or whole.dtype != data.dtype or not data.nbytes or isinstance(value, nn.Parameter):
+            return None
+        (first, last), (start, stop) = arrays.span(whole), arrays.span(data)
+        is_within = first <= start and stop <= last and not hasattr(value, "_local_tensor")
+        return (owner, data.stride(), (start - first) // data.element_size()) if is_within else None

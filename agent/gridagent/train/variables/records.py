@@ -1,0 +1,118 @@
+"""Questions about the records of `encoding.py`, from this process or another. Pure."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from gridagent.train.variables import encoding, kinds
+from gridagent.train.variables.encoding import DELETED, NODE, STUCK, VIEW, Record
+from gridagent.train.variables.scopes import LOOP
+
+#: The name of the object that leads to all others, and of an attribute that stands for what an object holds.
+ROOT, CONTENT = "", "(content)"
+Records = Mapping[str, Record]
+_ABSENT = object()
+
+
+class Stuck(NamedTuple):
+    """Something that cannot move."""
+
+    name: str
+    why: str
+    loop: str = ""  #: the file and line of the running loop that reads it
+
+
+def effective(start: Record | None, change: Record | None) -> Record | None:
+    """Return an object's record, given that of the baseline and that of a snapshot."""
+    if change is None:
+        return start
+    if change[0] or start is None:
+        return change if change[0] else None
+    tag, type_name, attributes, items, content = start
+    attributes = {key: item for key, item in (attributes | change[2]).items() if not is_tagged(item, DELETED)}
+    if change[3] is not None:
+        is_partial = isinstance(items, dict) and isinstance(change[3], dict) and not change[4]
+        items = items | change[3] if is_partial else change[3]
+    elif change[4] is not None:
+        content = change[4] if tag == kinds.ARRAY.tag else change[4][0]
+    return [tag, type_name, attributes, items, content]
+
+
+def is_tagged(encoded: Any, tag: str) -> bool:
+    """Return whether an encoded value has this tag."""
+    return type(encoded) in (tuple, list) and encoded[0] == tag
+
+
+def tagged_values(record: Record) -> Iterator[tuple[Any, Any]]:
+    """Yield each value that is no scalar, also in tuples, with the attribute that holds it or None."""
+    tag, _, attributes, items, content = record
+    todo = list(attributes.items())
+    if items and not isinstance(items, str):
+        todo += [(None, item) for item in ((*items, *items.values()) if isinstance(items, dict) else items)]
+    if tag == kinds.ARRAY.tag and content[1] == VIEW:
+        todo.append((None, content[2][0]))
+    for key, encoded in todo:
+        if type(encoded) in (tuple, list):
+            yield key, encoded
+            todo += [(key, part) for part in encoded[1 if encoded[0] == encoding.ID else 2 :]]
+
+
+def reachable(start: Records, changes: Records, roots: Iterable[str] = (ROOT,)) -> dict[str, Record]:
+    """Return the effective records of the objects that `roots` lead to, nearest first."""
+    found: dict[str, Record] = {}
+    todo = deque(roots)
+    while todo:
+        if (name := todo.popleft()) not in found and (
+            record := effective(start.get(name), changes.get(name))
+        ):
+            found[name] = record
+            todo += [encoded[1] for _, encoded in tagged_values(record) if encoded[0] == NODE]
+    return found
+
+
+def stuck_in(records: Records) -> list[Stuck]:
+    """Return what cannot move, given the result of `reachable`."""
+    found, loops = [], dict[str, str]()
+    for name, record in records.items():
+        for key, encoded in tagged_values(record):
+            is_loop = record[0] == kinds.VALUES.tag and key is not None and key.startswith(LOOP)
+            loop = (
+                record[2][f"({key})"]
+                if is_loop
+                else loops.get(name, "")
+                if key and kinds.is_fixed(key)
+                else ""
+            )
+            if encoded[0] == NODE and loop:
+                loops[encoded[1]] = loop
+            elif encoded[0] == STUCK:
+                place = name if key is None or kinds.is_fixed(key) else encoding.part_name(name, key)
+                found.append(Stuck(place, encoded[1], loop))
+    return list(dict.fromkeys(found))
+
+
+def carried_forward(theirs: Records, before: Records, after: Records) -> dict[str, Record]:
+    """Guess a dead rank's changes at the end of a step from those at its vote.
+
+    Whatever equalled ours `before`, at the vote, is assumed to have become what ours is `after`.
+    """
+    found = {name: record for name, record in theirs.items() if name in after or before.get(name) != record}
+    for name, record in after.items():
+        their_record, our_record = theirs.get(name), before.get(name)
+        if their_record == our_record:
+            found[name] = record
+        elif not any(one and one[0] for one in (record, their_record, our_record)):
+            versions = [one or ["", "", {}, None, None] for one in (their_record, our_record, record)]
+            rest = versions[2 if versions[0][3:] == versions[1][3:] else 0][3:]
+            if all(isinstance(one[3], dict) and not one[4] for one in versions):
+                rest = [_carried(*(one[3] for one in versions)), None]
+            found[name] = ["", "", _carried(*(one[2] for one in versions)), *rest]
+    return found
+
+
+def _carried(theirs: dict[Any, Any], before: dict[Any, Any], after: dict[Any, Any]) -> dict[Any, Any]:
+    picked = {
+        key: (after if theirs.get(key, _ABSENT) == before.get(key, _ABSENT) else theirs).get(key, _ABSENT)
+        for key in theirs | after
+    }
+    return {key: value for key, value in picked.items() if value is not _ABSENT}

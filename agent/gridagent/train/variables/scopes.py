@@ -1,0 +1,171 @@
+"""Variables that are no object's attributes: those of the script's frames, and a few of the process."""
+
+import functools
+import inspect
+import itertools
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
+from types import CodeType, FrameType
+from typing import Any
+
+from torch import Tensor
+
+from gridagent.train.variables import interpreter
+from gridagent.train.variables.bytecode import Loop, is_in_loop, position_in
+from gridagent.train.variables.process import PROGRESS_BARS, is_script, package_of
+
+#: How the name of a loop's iterator begins. No variable's name has a space.
+LOOP = "for "
+SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
+#: Their loops are moved by a session, or only pass items on.
+_NO_LOOPS = ("gridagent", *PROGRESS_BARS)
+_requires_grad = attrgetter("requires_grad")
+
+
+class Scope:
+    """Named values."""
+
+    def read(self) -> dict[str, Any]:
+        raise NotImplementedError
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        raise NotImplementedError
+
+
+class UnreadableLoop:
+    """Takes the place of a loop's iterator in an interpreter whose frames cannot be read."""
+
+    def __next__(self) -> None:
+        raise StopIteration
+
+
+def frame_slots(frame: FrameType, *, loops_only: bool = False) -> dict[str, Any]:
+    """Return a frame's loops, and its variables except objects that it will not read again."""
+    dead, loops = position_in(frame.f_code, frame.f_lasti)
+    is_function = frame.f_code.co_flags & inspect.CO_OPTIMIZED and not loops_only
+    variables = interpreter.variables_of(frame) if is_function else {}
+    found = {name: value for name, value in variables.items() if name not in dead or type(value) in SCALARS}
+    for loop in loops:
+        iterator = interpreter.iterator_of(frame, loop) if interpreter.is_supported() else UnreadableLoop()
+        name, line_name, line = _loop_names(frame.f_code.co_filename, loop)
+        found[name], found[line_name] = iterator, line
+    return found
+
+
+@functools.cache
+def _loop_names(file: str, loop: Loop) -> tuple[str, str, str]:
+    name = f"{LOOP}{loop.number + 1}"
+    return name, f"({name})", f"{os.path.basename(file)}:{loop.line}"
+
+
+class Frame(Scope):
+    """The running call of one of the script's functions, or of the script itself."""
+
+    frame: FrameType | None = None
+
+    def read(self) -> dict[str, Any]:
+        return frame_slots(self.frame) if self.frame else {}
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        assert self.frame is not None
+        interpreter.set_variables(self.frame, values)
+
+
+class Stack:
+    """The script's frames beneath the caller, by names that are equal in all processes."""
+
+    def __init__(self) -> None:
+        self.packages: set[str] = set()  #: installed, but they have the training loop
+        self.dead: dict[int, frozenset[str]] = {}  #: by the id of a running module's globals
+        self._frames: dict[str, Frame] = {}
+
+    def is_script(self, namespace: Mapping[str, Any]) -> bool:
+        return is_script(namespace) or package_of(namespace.get("__name__")) in self.packages
+
+    def adopt_caller(self) -> None:
+        """Count the package that has called gridagent as the script, even if it is installed."""
+        callers = (package_of(frame.f_globals.get("__name__")) for frame in _callers())
+        self.packages.add(next(name for name in callers if name != "gridagent"))
+
+    def enter(self) -> dict[str, Any]:
+        """Return the frames and their modules. Call `leave` afterwards: a frame holds a step's tensors."""
+        found: dict[str, Any] = {}
+        for frame in reversed([frame for frame in _callers() if self.is_script(frame.f_globals)]):
+            code, module = frame.f_code, str(frame.f_globals.get("__name__"))
+            if not code.co_flags & inspect.CO_OPTIMIZED:
+                self.dead[id(frame.f_globals)] = position_in(code, frame.f_lasti).dead
+            name = f"{code.co_qualname}()"
+            while name in found:
+                name += "'"
+            found[name] = scope = self._frames.setdefault(name, Frame())
+            scope.frame = frame
+            found.setdefault(module, frame.f_globals)
+        return found
+
+    def library_loops(self) -> list[str]:
+        """Return the file and line of each loop of a library that has called the script back."""
+        frames = itertools.dropwhile(lambda frame: not self.is_script(frame.f_globals), _callers())
+        return [
+            f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+            for frame in frames
+            if not self.is_script(frame.f_globals)
+            and package_of(frame.f_globals.get("__name__")) not in _NO_LOOPS
+            if is_in_loop(frame.f_code, frame.f_lasti)
+        ]
+
+    def codes(self) -> list[CodeType]:
+        """Return the code of the frames."""
+        return [scope.frame.f_code for scope in self._frames.values() if scope.frame]
+
+    def leave(self) -> None:
+        self.dead = {}
+        for scope in self._frames.values():
+            scope.frame = None
+
+
+def _callers() -> Iterator[FrameType]:
+    """Yield the frames up to the script's first: a rank and a spare are launched differently."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+            return
+        frame = frame.f_back
+
+
+class WorkingDirectory(Scope):
+    """Hydra, for one, changes into a folder that is named by the start time."""
+
+    def __init__(self) -> None:
+        self._path = ""
+
+    def read(self) -> dict[str, Any]:
+        try:
+            path = os.getcwd()
+        except OSError:  # it was deleted
+            return {}
+        self._path = self._path if path == self._path else path  # changes are found by identity
+        return {"path": self._path}
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        if os.path.isdir(values["path"]):
+            os.chdir(values["path"])
+
+
+class TrainedFlags(Scope):
+    """Which of a registered module's parameters require a gradient."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters, self._flags = parameters, b""
+
+    def read(self) -> dict[str, Any]:
+        flags = bytes(map(_requires_grad, self._parameters))
+        self._flags = self._flags if flags == self._flags else flags
+        return {"flags": self._flags}
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        for parameter, flag in zip(self._parameters, values["flags"], strict=True):
+            if parameter.requires_grad != flag:
+                parameter.requires_grad_(bool(flag))

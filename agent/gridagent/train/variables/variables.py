@@ -1,0 +1,246 @@
+"""All of a rank's state that is in no registered module, optimizer or loader."""
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+from torch import Tensor, nn
+
+from gridagent.train.state.fingerprint import checksum
+from gridagent.train.variables import encoding, matching, records
+from gridagent.train.variables.baseline import Baseline, Snapshot, encode
+from gridagent.train.variables.encoding import Record
+from gridagent.train.variables.kinds import Registered, Surroundings
+from gridagent.train.variables.process import Process
+from gridagent.train.variables.records import ROOT, Stuck
+from gridagent.train.variables.restoring import Restoring, Wanted
+from gridagent.train.variables.scopes import Scope, WorkingDirectory
+
+#: A close look may take this share of the time, and comes at least once in so many steps if it does not.
+_LOOK_SHARE, _LOOK_STEPS_MAX = 0.005, 256
+_FIRST_LOOKS = 2
+#: So many of those that cannot move are named.
+MISSED_MAX = 12
+_ALL = "all variables"
+_UNREAD = Stuck(_ALL, "the rank could not read them")
+_log = logging.getLogger("gridagent.train")
+_MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+_OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+
+
+class Sent(msgspec.Struct, frozen=True, array_like=True):
+    """A snapshot as it leaves its process, without its large tensors."""
+
+    start: str = ""  #: the blob with the baseline
+    changes: bytes = b"\x80"
+    blobs: dict[str, bytes] = {}  #: by digest
+    sums: dict[str, str] = {}  #: of the large tensors
+    changes_only: bool = False  #: it is another rank's, whose start-up values do not apply
+
+    def records(self) -> dict[str, Record]:
+        found: dict[str, Record] = msgspec.msgpack.decode(self.changes)
+        return found
+
+    def stuck(self) -> list[Stuck]:
+        """Return what is missing from it."""
+        if not self.start:
+            return [_UNREAD]
+        _, start, _ = _read_start(self.blobs[self.start])
+        return records.stuck_in(records.reachable(start, self.records()))
+
+
+def _read_start(data: bytes) -> tuple[Process, dict[str, Record], dict[str, bytes]]:
+    return msgspec.msgpack.decode(data, type=tuple[Process, dict[str, Record], dict[str, bytes]])
+
+
+class _Roots(Scope):
+    def __init__(self, named: Mapping[str, Any]) -> None:
+        self.named, self.frames = named, dict[str, Any]()
+
+    def read(self) -> dict[str, Any]:
+        return {**self.named, **self.frames}
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        """The roots are what they are."""
+
+
+class Variables:
+    """Finds, saves and restores them. For the training thread.
+
+    Args:
+        registered: returns what the walk must not enter, as it is now.
+    """
+
+    def __init__(self, registered: Callable[[], Registered]) -> None:
+        self.roots: dict[str, Any] = {}  #: by names that are equal in all processes
+        self.missed: list[Stuck] = []  #: what the last `load` could not set
+        self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
+        self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
+        self.renamed: dict[str, str] = {}  #: paths that loads have replaced by the rank's
+        self._registered, self._around, self._root = registered, Surroundings(), _Roots(self.roots)
+        self._follows_script = self._has_own_loop = False
+        self._baseline: Baseline | None = None
+        self._hooks: dict[str, list[Any]] = {}
+        self._steps = self._looked_at_step = 0
+        self._next_look_s = 0.0
+
+    def follow_script(self, *, installed_too: bool) -> None:
+        """Walk from the script's frames too. `installed_too`: the caller's package counts as the script."""
+        self._follows_script, self._has_own_loop = True, installed_too
+        self.roots["(working directory)"] = WorkingDirectory()
+        if installed_too:
+            self._around.stack.adopt_caller()
+
+    def step_ended(self) -> bool:
+        """Take the baseline after the first step, and a close look now and then. Return whether it looked."""
+        self._steps += 1
+        if self._steps == 1:
+            self._baseline = None
+            self.stuck = self.find_stuck(self.capture())
+            return True
+        is_due = self._steps >= min(2 * self._looked_at_step, self._looked_at_step + _LOOK_STEPS_MAX)
+        if not is_due or (self._steps > _FIRST_LOOKS and time.monotonic() < self._next_look_s):
+            return False
+        self._looked_at_step = self._steps
+        self.look_closely()
+        return True
+
+    def look_closely(self) -> None:
+        """Find the changes that are too costly to look for in every step, and what is `stuck`."""
+        began_s = time.monotonic()
+
+        def look(baseline: Baseline) -> Snapshot:
+            self._around.registered = self._registered()
+            return baseline.look_closely()
+
+        self.stuck = self.find_stuck(self._walk(look))
+        self._next_look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
+
+    def _walk(self, walk: Callable[[Baseline], Snapshot]) -> Snapshot:
+        try:
+            with self._entered() as baseline:
+                return walk(baseline)
+        except Exception as error:  # the script's objects may be anything, and training must go on
+            _log.debug("cannot read the script's variables", exc_info=True)
+            return Snapshot(failure=f"reading them failed with {type(error).__name__}: {error}")
+
+    @contextlib.contextmanager
+    def _entered(self) -> Iterator[Baseline]:
+        stack = self._around.stack
+        self._root.frames = stack.enter() if self._follows_script else {}
+        try:
+            if self._baseline is None:
+                self._around.registered, self._around.parameters = self._registered(), {}
+                self._baseline = Baseline(self._root, self._around)
+                self._hooks = self._read_hooks()
+            yield self._baseline
+        finally:
+            stack.leave()
+
+    # ------------------------------------------------------------------------------- within a process
+
+    def capture(self, *, whole: bool = False) -> Snapshot:
+        """Save them. Without `whole`, leave out what would cost too much in every step."""
+        return self._walk(lambda baseline: baseline.capture(encoding.WHOLE if whole else encoding.EACH_STEP))
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """Go back to a snapshot. Large tensors stay as they are."""
+        if snapshot.failure:
+            return
+        with self._entered() as baseline:
+            known = {name: node.value for name, node in baseline.nodes.items()} | snapshot.objects
+            items = baseline.chunk_items | snapshot.chunk_items
+            wanted = Wanted(baseline.records, snapshot.changes, snapshot.large, chunk_items=items)
+            Restoring(wanted, known, baseline, self._around)
+
+    def find_stuck(self, snapshot: Snapshot) -> list[Stuck]:
+        """Return what a new process would lack."""
+        if snapshot.failure or self._baseline is None:
+            return [Stuck(_ALL, snapshot.failure)]
+        found, hooks = (
+            records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)),
+            self._read_hooks(),
+        )
+        for loop in self._around.stack.library_loops() if self._has_own_loop else ():
+            found.append(Stuck("", "it is in an installed library", loop))
+        added = (name for name in hooks | self._hooks if hooks.get(name) != self._hooks.get(name))
+        return found + [Stuck(name, "its hooks have changed since the first step") for name in added]
+
+    def holds(self, value: Any) -> bool:
+        """Return whether an object has been among them since the first step."""
+        with self._entered() as baseline:
+            return id(value) in baseline.index.names
+
+    def objects(self) -> dict[str, Any]:
+        """Return the objects of the baseline, by name."""
+        with self._entered() as baseline:
+            return {name: node.value for name, node in baseline.nodes.items()}
+
+    def _read_hooks(self) -> dict[str, list[Any]]:
+        """Return the hooks of modules and optimizers. torch numbers them by a counter of the process."""
+        assert self._baseline is not None
+        found = {}
+        for name, node in self._baseline.nodes.items():
+            if node.kind.tag in ("module", "optimizer"):
+                tables = _MODULE_HOOKS if isinstance(node.value, nn.Module) else _OPTIMIZER_HOOKS
+                hooks = [hook for table in tables for hook in vars(node.value).get(table, {}).values()]
+                hooks += [hook for hook, _ in vars(node.value).get("_comm_hooks", ())]
+                found[name] = [id(hook) for hook in hooks if not _is_ours(hook)]
+        return {name: hooks for name, hooks in found.items() if hooks}
+
+    # ------------------------------------------------------------------------------- between processes
+
+    def send(self, snapshot: Snapshot, *, with_sums: bool = False, changes_only: bool = False) -> Sent:
+        """Return a snapshot for another process. `with_sums`: that one may have its large tensors already."""
+        if snapshot.failure or self._baseline is None:
+            return Sent()
+        digest, start = self._baseline.start()
+        sums = {name: checksum(tensor) for name, tensor in snapshot.large.items()} if with_sums else {}
+        return Sent(digest, encode(snapshot.changes), {**snapshot.blobs, digest: start}, sums, changes_only)
+
+    def reset(self) -> None:
+        """Go back to the first step."""
+        self.restore(Snapshot())
+
+    def load(self, sent: Sent, large: Mapping[str, Tensor], *, changes_only: bool = False) -> None:
+        """Take another process's. Raises `msgspec.MsgspecError` and `KeyError` for damaged ones."""
+        if not sent.start:
+            self.missed = [_UNREAD]
+            return
+        origin, start, blobs = _read_start(sent.blobs[sent.start])
+        is_partial = changes_only or sent.changes_only
+        wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial)
+        with self._entered() as baseline:
+            self._around.registered = self._registered()
+            known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)
+            done = Restoring(wanted, known | {ROOT: self._root}, baseline, self._around)
+        self.missed = list(dict.fromkeys(done.missed))
+        self.renamed |= done.renamed
+        self.load_again = lambda: self.load(sent, large, changes_only=changes_only)
+
+    def forget_loaded(self) -> None:
+        """Free what `load_again` holds."""
+        self.load_again = None
+
+
+def _is_ours(hook: Any) -> bool:
+    return str(getattr(hook, "__module__", "")).startswith("gridagent.")
+
+
+def is_same(one: Snapshot, other: Snapshot) -> bool:
+    """Return whether nothing changed between two snapshots, large tensors apart. Waits for the device."""
+    return encode(one.changes) == encode(other.changes)
+
+
+def describe(stuck: Stuck) -> str:
+    """Return a line for a plan."""
+    name = stuck.name.removeprefix("__main__.").rstrip("'")
+    what = f"{stuck.loop}: the position of this loop" if stuck.loop else f"`{name}`"
+    if stuck.why.startswith(encoding.HIDDEN_POSITION):
+        remedy = "Register the loader, and read it with `session.batches(loader)`"
+    else:
+        remedy = "If training depends on it, keep it in tensors and plain values, or compute it from the step"
+    return f"{what} does not move with the rank: {stuck.why}. {remedy}"

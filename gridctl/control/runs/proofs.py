@@ -1,0 +1,248 @@
+"""Prove each job once, test the GPUs of suspect ranks or of all in turn, and conclude who computes wrongly.
+
+Its runs have no incident, and give way to any other run.
+"""
+
+import asyncio
+import contextlib
+import time
+from dataclasses import dataclass
+
+from gridagent.wire.proof import IDENTICAL
+from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.runs.manager import RunManager
+from gridctl.control.runs.operations import operate_with_lease
+from gridctl.control.runs.planner import Planner
+from gridctl.errors import GridctlError, Refused
+from gridctl.journal.proofs import Suspicion
+from gridctl.journal.state import POLICY
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import Job, Rank, spares
+from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.proofs import SILENT_CORRUPTION, Proved, RankProof
+from gridctl.model.runbooks import PROVE
+from gridctl.ports.agents import AgentError
+
+RETRY_S, RETRY_MAX_S = 10.0, 3600.0
+#: A job's losses cause at most one test in this time.
+SPIKES_APART_S = 600.0
+#: A suspicion whose control cannot run for this long ends without an accusation.
+CONTROL_WITHIN_S = 900.0
+_RUN_S_MAX = 3 * 3600.0
+_WHOLE_JOB = "-"
+
+
+@dataclass
+class _Watch:
+    """What is remembered of a job while it runs. Times are monotonic."""
+
+    seen_s: float
+    tries: int = 0  #: in a row without a verdict
+    next_s: float = 0.0
+    patrol_s: float = 0.0
+    spike_s: float = float("-inf")
+    spike: tuple[int, str] | None = None  #: the rank that waits for its test, and why
+    obstacle: str = ""
+
+
+class Prover:
+    """One per controller. It runs one proof at a time, so that the pool lacks at most two spares."""
+
+    def __init__(
+        self, fleet: FleetState, monitor: IncidentMonitor, planner: Planner, runs: RunManager
+    ) -> None:
+        self._fleet, self._monitor, self._planner, self._runs = fleet, monitor, planner, runs
+        self._watches: dict[str, _Watch] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._returning = asyncio.Lock()
+        runs.free_spares = self.free_spares
+
+    async def tick(self) -> None:
+        """Raises `Refused` if the journal cannot be written."""
+        jobs = {job.name: job for job in self._monitor.jobs if not is_rehearsal(job.name)}
+        now_s = time.monotonic()
+        self._watches = {name: self._watches.get(name) or _Watch(now_s) for name in jobs}
+        for name, rank, why in self._monitor.rank_spikes.take(now_s):
+            if (watch := self._watches.get(name)) and self._fleet.policy.auto and now_s >= watch.spike_s:
+                watch.spike, watch.spike_s = (rank, why), now_s + SPIKES_APART_S
+        if self._fleet.read_only or (self._task and not self._task.done()):
+            return
+        if self._task:
+            ended, self._task = self._task, None
+            ended.result()
+        self._conclude_without_control(jobs)
+        if self._borrowed():
+            self._task = asyncio.create_task(self._return_spares())
+            return
+        state = self._fleet.state
+        busy = {node for run in state.unfinished_runs() for node in state.plan(state.runs[run][0]).nodes}
+        for job in jobs.values():
+            is_free = job.state == "training" and busy.isdisjoint(rank.node for rank in job.ranks)
+            if is_free and now_s >= self._watches[job.name].next_s and (work := self._due(job, now_s)):
+                self._task = asyncio.create_task(self._prove(job, self._watches[job.name], *work))
+                return
+
+    async def close(self) -> None:
+        if self._task:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def proved(self, job: Job) -> Proved | None:
+        """Return what is proved for a job, or why the controller could not try."""
+        found, watch = self._fleet.state.proofs.proved(job), self._watches.get(job.name)
+        is_held_up = found and watch and watch.obstacle and not self._fleet.state.proofs.is_tried(job)
+        return Proved(found.rungs, watch.obstacle) if found and watch and is_held_up else found
+
+    def _due(self, job: Job, now_s: float) -> tuple[Rank, str, str] | None:
+        """Return the next rank, why, and what for: a run's control, `_WHOLE_JOB`, or "" to test its node."""
+        policy, records, watch = self._fleet.policy, self._fleet.state.proofs, self._watches[job.name]
+        ranks = [rank for rank in job.ranks if rank.protection.structure]
+        if not ranks:
+            return None
+        for run, (name, proof, *_) in records.suspicions.items():
+            if name == job.name and (others := [rank for rank in ranks if rank.rank != proof.rank]):
+                return min(others, key=lambda rank: rank.node == proof.node), f"a control for run {run}", run
+        if watch.spike and (suspect := next((r for r in ranks if r.rank == watch.spike[0]), None)):
+            return suspect, watch.spike[1], ""
+        if now_s - watch.seen_s < policy.proofs.after_s:
+            return None
+        if policy.unattended and not records.is_tried(job):
+            return ranks[0], "the job is not proved yet", _WHOLE_JOB
+        if policy.auto and policy.proofs.patrol_share and now_s >= watch.patrol_s:
+            tested = records.tested_unix_s
+            return min(ranks, key=lambda r: tested.get((job.name, r.rank, r.node), 0.0)), "patrol", ""
+        return None
+
+    async def _prove(self, job: Job, watch: _Watch, rank: Rank, reason: str, control_of: str) -> None:
+        began_s, spike = time.monotonic(), watch.spike
+        request = Request(
+            runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=not control_of
+        )
+        try:
+            proof = await self._run(request, reason)
+        except (GridctlError, AgentError) as error:
+            watch.obstacle, watch.tries = str(error), watch.tries + 1
+            watch.next_s = time.monotonic() + min(RETRY_S * 2 ** min(watch.tries - 1, 16), RETRY_MAX_S)
+            return
+        watch.obstacle, watch.tries = "", 0
+        watch.spike = None if spike and reason == spike[1] else watch.spike
+        watch.patrol_s = began_s + (time.monotonic() - began_s) / (
+            self._fleet.policy.proofs.patrol_share or 1
+        )
+        if suspicion := self._fleet.state.proofs.suspicions.get(control_of):
+            self._conclude(control_of, suspicion, proof)
+
+    async def _run(self, request: Request, reason: str) -> RankProof:
+        """Raises `GridctlError` or `AgentError` unless there is a verdict."""
+        self._fleet.check_may_start(request.job)
+        plan = await self._planner.plan_without_incident(request)
+        gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
+        name = (await self._runs.apply(plan.id, gate, just_made=True, next_spare=False)).id
+        await self._runs.wait(name, _RUN_S_MAX)
+        if (run := self._fleet.state.run(name)).state != "done":
+            raise Refused("step-failed", f"run {name} is {run.state}: {run.text}")
+        return run.proofs[0]
+
+    # ----------------------------------------------------------------------------------------------
+    # Conclusions
+
+    def _conclude_without_control(self, jobs: dict[str, Job]) -> None:
+        for run, suspicion in list(self._fleet.state.proofs.suspicions.items()):
+            waited_s = time.time() - suspicion.t_unix_s
+            is_gone = suspicion.job not in jobs and waited_s > RETRY_S
+            if suspicion.proof.outvoted == "spare" or is_gone or waited_s > CONTROL_WITHIN_S:
+                self._conclude(run, suspicion, None)
+
+    def _conclude(self, run: str, suspicion: Suspicion, control: RankProof | None) -> None:
+        """State that no move carries makes two spares agree too. It would show on another rank as well."""
+        job, proof = suspicion.job, suspicion.proof
+        why, accused = [f"{job}, {proof.line}"], ""
+        if proof.outvoted == "spare":
+            accused = proof.spare
+        elif control and control.verdict == IDENTICAL:
+            accused = proof.node
+            why += [f"as a control, on {control.node}, {control.line}", _checkpoint_advice(suspicion)]
+        if accused:
+            text = f"{accused} computes wrongly: {'; '.join(why[1:] or why)}"
+            self._monitor.report(self._finding(run, accused, why))
+        else:
+            found = f"on {control.node}, {control.line}" if control else "no other rank could be tested"
+            text = f"no node is accused, since the cause may be state that does not move: {found}"
+        about = {"incident": self._fleet.state.run(run).incident, "run": run, "job": job, "node": proof.node}
+        self._fleet.state.append("note", {**about, "text": text, "concludes": True, "accused": accused})
+
+    def _finding(self, run: str, node: str, why: list[str]) -> Finding:
+        move = self._plan_of(run).moves[0]
+        return Finding(
+            t_unix_s=time.time(),
+            node=node,
+            device=f"gpu:{move.gpus[0]}" if node == move.origin and len(move.gpus) == 1 else "node",
+            kind=SILENT_CORRUPTION,
+            severity="critical",
+            action="drain_and_diagnose",
+            preempt_job=True,
+            when="now",
+            why=[*why, f"see `gridctl run show {run}`"],
+            rule="proof.outvoted",
+            layer="proof",
+            fault="node",
+        )
+
+    # ----------------------------------------------------------------------------------------------
+    # Spares
+
+    def _plan_of(self, run: str) -> Plan:
+        return self._fleet.state.plan(self._fleet.state.runs[run][0])
+
+    def _borrowed(self) -> list[tuple[Plan, str]]:
+        """Return the plan and the session of each spare that a proof has left behind when it gave way."""
+        state = self._fleet.state
+        taken = {spare.session for spare in spares(self._fleet.nodes.values()) if spare.state != "parked"}
+        last = {
+            move.target.session: (state.plans[plan], progress)
+            for plan, progress in (state.runs.values() if taken else ())
+            for move in state.plans[plan].moves
+            if move.target.session in taken
+        }
+        return [
+            (plan, name)
+            for name, (plan, run) in last.items()
+            if plan.traits.borrows and run.state == "aborted" and not run.undoing
+        ]
+
+    async def free_spares(self) -> bool:
+        """End all proofs, and wait until their spares are parked again. Return whether there were any."""
+        state = self._fleet.state
+        running = [run for run in state.unfinished_runs() if self._plan_of(run).traits.borrows]
+        for run in running:
+            if "retire" in state.runs[run][1].started:  # it is about to park them itself
+                await self._runs.wait(run, RETRY_S * 6)
+            else:
+                await self._runs.discard(run, "its spares are needed")
+            await self._fleet.poll_now({move.target.node for move in self._plan_of(run).moves})
+        is_lent = bool(running or self._returning.locked() or self._borrowed())
+        await self._return_spares()
+        return is_lent
+
+    async def _return_spares(self) -> None:
+        async with self._returning:
+            for plan, session in self._borrowed():
+                retire, park = (step.calls for step in plan.steps if step.name in ("retire", "park"))
+                call = next(call for call in retire if call.args["session"] == session)
+                index = [other for other in retire if other.node == call.node].index(call)
+                with contextlib.suppress(Refused):
+                    await operate_with_lease(self._fleet, call, POLICY)
+                    for new in [other for other in park if other.node == call.node][index:][:1]:
+                        await operate_with_lease(self._fleet, new, POLICY, f"c-{plan.id}-{session}")
+                await self._fleet.poll_now({call.node})
+
+
+def _checkpoint_advice(suspicion: Suspicion) -> str:
+    if good := suspicion.good:
+        return f"the last checkpoint known to be good is that of step {good.step}: {good.path}"
+    return (
+        "no checkpoint is known to be good, since none is older than a clean proof of rank"
+        f" {suspicion.proof.rank}"
+    )

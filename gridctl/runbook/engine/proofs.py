@@ -1,0 +1,90 @@
+"""What a run's shadow steps have found, from the replies to its calls. Pure."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire.proof import DIFFERS, IDENTICAL, NOT_CHECKED, Proof
+from gridctl.model.plans import Plan
+from gridctl.model.proofs import VERDICTS, RankProof
+from gridctl.model.runs import StepRun
+
+PROVE_STEP, REFEREE_STEP = "prove", "referee"
+_NO_DONOR = "no other rank has its parameters: turn on snapshots, or add a standby"
+
+
+def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
+    """Return a proof for each rank, once the step has ended."""
+    if (step := steps.get(PROVE_STEP)) is None or step.state == "started":
+        return []
+    referee = steps.get(REFEREE_STEP)
+    found = rank_proofs(plan, step.values, referee.values if referee else [])
+    # An error of the spare's script is the reply to a call. A lost node or lease says nothing about the job.
+    broke_off, text = step.code == "op-failed", step.error or "the run ended before them"
+    return [
+        proof if proof.verdict else replace(proof, verdict=NOT_CHECKED, text=text, broke_off=broke_off)
+        for proof in found
+    ]
+
+
+def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ()) -> list[RankProof]:
+    """Return a proof for each rank; one without a verdict if its spare has not answered."""
+    proofs, seconds, found = list(_understood(replies)), list(_understood(referee)), {}
+    for move in plan.moves:
+        if move.rank in found:  # the second spare
+            continue
+        own = [proof for proof in proofs if proof.rank == move.rank]
+        spare = next((proof for proof in own if proof.verdict in VERDICTS), Proof())
+        found[move.rank] = proof = RankProof(
+            rank=move.rank,
+            node=move.origin,
+            spare=move.target.node,
+            **{name: getattr(spare, name) for name in _COPIED},
+            unverified=list(dict.fromkeys(text for one in own for text in one.unverified)),
+            structure=plan.relied_on.get(f"structure of rank {move.rank}", ""),
+        )
+        if spare.spare_erred:
+            proof = replace(proof, text=f"{proof.text}, but not when the spare repeats it")
+        if second := next((one for one in seconds if one.verdict), None):
+            proof = replace(
+                proof, second_spare=plan.moves[-1].target.node, outvoted=_outvoted(plan, spare, second)
+            )
+        found[move.rank] = _with_rungs(proof, own, plan) if plan.traits.borrows else proof
+    return list(found.values())
+
+
+_COPIED = ("verdict", "text", "first_step", "steps", "step", "tensor", "noise")
+
+
+def _outvoted(plan: Plan, first: Proof, second: Proof) -> str:
+    """Other hardware, or a variable that did not move, makes healthy GPUs disagree too."""
+    if first.verdict != DIFFERS or not plan.bit_identical or first.unverified or second.unverified:
+        return ""
+    if second.verdict == IDENTICAL:
+        return "spare"
+    agree = second.verdict == DIFFERS and second.results == first.results
+    return "rank" if agree and first.arithmetic and second.arithmetic else ""
+
+
+def _with_rungs(proof: RankProof, replies: Sequence[Proof], plan: Plan) -> RankProof:
+    if not proof.holds:
+        return proof
+    if why := next((reply.no_recovery for reply in replies if reply.no_recovery), ""):
+        return replace(proof, rungs=["swap"], obstacle=f"a kill needs a restart: {why}")
+    calls = next(step.calls for step in plan.steps if step.name == PROVE_STEP)
+    why = next(
+        (reply.no_replica for reply in replies if reply.no_replica),
+        "" if calls[0].args["donor"] else _NO_DONOR,
+    )
+    rungs = ["swap", "standby", *["replica"] * (not why), "snapshot"]
+    return replace(proof, rungs=rungs, obstacle=why and f"recovery from a replica: {why}")
+
+
+def _understood(replies: Sequence[Any]) -> Iterator[Proof]:
+    for reply in replies:
+        try:
+            yield msgspec.convert(reply, Proof)
+        except msgspec.ValidationError:
+            continue

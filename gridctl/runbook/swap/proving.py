@@ -1,0 +1,232 @@
+"""Whether a move has shadow steps, and the `prove` runbook, which has nothing else. Pure."""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from gridagent.wire import Blocker, LaunchSpec, Member, SessionReport, plain
+from gridagent.wire.proof import DIFFERS, Prove
+from gridctl.assess.spares import Candidate
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node
+from gridctl.model.plans import Call, Cost, Plan, Request, Step
+from gridctl.model.policy import Policy
+from gridctl.model.proofs import STEPS_DIFFER, RankProof
+from gridctl.runbook import attestation
+from gridctl.runbook.engine import preconditions
+from gridctl.runbook.engine.calls import ENDING, to_session, with_fan_out
+from gridctl.runbook.engine.claims import Claims
+from gridctl.runbook.engine.gates import with_digest
+from gridctl.runbook.engine.proofs import PROVE_STEP, REFEREE_STEP
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.cost import WARMUP_STEPS
+from gridctl.runbook.swap.plan import report_blockers, structure_facts
+from gridctl.runbook.swap.selection import (
+    Selection,
+    member_of,
+    refuse_if_fatal,
+    resolve_request,
+    select,
+    status_of,
+)
+from gridctl.runbook.swap.steps import Steps, prove_step
+
+_SECOND, _PARK = "-2", "park"
+_CONTROL = (
+    "if both spares contradict the rank, the controller tests another rank by itself. If that one is"
+    " identical,"
+    " the node is declared faulty"
+)
+_OLDER = "its gridagent is older than 0.2.0, or it has not ended a step yet"
+
+
+def with_shadow_steps(
+    selection: Selection, policy: Policy, last: RankProof | None, *, is_corrupt: bool
+) -> Selection:
+    """Decide on a move's shadow steps.
+
+    `last`: the job's newest proof. `is_corrupt`: the node that it leaves.
+    """
+    job, node = selection.job, selection.request.node
+    if last and last.verdict == DIFFERS and not last.outvoted and selection.moves and not is_corrupt:
+        text = "; ".join([f"the last shadow steps of {job.name}, {last.line}", *last.unverified])
+        selection = replace(selection, blockers=[*selection.blockers, Blocker(STEPS_DIFFER, text, False)])
+    if selection.standing or selection.way.back or selection.traits.grows or not selection.to_parked:
+        return selection
+    reasons = {
+        f"{node} computes wrongly, so they would differ": is_corrupt,
+        "`before_moves` is off under [proofs]": not policy.proofs.before_moves,
+        f"the last ones broke off ({last and last.text}); `gridctl prove {job.name}` tries again": last
+        and last.broke_off,
+    }
+    if why := next((why for why, applies in reasons.items() if applies), ""):
+        return replace(selection, notes=[*selection.notes, f"no shadow steps: {why}"])
+    return replace(
+        selection, proves=all(selection.rank(move).protection.structure for move in selection.moves)
+    )
+
+
+def select_for_proof(
+    request: Request,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    claims: Claims,
+    known: Mapping[str, Candidate],
+) -> list[Selection]:
+    """Return one rank with its spare; for `tests_node` also with a second one, if there is any.
+
+    Raises `Refused`.
+    """
+    request, job = resolve_request(request, nodes)
+    here = [rank for rank in job.ranks if rank.node == request.node and request.rank in (-1, rank.rank)]
+    if not here:
+        raise Refused("nothing-to-move", f"rank {request.rank} of {job.name} does not run on {request.node}")
+    if job.state == "training" and not here[0].protection.structure:
+        why = (
+            "its script has no Session, so that only a restart can recover it" if job.sessionless else _OLDER
+        )
+        raise Refused("not-possible", f"{job.name} has no shadow steps: {why}")
+    request = replace(request, rank=here[0].rank)
+    first = select(request, _parked_only(nodes), policy, claims, None, known)
+    if not request.tests_node or policy.attestation_mode == "require":
+        return [first]
+    taken = first.spares[0]
+    for name in (taken.node, taken.session):  # two spares on one node may share its fault
+        with contextlib.suppress(Refused):
+            return [
+                first,
+                select(replace(request, to=""), _parked_only(nodes, name), policy, claims, None, known),
+            ]
+    return [first]
+
+
+def _parked_only(nodes: Mapping[str, Node], without: str = "") -> dict[str, Node]:
+    """Return the nodes without their standbys, and without the spares of a node or a session."""
+    found = dict(nodes)
+    for name, node in nodes.items():
+        if node.status and node.status.spares:
+            kept = [s for s in node.status.spares if not s.following and without not in (name, s.session)]
+            found[name] = replace(node, status=replace(node.status, spares=kept))
+    return found
+
+
+def build(
+    selections: Sequence[Selection],
+    report: SessionReport,
+    launch: LaunchSpec,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    *,
+    ids: tuple[str, str, str],
+    now_unix_s: float,
+) -> Plan:
+    """Return the digested plan. `ids`: of plan, handover and incident. Raises `Refused`."""
+    (plan_id, handover, incident), first = ids, selections[0]
+    request, job = first.request, first.job
+    blockers = [b for one in selections for b in (*one.blockers, *report_blockers(one, [report], [launch]))]
+    refuse_if_fatal(blockers)
+    members = [*first.members, *(one.moves[0].target for one in selections[1:])]
+    state_bytes, steps = sum(report.state_bytes.values()), WARMUP_STEPS + policy.proofs.steps
+    cost = Cost(
+        steps_lost=0, pause_s=0.0, preparation_s=15.0 + steps * report.step_s_median, state_bytes=state_bytes
+    )
+    builders = [
+        Steps(one, [report], [launch], nodes, policy, handover + _SECOND * index, cost)
+        for index, one in enumerate(selections)
+    ]
+    status = status_of(nodes[request.node])
+    unlike = [
+        text
+        for one in selections
+        for text in preflight.uncompared(status, status_of(nodes[one.spares[0].node]))
+    ]
+    notes = [*first.notes, *attestation.notes(request, members, nodes, policy)]
+    if request.tests_node:
+        notes.append(
+            _CONTROL
+            if selections[1:]
+            else "there is no second spare: a difference cannot be pinned on a node"
+        )
+    return with_digest(
+        Plan(
+            id=plan_id,
+            runbook=request.runbook,
+            request=request,
+            ranking=first.ranking,
+            incident=incident,
+            who=request.who,
+            node=request.node,
+            job=job.name,
+            devices=[],
+            created_unix_s=now_unix_s,
+            expires_unix_s=now_unix_s + policy.plan_expiry_s,
+            handover=handover,
+            epoch_from=job.epoch,
+            moves=[one.moves[0] for one in selections],
+            members=members,
+            steps=with_fan_out(_steps(builders, _donor(job, request.rank, nodes)), len(members)),
+            relied_on=preconditions.member_facts(first.members, nodes)
+            | preconditions.report_facts(report)
+            | structure_facts(first),
+            cost=cost,
+            bit_identical=not (blockers or report.unverified or unlike),
+            unverified=list(dict.fromkeys([*report.unverified, *unlike])),
+            blockers=list(dict.fromkeys(blockers)),
+            notes=notes,
+        )
+    )
+
+
+def _donor(job: Job, rank: int, nodes: Mapping[str, Node]) -> Member | None:
+    """Return the process that would rebuild the rank's state after a kill."""
+    found = (
+        r
+        for r in job.ranks
+        if r.ward == rank != r.rank and r.protection.attempts and not r.protection.sharded
+    )
+    return next((member_of("survivor", donor.rank, donor, nodes) for donor in found), None)
+
+
+def _steps(builders: Sequence[Steps], donor: Member | None) -> list[Step]:
+    first, move = builders[0], builders[0].selection.moves[0]
+    order = replace(
+        first.prove_order(move), recovery=True, donor=donor.session if donor else "", keeps=len(builders) > 1
+    )
+    warm_up, proofs = first.warm_up(), [prove_step(PROVE_STEP, _calls(order, *filter(None, [donor])))]
+    for second in builders[1:]:
+        members = replace(move.target, role="source"), second.selection.moves[0].target
+        referee = replace(
+            order, handover=second.handover + "r", members=members, recovery=False, donor="", referee=True
+        )
+        text = "if those steps differ, the second spare computes them too"
+        warm_up += map(_of_second_spare, second.warm_up())
+        proofs.append(replace(prove_step(REFEREE_STEP, _calls(referee)), text=text))
+    undoing = [call for step in warm_up for call in step.inverse]
+    retire = [replace(call, undoes=[]) for call in undoing if call.kind == "handover.retire"]
+    # A failure must not roll the run back, which would park a spare for a second time.
+    park = [replace(call, undoes=[], tolerate=ENDING) for call in undoing if call.kind == "spare.park"]
+    ends = list({call.node: call for one in builders for call in one.end().calls}.values())
+    return [
+        replace(first.engage(), inverse=ends),
+        *first.attest(),
+        *(replace(step, stays_after=_PARK) if step.inverse else step for step in warm_up),
+        *proofs,
+        Step(name="retire", text="stop the spare's process; nothing has moved", calls=retire),
+        Step(name=_PARK, text="park a new spare in its place", calls=park, deadline_s=75.0),
+        replace(first.end(), calls=ends),
+    ]
+
+
+def _calls(order: Prove, *others: Member) -> list[Call]:
+    return [
+        to_session(to, "handover.prove", order.job, plain(order), order.ttl_s)
+        for to in (*order.members, *others)
+    ]
+
+
+def _of_second_spare(step: Step) -> Step:
+    inverse = [
+        replace(c, undoes=[c.undoes[0] + _SECOND, c.undoes[1]]) if c.undoes else c for c in step.inverse
+    ]
+    return replace(step, name=step.name + _SECOND, text=f"second spare: {step.text}", inverse=inverse)

@@ -1,0 +1,144 @@
+"""Shadow steps on real jobs: before a commit, on request, by policy, and as a test of a node's arithmetic."""
+
+import json
+import random
+from contextlib import closing, contextmanager
+
+import pytest
+
+from gridctl.model.fleet import Spare
+from gridctl.model.plans import Plan
+from gridctl.model.runs import Incident, Run
+from support.fleets.command_line import data, gridctl
+from support.fleets.forkserver import JOBS, TRAINING
+from support.fleets.scripts import YES, Script, ScriptFleet, script
+from support.fleets.swap_fleet import wait_for
+from support.marks import in_full
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with closing(ScriptFleet(TRAINING)) as made:
+        yield made
+
+
+@contextmanager
+def job(fleet, *kinds, spares=(5,), policy=""):
+    with script(fleet, Script(JOBS / "changing_loop.py", ("endless", *kinds), world=2), policy) as it:
+        for node in spares:
+            it.spare(node)
+        it.run.limit(10**6)
+        yield it
+
+
+def prove(it, *options, expect=0):
+    done = gridctl(it.home.state, "prove", it.run.name, *options, *YES, "-o", "json", expect=expect)
+    return json.loads(done.stdout), done.stderr
+
+
+def parked(it):
+    return [spare.node for spare in it.client.view("spares", Spare) if spare.state == "parked"]
+
+
+def proved(it):
+    return it.client.view("protection", dict)[0]["proved"]
+
+
+def accused(it):
+    return [one for one in it.client.view("incidents", Incident) if one.kind == "silent_corruption"]
+
+
+def flip(it, node, seed):
+    chance = random.Random(seed)
+    it.run.write("flip", f"{it.fleet.node(node).home} {chance.randrange(128)} {chance.randrange(23)}")
+
+
+def test_prove_borrows_a_spare_and_moves_nothing(fleet):
+    with job(fleet) as it:
+        run, said = prove(it)
+        assert "proved swap, standby, replica, snapshot; rank 0: identical for 2 steps" in said
+        assert (run["proof"], run["identity"], it.job_view().epoch) == ("identical", "", 0)
+        wait_for("the spare is back", lambda: parked(it) == ["n5"])
+        assert "replica" in proved(it)["rungs"]
+        rows = data(it.home.state, "history", "query", "SELECT runbook, rank, verdict, steps FROM proofs")
+        assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
+
+
+def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):
+    with job(fleet, "hidden") as it:
+        plan = it.plan(node="n2")
+        assert plan.expectation == "expected; shadow steps check it before the commit"
+        run = it.apply(plan)
+        assert (run.state, run.code, run.proof) == ("aborted", "steps-differ", "differs")
+        assert run.proofs[0].step == run.proofs[0].first_step
+        assert "allreduce" in run.proofs[0].tensor
+        assert "DIFFERS" in proved(it)["why_not"]
+        it.replace_spares(1)
+        plan = wait_for("a spare is known", lambda: it.plan(node="n2"))
+        assert [blocker.code for blocker in plan.blockers] == ["steps-differ"]
+        assert (it.apply(plan).identity, it.job_view().epoch) == ("no", 1)
+
+
+def test_a_job_that_is_not_deterministic_moves_and_is_not_called_identical(fleet):
+    with job(fleet, "noisy") as it:
+        run = it.apply(it.plan(node="n2"))
+        assert (run.state, run.proof, run.identity) == ("done", "noise", "unverified"), run.proofs
+
+
+def test_ranks_whose_collectives_no_longer_match_are_named_with_their_lines(fleet):
+    with job(fleet, "rare") as it:
+        assert it.apply(it.plan(node="n2")).proof == "identical"
+        it.run.write("rare", "")
+        assert [holder.process.wait(60) for holder in it.run.ranks.values()] == [75, 75]
+        assert "rank 0 in barrier at changing_loop.py:" in it.run.logs()
+
+
+@pytest.mark.parametrize("seed", [0, *in_full(*range(1, 20))])
+def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
+    wrong = [2, 1, 5][seed % 3]  # a rank's node, or the first spare's
+    with job(fleet, spares=(4, 5)) as it:
+        flip(it, wrong, seed)
+        run, said = prove(it, "--node", "n1" if wrong == 1 else "n2", "--to", "n5", expect=7)
+        assert f"n{wrong} computes wrongly" in said, run
+        (incident,) = accused(it)
+        assert incident.node == f"n{wrong}"
+        if wrong != 5:
+            plan = it.client.get("plan", wait_for("a swap is planned", lambda: accused(it)[0].plans)[0], Plan)
+            assert (plan.node, plan.blockers) == (incident.node, [])
+
+
+@pytest.mark.matrix
+def test_state_that_does_not_move_accuses_nobody(fleet):
+    with job(fleet, "hidden", spares=(4, 5)) as it:
+        assert "no node is accused" in prove(it, "--node", "n2", expect=7)[1]
+        assert not accused(it)
+
+
+def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(fleet):
+    policy = 'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20'
+    with job(fleet, spares=(4, 5), policy=policy) as it:
+        wait_for("it is proved", lambda: proved(it).get("rungs"))
+        wait_for("the spares are back", lambda: len(parked(it)) == 2)
+        flip(it, 1, 0)
+        it.run.write("spike-0", "")
+        (incident,) = wait_for("a node is accused", lambda: accused(it))
+        assert incident.node == "n1"
+        wait_for("the rank has left", lambda: "n1" not in {rank.node for rank in it.job_view().ranks})
+        proofs = [run for run in it.client.view("runs", Run) if run.proofs and not run.identity]
+        assert sorted(run.proof for run in proofs) == ["differs", "identical", "identical"]
+        assert "checkpoint" in next(run.conclusion for run in proofs if run.proof == "differs")
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(3600)
+def test_a_patrol_of_200_proofs_accuses_nobody(fleet):
+    with job(fleet, spares=(4, 5), policy="auto = true\n[proofs]\nafter_s = 0\npatrol_share = 1") as it:
+        done = []
+        while len(done) < 200:
+            done = wait_for("another proof", lambda old=done: (new := _done(it))[len(old) :] and new)
+        assert {(run.proof, run.node) for run in done} == {("identical", "n1"), ("identical", "n2")}
+        assert not accused(it)
+
+
+def _done(it):
+    return [run for run in it.client.view("runs", Run) if run.state == "done"]
