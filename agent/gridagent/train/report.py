@@ -177,6 +177,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             encrypts=True,
             short_join=True,
             structure=parts.proofs.structure,
+            late_groups=parts.proofs.late_groups,
         ),
         seat=CONTEXT.seat,
         gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],

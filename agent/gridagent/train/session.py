@@ -127,6 +127,7 @@ class Session:
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
         self.proofs = Proofs(runtime, self.feeds, self.attempts, self.standbys.check_loaders)
+        self._groups_made, self._first_groups = 0, list[str]()
         self._mismatch_watch: MismatchWatch | None = None
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(
@@ -369,9 +370,14 @@ class Session:
         self.attempts.between_steps()
 
     def _look_at_variables(self) -> None:
-        if self.runtime.link is not None and self.state.variables.step_ended():
-            before, self.proofs.structure = self.proofs.structure, structure_of(self.state)
-            if before != self.proofs.structure and self.runtime.is_owner:
+        if self.runtime.link is None:
+            return
+        proofs, made = self.proofs, CONTEXT.registry.made
+        if self.state.variables.step_ended() or made != self._groups_made:
+            self._first_groups = self._first_groups or CONTEXT.registry.describe()
+            proofs.late_groups = [one for one in CONTEXT.registry.describe() if one not in self._first_groups]
+            before, proofs.structure, self._groups_made = proofs.structure, structure_of(self.state), made
+            if before != proofs.structure and self.runtime.is_owner:
                 self.runtime.send_hello()
 
     def _entry(self, step_s: float, loss: float | None, grad_norm: float | None) -> wire.StepEntry:

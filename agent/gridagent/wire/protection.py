@@ -111,6 +111,7 @@ class Protection(Message):
     #: Digest of its script, arguments, groups and trained parameters. "": it or its agent has no shadow
     #: steps.
     structure: str = ""
+    late_groups: list[str] = []  #: made after its first step; its donor may be in none of them
 
 
 class Following(Message):

@@ -60,10 +60,12 @@ _COPIED = ("verdict", "text", "first_step", "steps", "step", "tensor", "noise")
 
 def _outvoted(plan: Plan, first: Proof, second: Proof) -> str:
     """Other hardware, or a variable that did not move, makes healthy GPUs disagree too."""
-    if first.verdict != DIFFERS or not plan.bit_identical or first.unverified or second.unverified:
+    # The control, which has the same spares, shows whether their environment matters.
+    is_alike = not plan.unverified and all(blocker.code == "environment" for blocker in plan.blockers)
+    if first.verdict != DIFFERS or not is_alike or first.unverified or second.unverified:
         return ""
     if second.verdict == IDENTICAL:
-        return "spare"
+        return "spare" if plan.bit_identical else ""
     agree = second.verdict == DIFFERS and second.results == first.results
     return "rank" if agree and first.arithmetic and second.arithmetic else ""
 
@@ -76,7 +78,7 @@ def _with_rungs(proof: RankProof, replies: Sequence[Proof], plan: Plan) -> RankP
     calls = next(step.calls for step in plan.steps if step.name == PROVE_STEP)
     why = next(
         (reply.no_replica for reply in replies if reply.no_replica),
-        "" if calls[0].args["donor"] else _NO_DONOR,
+        "" if calls[0].args.get("donor") else _NO_DONOR,
     )
     rungs = ["swap", "standby", *["replica"] * (not why), "snapshot"]
     return replace(proof, rungs=rungs, obstacle=why and f"recovery from a replica: {why}")

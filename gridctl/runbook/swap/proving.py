@@ -166,7 +166,7 @@ def build(
             moves=[one.moves[0] for one in selections],
             members=members,
             steps=with_fan_out(_steps(builders, _donor(job, request.rank, nodes)), len(members)),
-            relied_on=preconditions.member_facts(first.members, nodes)
+            relied_on=preconditions.member_facts(members, nodes)
             | preconditions.report_facts(report)
             | structure_facts(first),
             cost=cost,
@@ -180,11 +180,8 @@ def build(
 
 def _donor(job: Job, rank: int, nodes: Mapping[str, Node]) -> Member | None:
     """Return the process that would rebuild the rank's state after a kill."""
-    found = (
-        r
-        for r in job.ranks
-        if r.ward == rank != r.rank and r.protection.attempts and not r.protection.sharded
-    )
+    own = next(r.protection for r in job.ranks if r.rank == rank)
+    found = (r for r in job.ranks if r.rank == own.buddy != rank and own.attempts and not own.sharded)
     return next((member_of("survivor", donor.rank, donor, nodes) for donor in found), None)
 
 

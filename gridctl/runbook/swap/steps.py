@@ -21,7 +21,7 @@ from gridagent.wire import (
     Startup,
     plain,
 )
-from gridagent.wire.proof import Prove
+from gridagent.wire.proof import STEPS_MIN, Prove
 from gridctl.model.fleet import Node
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
@@ -241,7 +241,7 @@ class Steps:
                     step=report.step,
                     warmup_steps=WARMUP_STEPS_STALLED if self.selection.standing else WARMUP_STEPS,
                     buckets=report.buckets,
-                    groups=report.groups,
+                    groups=self.selection.rank(move).protection.late_groups if move.dead else report.groups,
                     groups_made=report.groups_made,
                     gpu_by_local_rank=bool((gpu := self.selection.rank(move).seat.gpu) and gpu.by_local_rank),
                 )
@@ -498,7 +498,10 @@ class Steps:
 
 def prove_step(name: str, calls: list[Call], verify: str = "") -> Step:
     """Return the step of these calls to `handover.prove`."""
-    text = f"a spare computes {plural(calls[0].args['steps'], 'step')} of the rank again; training continues"
+    text = (
+        f"a spare computes {plural(calls[0].args.get('steps', STEPS_MIN), 'step')} of the rank again;"
+        " training continues"
+    )
     return Step(
         name=name, text=text, calls=calls, verify=verify, deadline_s=calls[0].deadline_s + 15.0, hasty=True
     )

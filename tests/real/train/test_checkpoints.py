@@ -224,13 +224,13 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
 def test_the_last_restore_decides_what_is_abandoned_and_keeps_the_schedule(fleet: CheckpointFleet) -> None:
     with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
         do(it, "start", "--every", "10", "--keep", "50", *YES)
-        assert "NOT bit-identical" in do(it, "start", "--dry-run")["notes"][0]
+        assert "turns` does not move" in do(it, "start", "--dry-run")["notes"][0]
         early = taken(it)
         it.release()
         do(it, "start", "--keep", "100", *YES)
         late = taken(it, more=30)
         requeue(it)
-        assert "NOT bit-identical" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
+        assert "turns` does not move" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
         wait_resumed(it, early.step)
         assert (taken(it).step < late.step, it.job_view().checkpointing.schedule.keep) == (True, 100)
         requeue(it)

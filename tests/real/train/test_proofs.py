@@ -8,6 +8,7 @@ import pytest
 
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Plan
+from gridctl.model.protection import JobProtection
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
 from support.fleets.forkserver import JOBS, TRAINING
@@ -18,8 +19,10 @@ from support.marks import in_full
 
 @pytest.fixture(scope="module")
 def fleet():
-    with closing(ScriptFleet(TRAINING)) as made:
-        yield made
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("OPENBLAS_NUM_THREADS", "1")  # as in a forked rank: the agents park spares too
+        with closing(ScriptFleet(TRAINING)) as made:
+            yield made
 
 
 @contextmanager
@@ -41,7 +44,7 @@ def parked(it):
 
 
 def proved(it):
-    return it.client.view("protection", dict)[0]["proved"]
+    return it.client.call("GET", "/v1/protection", list[JobProtection])[0].proved
 
 
 def accused(it):
@@ -59,8 +62,8 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
         assert "proved swap, standby, replica, snapshot; rank 0: identical for 2 steps" in said
         assert (run["proof"], run["identity"], it.job_view().epoch) == ("identical", "", 0)
         wait_for("the spare is back", lambda: parked(it) == ["n5"])
-        assert "replica" in proved(it)["rungs"]
-        rows = data(it.home.state, "history", "query", "SELECT runbook, rank, verdict, steps FROM proofs")
+        assert "replica" in proved(it).rungs
+        rows = data(it.home.state, "sql", "SELECT runbook, rank, verdict, steps FROM proofs")
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
 
 
@@ -72,7 +75,7 @@ def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):
         assert (run.state, run.code, run.proof) == ("aborted", "steps-differ", "differs")
         assert run.proofs[0].step == run.proofs[0].first_step
         assert "allreduce" in run.proofs[0].tensor
-        assert "DIFFERS" in proved(it)["why_not"]
+        assert "DIFFERS" in proved(it).why_not
         it.replace_spares(1)
         plan = wait_for("a spare is known", lambda: it.plan(node="n2"))
         assert [blocker.code for blocker in plan.blockers] == ["steps-differ"]
@@ -117,7 +120,7 @@ def test_state_that_does_not_move_accuses_nobody(fleet):
 def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(fleet):
     policy = 'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20'
     with job(fleet, spares=(4, 5), policy=policy) as it:
-        wait_for("it is proved", lambda: proved(it).get("rungs"))
+        wait_for("it is proved", lambda: proved(it).rungs)
         wait_for("the spares are back", lambda: len(parked(it)) == 2)
         flip(it, 1, 0)
         it.run.write("spike-0", "")

@@ -25,7 +25,7 @@ CASES = [
     # state that only the dead rank had, changed after its last vote
     (job_of("best0"), "kill:late:9:0", "recovered", ""),
     (job_of("best0"), "kill:tail:9:0", "refused", "changes totals between the vote and end_step"),
-    (job_of("ninth"), "kill:late:9:1", "aborted", "differs from what the rank had"),
+    (job_of("ninth"), "kill:late:9:1", "recovered", ""),
     # a buffer that changes without a version
     (job_of("codebook"), "kill:late:9:1", "recovered", ""),
     # a batch that cannot be replayed

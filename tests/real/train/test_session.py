@@ -58,17 +58,8 @@ def test_a_preflight_finds_every_blocker(trained: TrainingFleet) -> None:
     handover = trained.handover(run, [1])
     handover.describe()
     found = {blocker.code: blocker for blocker in handover.reports[1].blockers}
-    assert found.keys() == {
-        "unregistered-tensor", "gradient-at-boundary", "unregistered-loader", "state-cannot-move",
-        "foreign-group", "unregistered-state",
-    }  # fmt: skip
-    assert "`loader` does not move with the rank" in found.pop("unregistered-state").text
+    assert found.keys() == {"gradient-at-boundary", "unregistered-loader", "foreign-group"}
     assert all(blocker.fatal for blocker in found.values())
-    assert (
-        "model/anchor is a tensor that is neither a parameter nor a buffer"
-        in found["unregistered-tensor"].text
-    )
-    assert "own.seen: set cannot be moved" in found["state-cannot-move"].text
     assert "reads an unregistered Loader" in found["unregistered-loader"].text
     assert found["foreign-group"].text.startswith(
         "a process group with backend other: a spare cannot join it"

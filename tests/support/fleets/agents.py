@@ -166,7 +166,9 @@ class Agent:
                 self.process = subprocess.Popen(argv, stdout=log, stderr=log)
         else:
             streams = (os.devnull, str(path), str(path))
-            self.process = shared(PROGRAMS).fork("gridagent", command, os.environ | self.env, streams)
+            self.process = shared(PROGRAMS).fork(
+                "gridagent", command, os.environ | NO_TEST_NAME | self.env, streams
+            )
         wait_for(f"{self.name} serves", self._serves)
         return self
 

@@ -1,7 +1,7 @@
 """An unchanged Trainer script with much going on. usage: busy_trainer.py FOLDER [stream|unmoved]"""
 
+import itertools
 import os
-import random
 import sys
 from collections import deque
 from pathlib import Path
@@ -19,7 +19,7 @@ samples = [{"input_ids": ids} for ids in torch.randint(64, (78, 8))]  # 13 batch
 steps_seen = 0
 noise = torch.Generator().manual_seed(1)
 shared = SimpleNamespace(history=[], mean=torch.zeros(()))
-unmoved = random.Random(1)
+unmoved = itertools.cycle([1.0, 0.5])
 
 
 def decay():
@@ -72,7 +72,7 @@ class Journal(transformers.TrainerCallback):
         steps_seen += 1
         Counting.weight = next_factor()
         if "unmoved" in kind:
-            Counting.weight *= unmoved.random()
+            Counting.weight *= next(unmoved)
         self.write("step", state.global_step, state.epoch, steps_seen)
 
     def on_log(self, args, state, control, logs, **kwargs):

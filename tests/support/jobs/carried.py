@@ -1,12 +1,8 @@
-"""A loop that keeps state in variables that nobody registered. argv: FOLDER STEPS KIND [at=STEP].
+"""A loop that keeps state in variables that nobody registered. argv: FOLDER STEPS KIND.
 
 Kinds: `loader` reads a loader that is not registered; `counter` reduces by a step counter of its own;
-`logged` only prints that counter; `armed` changes a variable of its training once a cutover is armed.
-With `at`, rank 1 waits in that step for a request of its agent, so that a plan is made at that boundary.
+`armed` changes a variable of its training once a cutover is armed.
 """
-
-import time
-from collections.abc import Callable
 
 import data
 import faults
@@ -15,10 +11,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.train import CONTEXT, Session
+from gridagent.train import Session
 
 KIND = record.MORE[0]
-AT = [int(word[3:]) for word in record.MORE if word.startswith("at=")]
 
 dist.init_process_group("grid")
 record.seed(7)
@@ -36,10 +31,6 @@ def train(batch: torch.Tensor) -> None:
     optimizer.step()
     optimizer.zero_grad()
     record.wrote(session, loss)
-    if session.step in AT and session.rank == 1 and session.is_owner and CONTEXT.link is not None:
-        (record.FOLDER / "at").touch()
-        while not session.attention:
-            time.sleep(0.01)
     session.end_step(loss=loss)
 
 
@@ -51,14 +42,14 @@ def unregistered_loader() -> None:
                 return
 
 
-def counted(every_step: Callable[[torch.Tensor, int], torch.Tensor]) -> None:
+def counted() -> None:
     step = 0
     for epoch in range(100_000):
         for batch in session.batches(loader):
             with faults.attempt(session):
                 step += 1
                 print(f"epoch {epoch} step {step}")
-                train(every_step(batch, step))
+                train(reduce_sometimes(batch, step))
             if record.over(session):
                 return
 
@@ -81,6 +72,6 @@ if KIND == "loader":
 elif KIND == "armed":
     armed()
 else:
-    counted(reduce_sometimes if KIND == "counter" else lambda batch, _step: batch)
+    counted()
 record.done(session)
 dist.destroy_process_group()

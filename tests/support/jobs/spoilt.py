@@ -1,5 +1,6 @@
 """zoo.py with extra kinds of training for the checkpoint tests."""
 
+import itertools
 import json
 
 import record
@@ -26,10 +27,10 @@ def spoilt(how: str) -> zoo.Training:
 
 @zoo.kind
 def forgetful() -> zoo.Training:
-    """A module has a list that training changes, and that no checkpoint holds."""
-    training = zoo.ddp()
-    seen = training.model.module.seen = []
-    training.before_step = lambda session: seen.append(session.step)
+    """The script reads an iterator whose position no checkpoint holds."""
+    training, turns = zoo.ddp(), itertools.cycle([None])
+    before_step = training.before_step
+    training.before_step = lambda session: next(turns) or before_step(session)
     return training
 
 

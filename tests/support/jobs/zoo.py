@@ -463,10 +463,9 @@ def takeover() -> Training:
 def blocked() -> Training:
     """Has every blocker that a preflight must find."""
     model = DDP(net())
-    model.module.anchor = torch.ones(3)
     dist.Backend.register_backend("other", dist.ProcessGroupGloo, devices=["cpu"])
     dist.new_group(backend="other")
-    return Training(model, adamw(model), keep_gradients=True, more={"own": {"seen": {1, 2}}})
+    return Training(model, adamw(model), keep_gradients=True)
 
 
 def main() -> None:

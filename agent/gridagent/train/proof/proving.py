@@ -62,6 +62,7 @@ class Proofs:
     ) -> None:
         self.replaying = Replaying(runtime, feeds, attempts)
         self.structure = ""  #: see `wire.Protection.structure`
+        self.late_groups: list[str] = []  #: likewise
         self._runtime, self._feeds, self._attempts, self._check_loaders = (
             runtime,
             feeds,

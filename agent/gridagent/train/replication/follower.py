@@ -144,6 +144,8 @@ class Follower:
         assert self._update is not None, "a vote follows its gradients"
         (name, received), self._update = self._update, None
         self._commits += 1
+        if not self.parts:  # nothing is copied yet, and the rank may have added groups
+            return
         optimizer = self._runtime.state.optimizers[name]
         groups, scaled = received_tree("settings", received)
         put_back_groups(optimizer, groups)

@@ -3,7 +3,9 @@
 An object has attributes, items, and content. The first two hold values, which the walk follows.
 """
 
+import dis
 import enum
+import inspect
 import random
 import sys
 import types
@@ -12,6 +14,7 @@ from collections import ChainMap, OrderedDict, UserDict, UserList, defaultdict, 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import chain
 from typing import Any, TypeVar
 
 import msgspec
@@ -240,8 +243,8 @@ class Module(Instance):
 
     def attributes(self, value: Any, around: Surroundings) -> dict[str, Any]:
         found = {k: v for k, v in super().attributes(value, around).items() if k not in _MODULE_INTERNALS}
-        if issubclass(type(value), nn.parallel.DistributedDataParallel):  # the rest describes its reducer
-            return {name: found[name] for name in ("training", "_modules", "_comm_hooks") if name in found}
+        if issubclass(type(value), nn.parallel.DistributedDataParallel):
+            return {name: item for name, item in found.items() if name not in _reducer_attributes()}
         parameters = found.get("_parameters", {})
         for name in [name for name in found if is_derived(parameters, name)]:
             del found[name]
@@ -255,6 +258,16 @@ class Module(Instance):
     def make(self, kind: type, content: Any) -> Any:
         nn.Module.__init__(made := super().make(kind, content))
         return made
+
+
+@cache
+def _reducer_attributes() -> frozenset[str]:
+    """Return the attributes that DDP itself sets, apart from its hooks."""
+    classes = nn.parallel.DistributedDataParallel.__mro__
+    own = (vars(kind).values() for kind in classes if kind not in nn.Module.__mro__)
+    codes = (inspect.unwrap(f).__code__ for f in chain.from_iterable(own) if type(f) is types.FunctionType)
+    stored = {op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "STORE_ATTR"}
+    return frozenset(stored - {"_comm_hooks"} | {"_parameters", "_buffers"})
 
 
 def is_derived(parameters: Collection[str], name: str) -> bool:
@@ -597,7 +610,7 @@ def kind_of_class(kind: type) -> Kind | Leaf:
 def has_hidden_position(kind: type) -> bool:
     """Return whether it is an iterator of a library whose position cannot be read, such as a DataLoader's."""
     package = process.package_of(kind.__module__)
-    is_file = hasattr(kind, "fileno") or package in ("gridagent", *process.PROGRESS_BARS)
+    is_file = hasattr(kind, "fileno") or package in ("gridagent", "weakref", *process.PROGRESS_BARS)
     is_plain = (
         _base_of(kind) is object and package not in ("torch", "torchdata") and not process.is_handle(kind)
     )
