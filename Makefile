@@ -17,6 +17,9 @@ TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus pro
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # DeepSpeed, and what it needs besides torch and the packages of the tests.
 DEEPSPEED := deepspeed==0.20.3 einops hjson msgpack ninja psutil py-cpuinfo pydantic==2.14.4 pydantic-core==2.50.5 annotated-types typing-inspection
+# Public training code for `make matrix`, and what it needs besides the packages of the tests.
+PUBLIC := trl==1.20.0 peft==0.22.0 sentence-transformers==6.3.0 timm==1.0.32 diffusers==0.43.0 datasets torchvision==0.28.0 \
+	pandas pyarrow scikit-learn pillow dill multiprocess joblib narwhals threadpoolctl xxhash cloudpickle
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
@@ -35,7 +38,7 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
-matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed
+matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed .venv/public
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
@@ -104,6 +107,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 # Only its launcher is tested. It is kept apart, since Trainer and Accelerate behave differently once they can import it.
 .venv/deepspeed: .venv/ready
 	DS_ACCELERATOR=cpu DS_BUILD_OPS=0 $(INSTALL) --no-deps --upgrade --target $@ $(DEEPSPEED)
+
+# Kept apart for the same reason.
+.venv/public: .venv/ready
+	$(INSTALL) --no-deps --upgrade --target $@ $(PUBLIC)
 
 # The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready

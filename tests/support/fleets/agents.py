@@ -29,6 +29,9 @@ from gridagent.wire import NodeStatus, OpRequest, OpStatus, Refusal
 from gridctl.trust.authority import Authority
 from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
+#: An agent outlives a test, and the spares that it parks are compared with a later test's job.
+NO_TEST_NAME = {"PYTEST_CURRENT_TEST": ""}
+
 
 def wait_for(what: str, poll: Callable[[], Any]) -> Any:
     """Poll until the result is true, and return it."""

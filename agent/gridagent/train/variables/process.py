@@ -1,6 +1,7 @@
 """What belongs to a process or its node, and so never moves with a rank. Everything else does."""
 
 import functools
+import glob
 import io
 import logging
 import os
@@ -37,6 +38,8 @@ _MODULES = (
         "transformers.integrations.",
     ),
 )
+#: Not the script, even from a checkout.
+_FRAMEWORKS = ("transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric")
 _NOT_THESE = ("torch.distributed.algorithms.", "torch._dynamo.eval_frame.")
 _BASES = (
     io.IOBase,
@@ -72,7 +75,19 @@ def is_script(namespace: Mapping[str, Any]) -> bool:
 def _is_script(name: str, file: str) -> bool:
     if not file or package_of(name) in (*sys.stdlib_module_names, "gridagent", "torch"):
         return name == "__main__"
-    return name == "__main__" or not {"site-packages", "dist-packages"} & set(PurePath(file).parts)
+    path = PurePath(file)
+    if name == "__main__" or {"site-packages", "dist-packages"} & set(path.parts):
+        return name == "__main__"
+    depth = name.count(".") + (path.stem == "__init__")
+    return package_of(name) not in _FRAMEWORKS and not (
+        depth < len(path.parents) and _has_installs(path.parents[depth])
+    )
+
+
+@functools.cache
+def _has_installs(folder: PurePath) -> bool:
+    """Return whether pip has installed into it, as with `--target`."""
+    return bool(glob.glob("*.dist-info", root_dir=folder))
 
 
 def is_handle(kind: type) -> bool:
