@@ -120,7 +120,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     node, job = selection.request.node, selection.job.name
     is_corrupt = any(found.kind == SILENT_CORRUPTION for found in inputs.monitor.findings(node))
     last = fleet.state.proofs.newest(selection.job)
-    selection = proving.with_shadow_steps(selection, fleet.policy, last, is_corrupt=is_corrupt)
+    selection = proving.with_shadow_steps(selection, nodes, fleet.policy, last, is_corrupt=is_corrupt)
     # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
     fixes = request.traits.cutover and (selection.moves or request.shrink)
     known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None

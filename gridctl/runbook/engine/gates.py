@@ -29,10 +29,9 @@ def digest(plan: Plan) -> str:
         del fields["cost"]["transfer"]
     elif not plan.cost.transfer.probed:
         del fields["cost"]["transfer"]["probed"]
-    if plan.request and not plan.request.transport:
-        del fields["request"]["transport"]
-    if plan.request and not plan.request.at_once:
-        del fields["request"]["at_once"]
+    for name in ("transport", "at_once", "tests_node") if plan.request else ():
+        if not fields["request"][name]:
+            del fields["request"][name]
     return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
 

@@ -42,7 +42,12 @@ _OLDER = "its gridagent is older than 0.2.0, or it has not ended a step yet"
 
 
 def with_shadow_steps(
-    selection: Selection, policy: Policy, last: RankProof | None, *, is_corrupt: bool
+    selection: Selection,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    last: RankProof | None,
+    *,
+    is_corrupt: bool,
 ) -> Selection:
     """Decide on a move's shadow steps.
 
@@ -54,7 +59,9 @@ def with_shadow_steps(
         selection = replace(selection, blockers=[*selection.blockers, Blocker(STEPS_DIFFER, text, False)])
     if selection.standing or selection.way.back or selection.traits.grows or not selection.to_parked:
         return selection
+    ends = {end.node for move in selection.moves for end in (move.source, move.target)}
     reasons = {
+        "the agents' versions differ": len({status_of(nodes[name]).version for name in ends}) > 1,
         f"{node} computes wrongly, so they would differ": is_corrupt,
         "`before_moves` is off under [proofs]": not policy.proofs.before_moves,
         f"the last ones broke off ({last and last.text}); `gridctl prove {job.name}` tries again": last

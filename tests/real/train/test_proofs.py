@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from gridagent.journal import read
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Plan
 from gridctl.model.protection import JobProtection
@@ -118,8 +119,10 @@ def test_state_that_does_not_move_accuses_nobody(fleet):
 
 
 def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(fleet):
-    policy = 'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20'
-    with job(fleet, spares=(4, 5), policy=policy) as it:
+    policy = 'auto = "unattended"\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20\n[proofs]\nafter_s = {}'
+    with job(fleet, spares=(4, 5), policy=policy.format(3600)) as it:
+        wait_for("a checkpoint", lambda: any(r.data.get("state") == "written" for r in read(it.home.journal)))
+        it.home.policy_file.write_text(policy.format(0))
         wait_for("it is proved", lambda: proved(it).rungs)
         wait_for("the spares are back", lambda: len(parked(it)) == 2)
         flip(it, 1, 0)
@@ -129,7 +132,9 @@ def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(flee
         wait_for("the rank has left", lambda: "n1" not in {rank.node for rank in it.job_view().ranks})
         proofs = [run for run in it.client.view("runs", Run) if run.proofs and not run.identity]
         assert sorted(run.proof for run in proofs) == ["differs", "identical", "identical"]
-        assert "checkpoint" in next(run.conclusion for run in proofs if run.proof == "differs")
+        assert "known to be good is that of step" in next(
+            run.conclusion for run in proofs if run.proof == "differs"
+        )
 
 
 @pytest.mark.matrix

@@ -27,10 +27,7 @@ import pytest
 from gridagent import identity
 from gridagent.wire import NodeStatus, OpRequest, OpStatus, Refusal
 from gridctl.trust.authority import Authority
-from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
-
-#: An agent outlives a test, and the spares that it parks are compared with a later test's job.
-NO_TEST_NAME = {"PYTEST_CURRENT_TEST": ""}
+from support.fleets.forkserver import DEADLINE_S, NO_TEST_NAME, PROGRAMS, Process, shared
 
 
 def wait_for(what: str, poll: Callable[[], Any]) -> Any:
@@ -53,7 +50,7 @@ def free_port() -> int:
     """Return a free port outside the ephemeral range, for a server that binds it later."""
     lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     while True:
-        port = random.randrange(10_000, lowest)
+        port = random.SystemRandom().randrange(10_000, lowest)  # a test may have seeded `random`
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port
 

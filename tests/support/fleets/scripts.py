@@ -16,7 +16,7 @@ from pathlib import Path
 from gridctl.model.checkpoints import Catalog, CheckpointRequest
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run as OperatorRun
-from support.fleets.agents import DEADLINE_S, NO_TEST_NAME
+from support.fleets.agents import DEADLINE_S
 from support.fleets.command_line import data
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, supervised
@@ -57,7 +57,6 @@ class ScriptFleet(CrashFleet):
 
     def _fork(self, run, what, argv, environment):
         (run.folder / "out").mkdir(exist_ok=True)
-        environment = environment | NO_TEST_NAME
         if "RANK" in environment:  # as torchrun sets them
             environment = {**environment, "LOCAL_RANK": "0", "GROUP_RANK": environment["RANK"]}
         if self.modules:

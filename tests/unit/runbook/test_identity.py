@@ -20,6 +20,7 @@ from gridctl.runbook.swap.selection import select
 from gridctl.tui.views.plan import plan_lines, run_lines
 from support.samples.runbook_world import NOW, FakeFleet, fleet, launch, report
 
+EXPECTED = "expected; no shadow steps"
 DIFFERS = Blocker(code="next-batch", text="the next batch differs", fatal=False)
 
 
@@ -39,7 +40,7 @@ def applied(plan: Plan, joined: Any) -> tuple[FakeFleet, Run]:
 @pytest.mark.parametrize(
     ("reported", "shown"),
     [
-        ({"notes": ["a logged mean restarts"]}, "yes"),
+        ({"notes": ["a logged mean restarts"]}, EXPECTED),
         ({"unverified": ["no source"]}, "unverified"),
         ({"unverified": ["no source"], "blockers": [DIFFERS]}, "NO, see below"),
     ],
@@ -47,14 +48,16 @@ def applied(plan: Plan, joined: Any) -> tuple[FakeFleet, Run]:
 def test_a_plan_shows_one_of_three_states(reported: dict[str, Any], shown: str) -> None:
     plan = planned(**reported)
     page, console = plan_page(plan), " ".join(" ".join(plan_lines(plan, NOW, 200)).split())
-    assert page.data["bit_identical"] == (shown == "yes")
+    assert page.data["bit_identical"] == (shown == EXPECTED)
     assert page.data["unverified"] == reported.get("unverified", [])
     assert ("bit-identical", shown) in page.facts
     assert f"identical: {shown}".lower() in console.lower()
     assert (
-        (("unverified", "no source") in page.facts) == ("unchecked: no source" in console) == (shown != "yes")
+        (("unverified", "no source") in page.facts)
+        == ("unchecked: no source" in console)
+        == (shown != EXPECTED)
     )
-    assert ("a logged mean restarts" in plan.notes) == (shown == "yes")
+    assert ("a logged mean restarts" in plan.notes) == (shown == EXPECTED)
 
 
 @pytest.mark.parametrize("reported", [{}, {"unverified": ["no source"]}])
@@ -69,7 +72,7 @@ def test_an_unconfirmed_difference_aborts_the_run(reported: dict[str, Any]) -> N
 @pytest.mark.parametrize(
     ("reported", "joined", "identity", "line"),
     [
-        ({}, {}, "yes", ("bit-identical", "yes")),
+        ({}, {}, "yes", ("bit-identical", "expected, not proved by shadow steps")),
         ({}, {"verified": ["the next batch"]}, "yes", ("verified", "the next batch")),
         ({}, {"unverified": ["the next batch"]}, "unverified", ("unverified", "the next batch")),
         ({"unverified": ["no source"]}, None, "unverified", ("unverified", "no source")),

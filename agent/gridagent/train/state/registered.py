@@ -1,7 +1,6 @@
 """Tell the walk of `variables/` what moves in another way: registered tensors, and the loaders' positions."""
 
 import contextlib
-from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor, nn
@@ -17,6 +16,7 @@ from gridagent.train.data.loaders import (
     unwrapped,
 )
 from gridagent.train.state.modules import unwrap
+from gridagent.train.state.optimizers import indexed
 from gridagent.train.state.packing import pack
 from gridagent.train.variables.kinds import Registered
 from gridagent.train.variables.scopes import SCALARS
@@ -40,14 +40,12 @@ def add_optimizer(found: Registered, name: str, optimizer: Optimizer) -> None:
     for number, group in enumerate(optimizer.param_groups):
         found.add(f"{name}.param_groups[{number}]", group)
         found.left_alone |= {id(item): item for item in group.values() if isinstance(item, Tensor | list)}
-    for slots in optimizer.state.values():
-        found.left_alone |= {
-            id(item): item for item in (slots, *_values(slots)) if isinstance(item, Tensor | dict)
-        }
-
-
-def _values(slots: Any) -> Iterable[Any]:
-    return slots.values() if isinstance(slots, Mapping) else ()
+    for index, parameter in enumerate(indexed(optimizer)):
+        if isinstance(slots := optimizer.state.get(parameter), dict):  # `state_dict()` refers to these
+            found.add(f"{name}.state[{index}]", slots)
+            for key, item in slots.items():
+                if isinstance(item, Tensor | dict):
+                    found.add(f"{name}/{index}/{key}", item)
 
 
 def add_tree(found: Registered, tree: Any) -> None:
