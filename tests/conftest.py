@@ -6,6 +6,7 @@ import signal
 import sys
 
 import pytest
+from _pytest import runner
 from hypothesis import HealthCheck, settings
 
 # Hundreds of processes import our modules; without bytecode files each would compile them again.
@@ -15,6 +16,8 @@ sys.dont_write_bytecode = False
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # An agent of a test reads the sources that its test gives it, never this machine's kernel log or devices.
 os.environ["GRIDAGENT_DISCOVER"] = "0"
+# Fork servers and agents outlive a test, and a plan compares the environments of their children.
+runner._update_current_test_var = lambda *_: None
 # A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

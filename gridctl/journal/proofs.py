@@ -37,11 +37,17 @@ class ProofRecords:
         self._newest: dict[str, RankProof] = {}  #: by job
         self._whole: dict[str, RankProof] = {}  #: by job: of the newest `gridctl prove`
         self._good: dict[tuple[str, int, str], Saved] = {}
+        self._saved_before: dict[str, Saved] = {}  #: by run
         self._conclusions: dict[str, str] = {}  #: by run
+
+    def take_begun(self, run: str, job: str) -> None:
+        """Fold in the start of a run's shadow steps."""
+        if saved := self._saved.get(job):
+            self._saved_before[run] = saved
 
     def take_ended(self, run: str, plan: Plan, progress: Progress, t_unix_s: float) -> None:
         """Fold in a run that has ended."""
-        proofs = run_proofs(plan, progress.steps)
+        proofs, saved = run_proofs(plan, progress.steps), self._saved_before.pop(run, None)
         if plan.traits.borrows and not proofs and progress.code in _CANNOT_MOVE:
             move = plan.moves[0]
             structure = plan.relied_on[f"structure of rank {move.rank}"]
@@ -57,7 +63,6 @@ class ProofRecords:
             self._newest[plan.job] = proof
             if plan.traits.borrows and not proof.outvoted:
                 self._whole[plan.job] = proof
-            saved = self._saved.get(plan.job)
             if proof.verdict == IDENTICAL and saved and saved.step <= proof.first_step + proof.steps:
                 self._good[where] = saved
 

@@ -50,6 +50,7 @@ from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.proofs import PROVE_STEP
 
 #: The `who` of actions that gridctl confirms and drives itself because the site has armed them.
 POLICY = "policy"
@@ -284,7 +285,10 @@ class JournalState:
         plan_id, state = self.runs.get(run, (record.data.get("plan", ""), Progress()))
         state = progress.fold(state, record.kind, record.data, record.t_unix_s)
         self.runs[run] = (plan_id, state)
-        if record.kind == "run" and state.ended and (plan := self.plans.get(plan_id)):
+        plan = self.plans.get(plan_id)
+        if plan and (record.data.get("step"), record.data["state"]) == (PROVE_STEP, "started"):
+            self.proofs.take_begun(run, plan.job)
+        if plan and record.kind == "run" and state.ended:
             self.proofs.take_ended(run, plan, state, record.t_unix_s)
             if state.state == "done":
                 self.protection.take_done(plan, self.tenants.plans.get(plan_id, ""), state.who)

@@ -20,7 +20,7 @@ from gridctl.journal.proofs import Suspicion
 from gridctl.journal.state import POLICY
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import Job, Rank, spares
-from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.plans import PROPOSER, Call, Gate, Plan, Request
 from gridctl.model.proofs import SILENT_CORRUPTION, Proved, RankProof
 from gridctl.model.runbooks import PROVE
 from gridctl.ports.agents import AgentError
@@ -30,7 +30,7 @@ RETRY_S, RETRY_MAX_S = 10.0, 3600.0
 SPIKES_APART_S = 600.0
 #: A suspicion whose control cannot run for this long ends without an accusation.
 CONTROL_WITHIN_S = 900.0
-_RUN_S_MAX = 3 * 3600.0
+_RUN_S_MAX, _BUSY_S = 3 * 3600.0, 0.5
 _WHOLE_JOB = "-"
 
 
@@ -57,6 +57,7 @@ class Prover:
         self._watches: dict[str, _Watch] = {}
         self._task: asyncio.Task[None] | None = None
         self._returning = asyncio.Lock()
+        self._returned: set[str] = set()  #: sessions that have ended, and that their agents still list
         runs.free_spares = self.free_spares
 
     async def tick(self) -> None:
@@ -200,6 +201,8 @@ class Prover:
         """Return the plan and the session of each spare that a proof has left behind when it gave way."""
         state = self._fleet.state
         taken = {spare.session for spare in spares(self._fleet.nodes.values()) if spare.state != "parked"}
+        self._returned &= taken
+        taken -= self._returned
         last = {
             move.target.session: (state.plans[plan], progress)
             for plan, progress in (state.runs.values() if taken else ())
@@ -233,10 +236,22 @@ class Prover:
                 call = next(call for call in retire if call.args["session"] == session)
                 index = [other for other in retire if other.node == call.node].index(call)
                 with contextlib.suppress(Refused):
-                    await operate_with_lease(self._fleet, call, POLICY)
-                    for new in [other for other in park if other.node == call.node][index:][:1]:
-                        await operate_with_lease(self._fleet, new, POLICY, f"c-{plan.id}-{session}")
+                    await self._replace(
+                        call, [other for other in park if other.node == call.node][index:][:1]
+                    )
                 await self._fleet.poll_now({call.node})
+
+    async def _replace(self, retire: Call, parks: list[Call]) -> None:
+        """End a spare and park a new one, once. Raises `Refused`."""
+        try:
+            await operate_with_lease(self._fleet, retire, POLICY)
+        except Refused as error:
+            if error.code not in ("step-failed", "not-found"):  # else it has exited
+                await asyncio.sleep(_BUSY_S)
+                raise
+        self._returned.add(retire.args["session"])
+        for park in parks:
+            await operate_with_lease(self._fleet, park, POLICY, f"c-park-{retire.args['session']}")
 
 
 def _checkpoint_advice(suspicion: Suspicion) -> str:

@@ -75,6 +75,7 @@ ELSEWHERE = {
     *("tenant add", "tenant change", "tenant list", "tenant show"),
     *("attest status", "attest verify", "attest baseline"),
     "grow",
+    "prove",
     "spares slots",
     *("fabric paths", "fabric check"),
     "standby add",

@@ -102,7 +102,7 @@ SUCCEED = """
 #: These only call the API, and need what this fleet lacks. The controller refuses them in the same words.
 REFUSED = """
     incident merge i-a --into i-b !; recover rank none; recover node none; recover device none 0; grow none !
-    recover restart none
+    recover restart none; prove none !
     recover rollback none; recover fence none; recover apply p-none !; degrade shares none --restore !
     degrade power none --restore !; run abort r-none !; run rollback r-none !; run resume r-none !
     spares hold 1 !; spares release !; standby add none 0 !; standby drop none 0 !; checkpoint stop none !

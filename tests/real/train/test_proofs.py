@@ -2,19 +2,21 @@
 
 import json
 import random
+import sys
 from contextlib import closing, contextmanager
 
 import pytest
 
 from gridagent.journal import read
 from gridctl.model.fleet import Spare
-from gridctl.model.plans import Plan
+from gridctl.model.plans import Gate, Plan
 from gridctl.model.protection import JobProtection
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
 from support.fleets.forkserver import JOBS, TRAINING
+from support.fleets.restarting import restart_fleet
 from support.fleets.scripts import YES, Script, ScriptFleet, script
-from support.fleets.swap_fleet import wait_for
+from support.fleets.swap_fleet import ended, wait_for
 from support.marks import in_full
 
 
@@ -97,6 +99,44 @@ def test_ranks_whose_collectives_no_longer_match_are_named_with_their_lines(flee
         assert "rank 0 in barrier at changing_loop.py:" in it.run.logs()
 
 
+def begin_a_long_proof(it):
+    plan = it.plan(runbook="prove")
+    name = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="a test", yes=True)).id
+    steps = lambda: {step.name: step.state for step in it.client.get("run", name, Run).steps}  # noqa: E731
+    wait_for("it computes", lambda: steps()["prove"] == "started")
+    return name
+
+
+def test_a_proof_gives_its_spare_to_a_swap(fleet):
+    with job(fleet, policy="[proofs]\nsteps = 100\nbefore_moves = false") as it:
+        proof = begin_a_long_proof(it)
+        plan = it.plan(node="n2")
+        assert it.client.get("run", proof, Run).state == "aborted"
+        name = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="a test", yes=True)).id
+        assert ended(it.client, name).state == "done"
+
+
+@pytest.mark.parametrize("rank", [0, *in_full(1)])
+def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
+    with job(fleet, policy='auto = "unattended"\n[proofs]\nsteps = 100') as it:
+        begin_a_long_proof(it)
+        it.kill(rank)
+        wait_for("it trains again", lambda: (it.job_view().state, it.job_view().epoch) == ("training", 1))
+        wait_for("the spare is back", lambda: "n5" in parked(it))
+
+
+@pytest.mark.matrix
+def test_the_ladder_restarts_ranks_whose_collectives_no_longer_match():
+    with restart_fleet(spares=1) as fleet:
+        fleet.run_one_by_one("--max-restarts=9", command=[sys.executable, str(JOBS / "rare_barrier.py")])
+        assert "proved for 2 steps" in fleet.do("swap", "n2")
+        fleet.order("rare", "")
+        fleet.until(lambda: fleet.digest().faults, "the deadlock is found")
+        assert fleet.rungs() == ["restart"]
+        fleet.trains_on()
+        assert "in barrier at rare_barrier.py:" in fleet.notes()
+
+
 @pytest.mark.parametrize("seed", [0, *in_full(*range(1, 20))])
 def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
     wrong = [2, 1, 5][seed % 3]  # a rank's node, or the first spare's
@@ -140,7 +180,7 @@ def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(flee
 @pytest.mark.matrix
 @pytest.mark.timeout(3600)
 def test_a_patrol_of_200_proofs_accuses_nobody(fleet):
-    with job(fleet, spares=(4, 5), policy="auto = true\n[proofs]\nafter_s = 0\npatrol_share = 1") as it:
+    with job(fleet, policy="auto = true\n[proofs]\nafter_s = 0\npatrol_share = 1") as it:
         done = []
         while len(done) < 200:
             done = wait_for("another proof", lambda old=done: (new := _done(it))[len(old) :] and new)

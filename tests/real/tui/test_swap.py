@@ -27,7 +27,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         for words in (
             "rank 1: n2 -> n4",
             "0 steps lost",
-            "identical: yes",
+            "identical: expected; shadow steps check it",
             "POINT OF NO RETURN",
             "undone by",
         ):
@@ -55,7 +55,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         await person.presses("enter", "enter", "tab", "enter")
         await person.sees("a run", lambda: "run:" in person.page())
         await person.sees("its end", lambda: "DONE" in person.page())
-        for words in ("handover:  commit", "capture", "rank 1: ", "parameters"):
+        for words in ("proved for 2 steps", "handover:  commit", "capture", "rank 1: ", "parameters"):
             assert words in person.page(), person.page()
         assert "gridctl run attach r-" in person.foot()
         await person.presses("a", "b")

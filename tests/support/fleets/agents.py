@@ -27,7 +27,7 @@ import pytest
 from gridagent import identity
 from gridagent.wire import NodeStatus, OpRequest, OpStatus, Refusal
 from gridctl.trust.authority import Authority
-from support.fleets.forkserver import DEADLINE_S, NO_TEST_NAME, PROGRAMS, Process, shared
+from support.fleets.forkserver import DEADLINE_S, PROGRAMS, Process, shared
 
 
 def wait_for(what: str, poll: Callable[[], Any]) -> Any:
@@ -166,9 +166,7 @@ class Agent:
                 self.process = subprocess.Popen(argv, stdout=log, stderr=log)
         else:
             streams = (os.devnull, str(path), str(path))
-            self.process = shared(PROGRAMS).fork(
-                "gridagent", command, os.environ | NO_TEST_NAME | self.env, streams
-            )
+            self.process = shared(PROGRAMS).fork("gridagent", command, os.environ | self.env, streams)
         wait_for(f"{self.name} serves", self._serves)
         return self
 

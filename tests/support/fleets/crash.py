@@ -117,6 +117,8 @@ class Cell:
         self.job.pace(PACE_S)
         self.job.limit(LIMIT)
         self.home = fleet.home()
+        if point.stage == PREPARING:  # a rank that is stopped early takes no shadow steps
+            self.home.policy_file.write_text("[proofs]\nbefore_moves = false\n")
         self.client = controller_of(self.home)
         self.spare = fleet.park(self.job)
         self.job.left = [self.spare]

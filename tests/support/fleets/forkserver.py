@@ -33,8 +33,6 @@ from tempfile import TemporaryFile
 from typing import Any, Protocol
 
 #: Guards against hanging; nothing is as slow as that.
-#: A server or an agent outlives a test, and a plan compares the environments of their children.
-NO_TEST_NAME = {"PYTEST_CURRENT_TEST": ""}
 DEADLINE_S = 120.0
 PR_SET_PDEATHSIG = 1
 SYS_PIDFD_OPEN = 434  # on every architecture; conda-forge's Python has no os.pidfd_open
@@ -110,13 +108,7 @@ class ForkServer:
             [sys.executable, __file__, *modules],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={
-                **os.environ,
-                "OMP_NUM_THREADS": "1",
-                "OPENBLAS_NUM_THREADS": "1",
-                **NO_TEST_NAME,
-                **(env or {}),
-            },
+            env={**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", **(env or {})},
         )
         self._lock = threading.Lock()
         self._started: queue.SimpleQueue[Forked] = queue.SimpleQueue()

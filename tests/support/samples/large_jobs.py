@@ -39,7 +39,7 @@ def as_before(plan: Plan) -> Plan:
         for step in plan.steps
     ]
     fields = msgspec.to_builtins(replace(plan, steps=steps, digest=""), order="deterministic")
-    del fields["request"]["transport"], fields["request"]["at_once"]
+    del fields["request"]["transport"], fields["request"]["at_once"], fields["request"]["tests_node"]
     (fields["cost"]["transfer"] or {}).pop("probed", None)
     if not plan.unverified:
         del fields["unverified"]

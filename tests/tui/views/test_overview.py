@@ -9,6 +9,7 @@ from textual.pilot import Pilot
 from gridagent.wire import StepEntry
 from gridctl.model.fleet import Spare
 from gridctl.model.live import JobRow, Live, MaintenanceRow, Picture, Safeguards, Saved
+from gridctl.model.proofs import Proved
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.overview import gpus
 from gridctl.tui.views.overview.fleet_map import rack_lines
@@ -63,6 +64,18 @@ def test_any_gap_or_doubt_is_not_safe() -> None:
     ):
         changed = picture.updated(Live(t_unix_s=T0, nodes=[replace(picture.nodes[name], **change)]))
         assert judge(JOB, changed).word == "EXPOSED"
+
+
+def test_only_a_recovery_that_the_job_has_and_that_is_proved_makes_it_safe() -> None:
+    picture = Picture().updated(SAFE)
+    word, why = judge(replace(JOB, proved=Proved(["swap", "standby", "replica", "snapshot"])), picture)
+    assert (word, why.partition("; ")[2]) == ("SAFE", "proved: swap, replica")
+    for rungs in ([], ["swap"], ["swap", "snapshot"]):
+        job = replace(JOB, proved=Proved(rungs, "change this"))
+        assert judge(job, picture) == ("EXPOSED", "no recovery is proved: change this")
+    guards = Safeguards(restarts_left=3, node_ranks=1)
+    assert judge(replace(JOB, safeguards=guards), picture) == ("EXPOSED", "no restart has been tried")
+    assert judge(replace(JOB, safeguards=replace(guards, restarted=True)), picture).word == "SAFE"
 
 
 def test_a_silent_idle_node_is_only_mentioned() -> None:

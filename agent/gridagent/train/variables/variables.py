@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -237,10 +238,12 @@ def is_same(one: Snapshot, other: Snapshot) -> bool:
 
 def describe(stuck: Stuck) -> str:
     """Return a line for a plan."""
-    name = stuck.name.removeprefix("__main__.").rstrip("'")
+    name = re.sub(r"^.*\(closure (\w+)\)", r"\1", stuck.name.removeprefix("__main__.").rstrip("'"))
     what = f"{stuck.loop}: the position of this loop" if stuck.loop else f"`{name}`"
     if stuck.why.startswith(encoding.HIDDEN_POSITION):
-        remedy = "Register the loader, and read it with `session.batches(loader)`"
+        remedy = (
+            "Register the loader, and read it with `session.batches(loader)`; or index a list by a counter"
+        )
     else:
         remedy = "If training depends on it, keep it in tensors and plain values, or compute it from the step"
     return f"{what} does not move with the rank: {stuck.why}. {remedy}"
