@@ -19,11 +19,12 @@ from gridctl.control.runs.next_spare import NextSpare
 from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
-from gridctl.journal.state import close_incident
+from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.attestation import REFUSAL
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
+from gridctl.model.protection import RUNBOOK_OF
 from gridctl.model.quorum import QUORUM_LOST
 from gridctl.model.runbooks import FENCE
 from gridctl.model.runs import ENDS, Run
@@ -140,7 +141,7 @@ class RunManager:
             attestation.check_covered(plan, self._fleet.policy)
             if plan.assume_dead:
                 gates.check_still_unreachable(plan, await self._fleet.poll_now({plan.node}))
-            await self._make_way(plan)
+            await self._make_way(plan, gate.who)
             run = f"r-{secrets.token_hex(4)}"
             scope = scope_of(plan, self._fleet.nodes)
             await self._fleet.take_lease(run, scope)
@@ -156,12 +157,15 @@ class RunManager:
                 self._journal_state.attestations.confirmations[run] = gate
             return await self._drive(run, plan, Started(gate.who), gate.who)
 
-    async def _make_way(self, plan: Plan) -> None:
-        """End the runs on the plan's nodes that only protect a job."""
+    async def _make_way(self, plan: Plan, who: str) -> None:
+        """End the runs on the plan's nodes that only protect a job. Raises `Refused` if the plan can wait."""
         state = self._journal_state
+        can_wait = who == POLICY and (plan.traits.borrows or plan.runbook in RUNBOOK_OF.values())
         for run in list(filter(state.gives_way, state.unfinished_runs())):
             other = state.run(run)
             if other.state not in ENDS and state.plan(other.plan).nodes & {plan.node, *plan.nodes}:
+                if can_wait and state.plan(other.plan).traits.borrows:
+                    raise Refused("busy", f"run {run} has not ended: see `gridctl run show {run}`")
                 await self.discard(run, f"it gave way to plan {plan.id}")
 
     async def wait(self, run: str, timeout_s: float) -> None:

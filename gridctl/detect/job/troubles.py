@@ -163,11 +163,22 @@ def _of_runner(sight: Sight, rank: int, runner: Runner) -> Trouble | None:
     if status.state == "failed" and (how := status.failure):
         signature = f"{how.text.partition(':')[0]} at {how.where}" if how.kind == "exception" else ""
         text = f"rank {rank} on {name}: {how.text}" + f" (at {how.where})" * bool(how.where)
+        text += "".join(f": {ended.detail}" for ended in _requeued(runner, rank)[-1:])
         return replace(about, kind=how.kind, text=text, status=how.status, signature=signature)
     if status.gone and status.state != "finished":
         what = "was told to end" if status.state == "cancelled" else "has exited"
         return replace(about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=sight.now_unix_s)
     return None
+
+
+def _requeued(runner: Runner, rank: int) -> list[RankExit]:
+    """Return the exit in which the rank has just given its own reason, such as a deadlock."""
+    return [
+        ended
+        for ended in (runner.node.status.exits if runner.node.status else ())
+        if (ended.job, ended.rank, ended.how) == (runner.of.job, rank, "requeued") and ended.detail
+        if abs(ended.t_unix_s - runner.of.changed_unix_s) < SILENT_S
+    ]
 
 
 def _of_session(sight: Sight, rank: Rank) -> Trouble:

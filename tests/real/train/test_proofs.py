@@ -1,9 +1,11 @@
 """Shadow steps on real jobs: before a commit, on request, by policy, and as a test of a node's arithmetic."""
 
 import json
+import os
 import random
+import signal
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
@@ -13,6 +15,7 @@ from gridctl.model.plans import Gate, Plan
 from gridctl.model.protection import JobProtection
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
+from support.fleets.crash_fleet import no_spare
 from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.restarting import restart_fleet
 from support.fleets.scripts import YES, Script, ScriptFleet, script
@@ -35,6 +38,12 @@ def job(fleet, *kinds, spares=(5,), policy=""):
             it.spare(node)
         it.run.limit(10**6)
         yield it
+    for agent in fleet.agents.values():  # the processes that the agents have parked are nobody's here
+        status = agent.client().status()
+        for rank in (rank for rank in status.ranks if rank.connected):
+            with suppress(ProcessLookupError):
+                os.kill(rank.pid, signal.SIGKILL)
+        wait_for("its spares are gone", lambda agent=agent: no_spare(agent.client()))
 
 
 def prove(it, *options, expect=0):
@@ -47,7 +56,11 @@ def parked(it):
 
 
 def proved(it):
-    return it.client.call("GET", "/v1/protection", list[JobProtection])[0].proved
+    route = f"/v1/protection?job={it.run.name}"
+    return wait_for(
+        "it is known",
+        lambda: [one.proved for one in it.client.call("GET", route, list[JobProtection]) if one.proved],
+    )[0]
 
 
 def accused(it):
@@ -68,6 +81,11 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
         assert "replica" in proved(it).rungs
         rows = data(it.home.state, "sql", "SELECT runbook, rank, verdict, steps FROM proofs")
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
+
+
+def test_unattended_proves_a_job_by_itself(fleet):
+    with job(fleet, policy='auto = "unattended"\n[proofs]\nafter_s = 0') as it:
+        assert "replica" in wait_for("it is proved", lambda: proved(it).rungs)
 
 
 def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):
@@ -118,7 +136,10 @@ def test_a_proof_gives_its_spare_to_a_swap(fleet):
 
 @pytest.mark.parametrize("rank", [0, *in_full(1)])
 def test_a_job_is_recovered_when_a_rank_dies_during_its_proof(fleet, rank):
-    with job(fleet, policy='auto = "unattended"\n[proofs]\nsteps = 100') as it:
+    with job(
+        fleet,
+        policy='auto = "unattended"\n[[protect]]\nsnapshots = 0\ncheckpoints = 0\n[proofs]\nsteps = 100',
+    ) as it:
         begin_a_long_proof(it)
         it.kill(rank)
         wait_for("it trains again", lambda: (it.job_view().state, it.job_view().epoch) == ("training", 1))
@@ -158,6 +179,7 @@ def test_state_that_does_not_move_accuses_nobody(fleet):
         assert not accused(it)
 
 
+@pytest.mark.matrix
 def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(fleet):
     policy = 'auto = "unattended"\n[[protect]]\nsnapshots = "off"\ncheckpoints = 20\n[proofs]\nafter_s = {}'
     with job(fleet, spares=(4, 5), policy=policy.format(3600)) as it:
