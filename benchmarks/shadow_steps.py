@@ -11,7 +11,7 @@ import statistics
 import sys
 import time
 from collections import defaultdict
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
@@ -36,7 +36,9 @@ def pause_ms(it: ScriptDrill, *, proves: bool) -> float:
     while (now := it.client.driven_run(run.id)).state == "running":
         if is_low != any((step.name, step.state) == ("prove", "started") for step in now.steps):
             is_low = not is_low
-            os.setpriority(os.PRIO_PROCESS, spare.process.pid, 19 * is_low)
+            for thread in os.listdir(f"/proc/{spare.process.pid}/task"):
+                with suppress(ProcessLookupError):
+                    os.setpriority(os.PRIO_PROCESS, int(thread), 19 * is_low)
         time.sleep(0.05)
     ended = it.ended(run.id)
     assert (ended.state, ended.proof) == ("done", "identical" * proves), ended.text
