@@ -20,6 +20,12 @@ from gridctl.model.plans import Request
 from gridctl.model.runbooks import PROVE
 from gridctl.model.runs import Run
 
+_SOURCES = {
+    "standby": "a standby if you add one",
+    "replica": "another rank",
+    "snapshot": "a snapshot if they are on",
+}
+
 
 def prove(
     context: typer.Context,
@@ -79,5 +85,7 @@ def _answer(run: Run, *, tests_node: bool) -> tuple[str, bool]:
         )
     if tests_node:
         return f"{run.node} and {proof.spare} compute alike: {proof.line}", True
-    text = f"{run.job}: proved {', '.join(proof.rungs)}; {proof.line}"
-    return text + f". Not proved: {proof.obstacle}" * bool(proof.obstacle), proof.rungs != ["swap"]
+    sources = [_SOURCES[rung] for rung in proof.rungs if rung in _SOURCES]
+    lines = [f"{run.job} survives a swap, as far as shadow steps show: {proof.line}."]
+    lines += [f"After a kill, its state can come from {', or '.join(sources)}."] * bool(sources)
+    return "\n".join(lines + [f"Not proved: {proof.obstacle}"] * bool(proof.obstacle)), bool(sources)

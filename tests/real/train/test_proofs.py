@@ -75,7 +75,8 @@ def flip(it, node, seed):
 def test_prove_borrows_a_spare_and_moves_nothing(fleet):
     with job(fleet) as it:
         run, said = prove(it)
-        assert "proved swap, standby, replica, snapshot; rank 0: identical for 2 steps" in said
+        assert "survives a swap, as far as shadow steps show: rank 0: identical for 2 steps" in said
+        assert "or another rank, or" in said
         assert (run["proof"], run["identity"], it.job_view().epoch) == ("identical", "", 0)
         wait_for("the spare is back", lambda: parked(it) == ["n5"])
         assert "replica" in proved(it).rungs
