@@ -67,9 +67,8 @@ def _result(run: Run) -> str:
     pause_s = run.transfer.measured.pause_s if run.transfer else None
     pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
     how = "grew onto" if run.grows else f"moved from {run.node} to"
-    doubts = "".join(f"\nUnverified: {text}" for text in run.unverified)
     moved = f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
-    return f"{moved} Bit-identical: {run.assurance}.{doubts}"
+    return f"{moved} Bit-identical: {run.assurance}."
 
 
 def confirm_and_apply(
@@ -146,7 +145,8 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     present(run_page(run), form)
     if run.state == "done":
         if run.targets and run.identity:
-            print_notice(_result(run))
+            for line in (_result(run), *(f"Unverified: {text}" for text in run.unverified)):
+                print_notice(line)
         return run
     if run.state not in ENDS:
         print_notice(

@@ -25,6 +25,7 @@ _SOURCES = {
     "replica": "another rank",
     "snapshot": "a snapshot if they are on",
 }
+_WINDOW = "A kill between the optimizer's step and end_step needs a snapshot to be bit-identical."
 
 
 def prove(
@@ -88,4 +89,5 @@ def _answer(run: Run, *, tests_node: bool) -> tuple[str, bool]:
     sources = [_SOURCES[rung] for rung in proof.rungs if rung in _SOURCES]
     lines = [f"{run.job} survives a swap, as far as shadow steps show: {proof.line}."]
     lines += [f"After a kill, its state can come from {', or '.join(sources)}."] * bool(sources)
-    return "\n".join(lines + [f"Not proved: {proof.obstacle}"] * bool(proof.obstacle)), bool(sources)
+    lines += [_WINDOW] * ("replica" in proof.rungs)
+    return " ".join(lines + [f"Not proved: {proof.obstacle}"] * bool(proof.obstacle)), bool(sources)

@@ -31,7 +31,7 @@ _PARK_S = 120.0
 _PARK_BEGINS_S = 3.0
 #: The other ranks notice a death within a step.
 _STALL_S, _STALL_STEPS = 15.0, 3
-#: The state of the dead rank is complete unless the script changed something for the very first time.
+#: The state of the dead rank lacks what only it changed after its vote, if anything.
 _NOT_PROVEN = "not-proven"
 
 

@@ -377,8 +377,8 @@ def _unproven(rank: Rank, job: Job) -> Blocker:
     return Blocker(
         code="not-proven",
         text=f"rank {rank.rank} died before recording its state at the start of step {job.step}"
-        f" ({why}): the state is rebuilt from its last vote, and lacks anything that the script changed for"
-        " the first time after that, on this rank only",
+        f" ({why}): the state is rebuilt from its last vote, and lacks what the script changed after that on"
+        " this rank only. Snapshots avoid this, and calling end_step right after the optimizer makes it rare",
         fatal=False,
     )
 
