@@ -19,7 +19,7 @@ samples = [{"input_ids": ids} for ids in torch.randint(64, (78, 8))]  # 13 batch
 steps_seen = 0
 noise = torch.Generator().manual_seed(1)
 shared = SimpleNamespace(history=[], mean=torch.zeros(()))
-unmoved = itertools.cycle([1.0, 0.5])
+unmoved = itertools.cycle([1.0, 0.5]) if "unmoved" in sys.argv else None
 
 
 def decay():

@@ -262,12 +262,12 @@ class Module(Instance):
 
 @cache
 def _reducer_attributes() -> frozenset[str]:
-    """Return the attributes that DDP itself sets, apart from its hooks."""
+    """Return the attributes that DDP itself sets, apart from its hooks and whether it sends buffers."""
     classes = nn.parallel.DistributedDataParallel.__mro__
     own = (vars(kind).values() for kind in classes if kind not in nn.Module.__mro__)
     codes = (inspect.unwrap(f).__code__ for f in chain.from_iterable(own) if type(f) is types.FunctionType)
     stored = {op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "STORE_ATTR"}
-    return frozenset(stored - {"_comm_hooks"} | {"_parameters", "_buffers"})
+    return frozenset(stored - {"_comm_hooks", "require_forward_param_sync"} | {"_parameters", "_buffers"})
 
 
 def is_derived(parameters: Collection[str], name: str) -> bool:
