@@ -15,8 +15,8 @@ _T = TypeVar("_T")
 
 def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
     """Return the outcome, given the replies of the finished steps; None before a commit or a hot standby."""
-    cut = next(_understood(done.get("cut", ()), CutReport), None)
-    sent = list(cut.transfers.values() if cut else _understood(done.get("shadow", ()), Transferred))
+    cut = next(understood(done.get("cut", ()), CutReport), None)
+    sent = list(cut.transfers.values() if cut else understood(done.get("shadow", ()), Transferred))
     if not plan.moves or not (cut or sent):
         return None
     in_pause = not any(move.source.state_from for move in plan.moves)
@@ -49,7 +49,8 @@ def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
     )
 
 
-def _understood(replies: Iterable[Any], kind: type[_T]) -> Iterator[_T]:
+def understood(replies: Iterable[Any], kind: type[_T]) -> Iterator[_T]:
+    """Yield the replies that are of this kind, and skip the others."""
     for reply in replies:
         with suppress(msgspec.ValidationError):
             yield msgspec.convert(reply, kind)

@@ -1,15 +1,15 @@
 """What a run's shadow steps have found, from the replies to its calls. Pure."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOT_CHECKED, Proof
 from gridctl.model.plans import Plan
 from gridctl.model.proofs import VERDICTS, RankProof
 from gridctl.model.runs import StepRun
+from gridctl.runbook.engine.outcome import understood
 
 PROVE_STEP, REFEREE_STEP = "prove", "referee"
 _NO_DONOR = "no other rank has its parameters: turn on snapshots, or add a standby"
@@ -31,7 +31,7 @@ def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
 
 def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ()) -> list[RankProof]:
     """Return a proof for each rank; one without a verdict if its spare has not answered."""
-    proofs, seconds, found = list(_understood(replies)), list(_understood(referee)), {}
+    proofs, seconds, found = list(understood(replies, Proof)), list(understood(referee, Proof)), {}
     for move in plan.moves:
         if move.rank in found:  # the second spare
             continue
@@ -82,11 +82,3 @@ def _with_rungs(proof: RankProof, replies: Sequence[Proof], plan: Plan) -> RankP
     )
     rungs = ["swap", "standby", *["replica"] * (not why), "snapshot"]
     return replace(proof, rungs=rungs, obstacle=why and f"recovery from a replica: {why}")
-
-
-def _understood(replies: Sequence[Any]) -> Iterator[Proof]:
-    for reply in replies:
-        try:
-            yield msgspec.convert(reply, Proof)
-        except msgspec.ValidationError:
-            continue
