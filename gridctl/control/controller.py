@@ -144,7 +144,7 @@ class Controller:
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
         self.prover = Prover(fleet, self.monitor, planner, self.runs)
-        self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs)
+        self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""

@@ -16,6 +16,8 @@ from gridctl.runbook.engine.proofs import run_proofs
 
 #: The codes with which a run ends if a warm spare shows that the job cannot move.
 _CANNOT_MOVE = ("not-possible", "op-failed")
+#: A lost link or a dying spare says nothing about the job, unless it happens this often in a row.
+BREAKS_MAX = 3
 
 
 class Suspicion(NamedTuple):
@@ -36,6 +38,7 @@ class ProofRecords:
         self._saved = saved
         self._newest: dict[str, RankProof] = {}  #: by job
         self._whole: dict[str, RankProof] = {}  #: by job: of the newest `gridctl prove`
+        self._breaks: dict[str, int] = {}  #: by job: how many of those have broken off in a row
         self._good: dict[tuple[str, int, str], Saved] = {}
         self._saved_before: dict[str, Saved] = {}  #: by run
         self._conclusions: dict[str, str] = {}  #: by run
@@ -63,6 +66,7 @@ class ProofRecords:
             self._newest[plan.job] = proof
             if plan.traits.borrows and not proof.outvoted:
                 self._whole[plan.job] = proof
+                self._breaks[plan.job] = self._breaks.get(plan.job, 0) + 1 if proof.broke_off else 0
             if proof.verdict == IDENTICAL and saved and saved.step <= proof.first_step + proof.steps:
                 self._good[where] = saved
 
@@ -87,7 +91,8 @@ class ProofRecords:
 
     def is_tried(self, job: Job) -> bool:
         """Return whether `gridctl prove` has come to a result for the job as it is now."""
-        return _if_current(self._whole.get(job.name), job) is not None
+        whole = _if_current(self._whole.get(job.name), job)
+        return whole is not None and (not whole.broke_off or self._breaks[job.name] >= BREAKS_MAX)
 
     def proved(self, job: Job) -> Proved | None:
         """Return what is proved; None for a job that has no shadow steps."""

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import time
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gridagent.wire.proof import IDENTICAL
 from gridagent.wire.rehearsal import is_rehearsal
@@ -31,7 +32,15 @@ SPIKES_APART_S = 600.0
 #: A suspicion whose control cannot run for this long ends without an accusation.
 CONTROL_WITHIN_S = 900.0
 _RUN_S_MAX, _BUSY_S = 3 * 3600.0, 0.5
-_WHOLE_JOB = "-"
+
+
+class _Work(NamedTuple):
+    """One proof that is due."""
+
+    rank: Rank
+    reason: str
+    tests_node: bool = False
+    control_of: str = ""  #: the run whose suspicion it decides
 
 
 @dataclass
@@ -82,7 +91,7 @@ class Prover:
         for job in jobs.values():
             is_free = job.state == "training" and busy.isdisjoint(rank.node for rank in job.ranks)
             if is_free and now_s >= self._watches[job.name].next_s and (work := self._due(job, now_s)):
-                self._task = asyncio.create_task(self._prove(job, self._watches[job.name], *work))
+                self._task = asyncio.create_task(self._prove(job, self._watches[job.name], work))
                 return
 
     async def close(self) -> None:
@@ -96,31 +105,31 @@ class Prover:
         is_held_up = found and watch and watch.obstacle and not self._fleet.state.proofs.is_tried(job)
         return Proved(found.rungs, watch.obstacle) if found and watch and is_held_up else found
 
-    def _due(self, job: Job, now_s: float) -> tuple[Rank, str, str] | None:
-        """Return the next rank, why, and what for: a run's control, `_WHOLE_JOB`, or "" to test its node."""
+    def _due(self, job: Job, now_s: float) -> _Work | None:
         policy, records, watch = self._fleet.policy, self._fleet.state.proofs, self._watches[job.name]
         ranks = [rank for rank in job.ranks if rank.protection.structure]
         if not ranks:
             return None
         for run, (name, proof, *_) in records.suspicions.items():
             if name == job.name and (others := [rank for rank in ranks if rank.rank != proof.rank]):
-                return min(others, key=lambda rank: rank.node == proof.node), f"a control for run {run}", run
+                control = min(others, key=lambda rank: rank.node == proof.node)
+                return _Work(control, f"a control for run {run}", control_of=run)
         if watch.spike and (suspect := next((r for r in ranks if r.rank == watch.spike[0]), None)):
-            return suspect, watch.spike[1], ""
+            return _Work(suspect, watch.spike[1], tests_node=True)
         if now_s - watch.seen_s < policy.proofs.after_s:
             return None
         if policy.unattended and not records.is_tried(job):
-            return ranks[0], "the job is not proved yet", _WHOLE_JOB
+            return _Work(ranks[0], "the job is not proved yet")
         if policy.auto and policy.proofs.patrol_share and now_s >= watch.patrol_s:
             tested = records.tested_unix_s
-            return min(ranks, key=lambda r: tested.get((job.name, r.rank, r.node), 0.0)), "patrol", ""
+            oldest = min(ranks, key=lambda rank: tested.get((job.name, rank.rank, rank.node), 0.0))
+            return _Work(oldest, "patrol", tests_node=True)
         return None
 
-    async def _prove(self, job: Job, watch: _Watch, rank: Rank, reason: str, control_of: str) -> None:
+    async def _prove(self, job: Job, watch: _Watch, work: _Work) -> None:
+        rank, reason, tests_node, control_of = work
         began_s, spike = time.monotonic(), watch.spike
-        request = Request(
-            runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=not control_of
-        )
+        request = Request(runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=tests_node)
         try:
             proof = await self._run(request, reason)
         except (GridctlError, AgentError) as error:

@@ -9,7 +9,7 @@ import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from gridagent.wire import LaunchSpec, SessionReport
@@ -27,6 +27,7 @@ from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Gate, Request
+from gridctl.model.proofs import Proved
 from gridctl.model.protection import (
     ADVISED,
     CHECKPOINTS,
@@ -99,9 +100,10 @@ class Protector:
         assessor: Assessor,
         planner: Planner,
         runs: RunManager,
+        proved: Callable[[Job], Proved | None],
     ) -> None:
         self._fleet, self._monitor, self._runs = fleet, monitor, runs
-        self._assessor, self._planner = assessor, planner
+        self._assessor, self._planner, self._proved = assessor, planner, proved
         self._watches: dict[str, _Watch] = {}
         self._tasks: dict[str, tuple[asyncio.Task[None], set[str]]] = {}  #: job -> its task and nodes
         self._ticked_s = time.monotonic()
@@ -154,7 +156,7 @@ class Protector:
             wanted={
                 what: protection.describe(wanted) for what, wanted in wanted_for(self._fleet, job).items()
             },
-            proved=self._fleet.state.proofs.proved(job),
+            proved=self._proved(job),
             missing=self._missing(job, with_spares) if job.state == "training" else {},
             usable_spares=sum(not why for _, why in judged) if is_known else None,
             unusable_spares={spare.node: why for spare, why in judged if why},

@@ -48,6 +48,7 @@ def test_a_spare_has_the_jobs_pythonpath(tmp_path):
     which = Script(JOBS / "changing_loop.py", ("imported",), world=2, env=(("PYTHONPATH", str(tmp_path)),))
     with closing(ScriptFleet(modules=())) as fleet, script(fleet, which) as it:
         it.swap(rank=1)
+        it.recover(rank=0, node=4)
         it.assert_identical()
 
 

@@ -81,6 +81,8 @@ def test_a_job_is_protected_and_restored_bit_identically() -> None:
     async def play(person: Person) -> None:
         await person.presses("A")
         await person.sees("the job", lambda: bool(person.app.picture.jobs))
+        await apply(person, f"prove {job}")
+        await person.reads("identical for [0-9]+ steps")
         await apply(person, f"standby {job} 1")
         await row(person, "standbys", lambda spare: spare.following.rank == 1)
         for line in (f"drop {job} 1", f"replicate {job} 20", f"cadence {job} 10 keep=5"):

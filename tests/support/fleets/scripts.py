@@ -40,6 +40,7 @@ class Script:
     auto: bool = False
     world: int = 3
     env: tuple[tuple[str, str], ...] = ()
+    release: Path | None = None  #: the tree of an earlier gridagent, which runs its first start
 
     def __str__(self):
         return "-".join((self.path.stem, *self.args))
@@ -106,7 +107,8 @@ class ScriptDrill(Drill):
         self.home = fleet.home()
         self.home.policy_file.write_text(policy)
         self.client = controller_of(self.home)
-        self.run = self._start(self.job)
+        earlier = [("PYTHONPATH", str(script.release / "agent"))] if script.release else []
+        self.run = self._start(replace(self.job, env=(*script.env, *earlier)))
 
     def _start(self, job: Job, name: str = "", hold: int = EPOCH_STEPS + 2) -> Run:
         job = replace(job, kind=str(self.script.path))
@@ -190,7 +192,8 @@ class ScriptDrill(Drill):
         self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=10**6)
         wait_for("they wait", lambda: self.run.alive() and self.job_view().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
-        expected = ("changed since the checkpoint was taken: arguments", "no loss was probed")
+        changed = "changed since the checkpoint was taken: " + "arguments" * (not self.script.release)
+        expected = (changed, "no loss was probed")
         notes = [note for note in trial["notes"] if not note.startswith(expected)]
         assert (trial["outcome"], notes) == ("restored", []), trial
 

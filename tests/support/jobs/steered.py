@@ -46,7 +46,8 @@ def may_go(session):
     if session.epoch != seen["generation"]:
         seen.update(generation=session.epoch, until=session.step + WATCHED_STEPS)
     leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
-    if session.attention or session.proofs.is_leading or (leader and not leader.settled.is_set()):
+    is_proving = hasattr(session, "proofs") and session.proofs.is_leading  # 0.1.0 has none
+    if session.attention or is_proving or (leader and not leader.settled.is_set()):
         wanted.touch()
     limit = words("limit")
     return not limit or session.step < max(int(limit[0]), seen["until"]) or wanted.exists()

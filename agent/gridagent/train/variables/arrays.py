@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from gridagent.train import device
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.packing import memory_of
+from gridagent.train.variables.values import dtype_named
 
 #: Up to this size a change is found for certain. Beyond it, only if it bumps the version or hits a sample.
 _WHOLE_BYTES_MAX = 1 << 20
@@ -91,15 +92,9 @@ def from_bytes(layout: Layout, values: bytes | Tensor) -> Tensor:
     """Undo `to_bytes`."""
     if isinstance(values, Tensor):
         return values
-    data = torch.empty(layout.shape, dtype=_dtype(layout), device="cpu")
+    data = torch.empty(layout.shape, dtype=dtype_named(layout.dtype), device="cpu")
     memory_of(data)[:] = values
     return data
-
-
-def _dtype(layout: Layout) -> torch.dtype:
-    if not isinstance(found := vars(torch).get(layout.dtype), torch.dtype):
-        raise ValueError(f"unknown dtype {layout.dtype}")
-    return found
 
 
 def make(layout: Layout) -> Any:
@@ -107,7 +102,7 @@ def make(layout: Layout) -> Any:
     if layout.form == "sharded":
         raise TypeError("this process has no such DTensor")
     where = (device.current() or device.accelerator_type()) if layout.is_on_device else "cpu"
-    data = torch.empty(layout.shape, dtype=_dtype(layout), device=where)
+    data = torch.empty(layout.shape, dtype=dtype_named(layout.dtype), device=where)
     return dressed(data.new_empty_strided(layout.shape, layout.strides) if layout.strides else data, layout)
 
 

@@ -38,7 +38,11 @@ _SIMPLE: dict[str, tuple[type, Callable[[Any], tuple[Any, ...]], Callable[..., A
     ),
     "decimal": (decimal.Decimal, lambda value: (str(value),), decimal.Decimal),
     "fraction": (fractions.Fraction, lambda value: (str(value),), fractions.Fraction),
-    "dtype": (torch.dtype, lambda value: (str(value).removeprefix("torch."),), lambda name: _dtype(name)),
+    "dtype": (
+        torch.dtype,
+        lambda value: (str(value).removeprefix("torch."),),
+        lambda name: dtype_named(name),
+    ),
     "device": (torch.device, lambda value: (value.type, value.index is None), lambda *parts: _device(*parts)),
     "size": (torch.Size, tuple, lambda *sizes: torch.Size(sizes)),
 }
@@ -90,9 +94,10 @@ def decode(encoded: Any, classes: Mapping[str, type]) -> Any:
     return kind.__members__[parts[1]] if tag == "enum" else type(parts[1]).__new__(kind, parts[1])
 
 
-def _dtype(name: str) -> torch.dtype:
-    if not isinstance(found := vars(torch)[name], torch.dtype):
-        raise TypeError(f"{name} is no dtype")
+def dtype_named(name: str) -> torch.dtype:
+    """Raises `ValueError`."""
+    if not isinstance(found := vars(torch).get(name), torch.dtype):
+        raise ValueError(f"unknown dtype {name}")
     return found
 
 

@@ -1,0 +1,32 @@
+"""A framework's job goes on from a checkpoint that a release has written, with the losses it would have had.
+
+The release's gridagent comes from the repository's history, since a checkpoint fits only the pinned
+framework.
+"""
+
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from compatibility.releases import HERE, RELEASES
+from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+
+pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(params=RELEASES[1:])  # the first had no adapters
+def release(request, tmp_path):
+    archive = subprocess.run(["git", "archive", request.param], cwd=HERE.parents[1], capture_output=True)
+    if archive.returncode:
+        pytest.skip(f"this copy of the repository lacks commit {request.param}")
+    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
+    return tmp_path
+
+
+@pytest.mark.parametrize("name", ["trainer", "lightning", "accelerate"])
+def test_the_job_resumes_after_an_upgrade(release, name):
+    which = Script(EXAMPLES / f"train_{name}.py", auto=name != "accelerate", world=2, release=release)
+    with closing(ScriptFleet(modules=())) as fleet, script(fleet, which) as it:
+        it.restore()
+        it.assert_continued()
