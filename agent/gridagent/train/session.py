@@ -122,6 +122,7 @@ class Session:
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self.loops = Loops()
         self.state.own_objects.append(self)
+        self.state.after_earlier = self.loops.reassign
         self.snapshots, self.saver, self.rebalancer = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)

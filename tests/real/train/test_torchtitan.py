@@ -114,6 +114,7 @@ def supports(record_property):
 def test_rank_0_leaves_and_then_rank_1_just_before_a_validation(fleet, titan, supports):
     supports("swap")
     debug_model = "--model.flavor debugmodel --training.mixed_precision_param float32"  # bfloat16 is slow
+    debug_model += " --training.steps 110"
     with compared(fleet, titan(debug_model)) as it:
         it.swap(rank=0, phase=3)
         it.swap(rank=1, phase=0, node=4)
@@ -153,7 +154,7 @@ def test_the_entry_point_serves_a_stream_with_accumulation(fleet, titan):
 
 @pytest.mark.parametrize("degree", ["data_parallel_replicate", "tensor_parallel", "pipeline_parallel"])
 def test_other_parallelisms_lose_a_rank_in_both_ways(fleet, titan, degree):
-    with compared(fleet, titan(f"--parallelism.{degree}_degree 2 --training.steps 45")) as it:
+    with compared(fleet, titan(f"--parallelism.{degree}_degree 2 --training.steps 80")) as it:
         it.swap(rank=1, phase=3)
         it.spare(node=4)
         it.do(runbook="standby-add", rank=0)

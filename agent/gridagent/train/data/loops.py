@@ -80,6 +80,13 @@ class Loops:
         if self._steps:
             _assign(self._steps, step - 1)
 
+    def reassign(self) -> None:
+        """Set the loop variables again, after the script's variables have gone back to the first step."""
+        for loop in (self._epochs, self._steps):
+            if loop and loop.frame:
+                value, loop.value = loop.value, variables_of(loop.frame).get(loop.variable, loop.value)
+                _assign(loop, value)
+
     def at_boundary(self) -> None:
         """Note the epoch in which a step has ended."""
         self._boundary = (self._epochs, self._epochs.value) if self._epochs else None

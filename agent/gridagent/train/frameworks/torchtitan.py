@@ -36,6 +36,7 @@ _LOCAL = (
     "logger",
     "device_memory_monitor",
     "_data",
+    "log",  # see `_update_last`
 )
 
 
@@ -181,6 +182,8 @@ class _TitanRun(Run):
         state = self.session.state
         state.own_objects.append(trainer.checkpointer)
         state.own_attributes += [(owner, _LOCAL) for owner in others.values()]
+        # An attempt begins while `_update_last` has replaced these, so undoing it would put that back.
+        state.own_attributes += [(owner, ("step",)) for owner in (trainer.optimizers, trainer.lr_schedulers)]
         state.earlier_entries["callbacks"] = functools.partial(earlier.set_objects, others)
         self._wrap_loop()
 
@@ -211,9 +214,8 @@ class _TitanRun(Run):
         except _stock_globals(self._trainer, "train")["DataloaderExhaustedError"]:
             self._close()
             raise
-        if (
-            self.session.is_owner or is_shadowing()
-        ):  # the loop has counted one more if the job went back between two steps
+        # The loop has counted one more if the job went back between two steps.
+        if self.session.is_owner or is_shadowing():
             self._trainer.step = self.session.step
         self._log_step()
 

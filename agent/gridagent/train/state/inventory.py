@@ -120,6 +120,7 @@ class RankState:
         self.own_attributes: list[tuple[Any, Collection[str]]] = []
         #: By entry name: load what earlier releases stored there, and what is among the variables now.
         self.earlier_entries: dict[str, Callable[[Any], None]] = {}
+        self.after_earlier: Callable[[], None] = lambda: None  #: called once a state of theirs is loaded
         self._first_members: dict[str, list[list[Tensor]]] = {}
         self._drifting: set[int] = set()
         self._applied: Snapshot | None = None
@@ -357,6 +358,7 @@ class RankState:
         for name, entry in received.items():
             if entry.category == "rng" and isinstance(entry.data, Tensor) and "." in name:
                 earlier.set_generator(self.variables.objects(), name.removeprefix("rng/"), entry.data)
+        self.after_earlier()
 
     def apply_optimizers(self, received: dict[str, Entry]) -> None:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""

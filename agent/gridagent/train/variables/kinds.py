@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from gridagent.train import device
 from gridagent.train.state.packing import memory_of, pack, unpack
@@ -161,6 +162,8 @@ class Instance(Kind):
                 pass
         for name in around.registered.skipped.get(id(value), ()):
             found.pop(name, None)
+        if issubclass(kind, DataLoader) and not found.get("persistent_workers"):
+            found.pop("_iterator", None)  # torchdata keeps the last one, and never continues it
         if _is_script_class(kind):
             found["(class)"] = kind
         return found
