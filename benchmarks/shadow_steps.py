@@ -25,6 +25,15 @@ JOB = Script(Path(__file__).parent / "peers" / "timed_steps.py", world=2)
 RELOAD_S = 3.0
 
 
+def renice(pid: int, nice: int) -> None:
+    """Where the kernel groups processes by session, only the group's value counts between sessions."""
+    with suppress(FileNotFoundError):
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice))
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with suppress(ProcessLookupError):
+            os.setpriority(os.PRIO_PROCESS, int(thread), nice)
+
+
 def pause_ms(it: ScriptDrill, *, proves: bool) -> float:
     it.home.policy_file.write_text(f"watch_steps = 1\n[proofs]\nbefore_moves = {str(proves).lower()}\n")
     origin = it.node_of(1)
@@ -36,9 +45,7 @@ def pause_ms(it: ScriptDrill, *, proves: bool) -> float:
     while (now := it.client.driven_run(run.id)).state == "running":
         if is_low != any((step.name, step.state) == ("prove", "started") for step in now.steps):
             is_low = not is_low
-            for thread in os.listdir(f"/proc/{spare.process.pid}/task"):
-                with suppress(ProcessLookupError):
-                    os.setpriority(os.PRIO_PROCESS, int(thread), 19 * is_low)
+            renice(spare.process.pid, 19 * is_low)
         time.sleep(0.05)
     ended = it.ended(run.id)
     assert (ended.state, ended.proof) == ("done", "identical" * proves), ended.text
