@@ -1,6 +1,7 @@
 """Checkpoints, standbys, Slurm, silences and cordons from the console, against a real controller."""
 
 import asyncio
+import re
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
@@ -82,7 +83,7 @@ def test_a_job_is_protected_and_restored_bit_identically() -> None:
         await person.presses("A")
         await person.sees("the job", lambda: bool(person.app.picture.jobs))
         await apply(person, f"prove {job}")
-        await person.reads("identical for [0-9]+ steps")
+        assert re.search("identical for [0-9]+ steps", " ".join(person.page().split())), person.page()
         await apply(person, f"standby {job} 1")
         await row(person, "standbys", lambda spare: spare.following.rank == 1)
         for line in (f"drop {job} 1", f"replicate {job} 20", f"cadence {job} 10 keep=5"):
