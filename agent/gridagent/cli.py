@@ -15,6 +15,8 @@ from gridagent.home import DEFAULT_HOME, AgentConfig, Home
 from gridagent.launcher import quorum_options
 from gridagent.launcher.pod.reports import REPORT_TO, note_exit_status
 from gridagent.launcher.runner import options as restart_options
+from gridagent.wire.exits import EXIT_REQUEUE
+from gridagent.wire.preemption import AUTO_RESUME, POOL_JOB
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
@@ -75,6 +77,11 @@ def _parser() -> argparse.ArgumentParser:
         )
         sub.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
         sub.add_argument(
+            "--auto-resume",
+            action="store_true",
+            help="take checkpoints, and at each start restore the job's newest one if it has any",
+        )
+        sub.add_argument(
             "--auto",
             action="store_true",
             help="support an unchanged transformers.Trainer or Lightning script",
@@ -86,18 +93,25 @@ def _parser() -> argparse.ArgumentParser:
         "--spares",
         type=int,
         metavar="N",
-        help="park the last N tasks as spares, and any task whose rank has moved away",
+        help="park the last N tasks as spares, and any task whose rank has moved away; around torchrun, the"
+        " N nodes beyond its --nnodes",
     )
     execute.add_argument("--as-spare", action="store_true", help=argparse.SUPPRESS)  # from `gridagent pod`
     park = add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
     park.add_argument(
         "--gpu", default="", help="index or UUID of its GPU (default: a free one of those it sees)"
     )
+    park.add_argument(
+        "--pool", action="store_true", help="hold the GPU for any user's job; the agent must run as root"
+    )
     _join_arguments(add("join", _join, "Enroll this node. Repeating it is harmless."))
     hook = add(
-        "hook", _hook, "Run as Slurm's Prolog, Epilog or HealthCheckProgram; queries only the local agent."
+        "hook",
+        _hook,
+        "Run as Slurm's Prolog, Epilog or HealthCheckProgram, or on a cloud's notice of preemption.",
     )
-    hook.add_argument("moment", choices=("prolog", "epilog", "health"))
+    hook.add_argument("moment", choices=("prolog", "epilog", "health", "preempt"))
+    hook.add_argument("--in", dest="left", metavar="DURATION", help="preempt: the time left (default: 30s)")
     add("status", _status, "Print the status of the local agent.")
     add("version", _version, "Print the version.")
     return parser
@@ -109,42 +123,82 @@ def _serve(arguments: argparse.Namespace) -> int:
     return serve(Home(arguments.home), allow_damage=arguments.allow_damage)
 
 
-def _exec(arguments: argparse.Namespace) -> int:
+def _apply_options(arguments: argparse.Namespace) -> restart_options.Options | None:
+    """Turn the options that `exec` and `pod` share into variables, and return those for restarts."""
+    from gridagent.wire.quorum import is_wanted
+
+    quorum_options.apply_options(arguments, os.environ)
+    if arguments.auto_resume:
+        os.environ[AUTO_RESUME] = "1"
+    if arguments.auto_resume and arguments.resume:
+        raise AgentError("--resume waits for an operator's choice, --auto-resume makes its own: omit one")
+    if arguments.auto_resume and is_wanted(os.environ):
+        raise AgentError("a job with quorum steps takes no checkpoints of gridctl's: omit --auto-resume")
+    return restart_options.apply_options(arguments, os.environ)
+
+
+def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
+    """Return whether this rank begins from a checkpoint. With --auto-resume, wait until that is known."""
+    from gridagent.environment import resumes_by_itself
     from gridagent.exits.starts import announce_start
-    from gridagent.launcher.command import default_job, rewrite_launcher_command
+    from gridagent.launcher.requeue import requeue_if_due
+    from gridagent.launcher.resuming import NoAnswer, has_checkpoint
+    from gridagent.launcher.spec import LaunchError, place_in_job, session_environment
+
+    if arguments.resume or not resumes_by_itself():
+        return bool(arguments.resume)
+    rank = place_in_job()[0]
+    try:
+        return has_checkpoint(home, job, rank)
+    except NoAnswer as error:
+        print(f"gridagent: {error}", file=sys.stderr)
+        requeue_if_due(EXIT_REQUEUE, int)
+        sys.exit(EXIT_REQUEUE)
+    except LaunchError as error:
+        if REPORT_TO not in os.environ:  # so that somebody is told
+            announce_start(
+                {**os.environ, **session_environment(home, _config(home), job)}, os.getpid(), str(error)
+            )
+        raise
+
+
+def _exec(arguments: argparse.Namespace) -> int:
+    from gridagent.environment import resumes_by_itself
+    from gridagent.exits.starts import announce_start
+    from gridagent.launcher.command import default_job, starts_launcher
     from gridagent.launcher.detect import SUPERVISED, launcher_name
     from gridagent.launcher.spec import LaunchError, check_job, command_to_run, place_in_job, register
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 
-    quorum_options.apply_options(arguments, os.environ)
-    restarts = restart_options.apply_options(arguments, os.environ)
+    restarts = _apply_options(arguments)
+    if resumes_by_itself() and arguments.job is None and "SLURM_JOB_ID" not in os.environ:
+        raise LaunchError("--auto-resume finds checkpoints by the job's name: give it one with --job")
     home = home_of_caller(arguments.home)
     config = _config(home)
     argv: list[str] = arguments.argv
-    if arguments.tenant:
-        os.environ["GRIDAGENT_TENANT"] = arguments.tenant
-    if arguments.auto:
-        os.environ["GRIDAGENT_AUTO"] = "1"
+    given = {"GRIDAGENT_TENANT": arguments.tenant, "GRIDAGENT_AUTO": "1" * arguments.auto}
+    os.environ.update({name: value for name, value in given.items() if value})
     exec_args = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
     exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
-    spares = [] if arguments.spares is None else [f"--spares={arguments.spares}"]
-    if launch_line := rewrite_launcher_command(argv, [*exec_args, *spares]):
-        return _run(launch_line, dict(os.environ))
+    if starts_launcher(argv):
+        return _run_launcher(argv, exec_args, arguments.spares)
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
     job = job_of(guest_of(home), check_job(job))
     if restarts:
         return _run_with_restarts(home, config, job, restarts, arguments)
-    if spares:
+    if arguments.spares is not None:
         from gridagent.launcher.slot import Slot
 
-        return Slot(home, job, arguments.spares, [*exec_args, "--", *argv]).run()
-    command = command_to_run(argv)
-    supervised = place_in_job()[1] > 1 and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
+        rank_args = [] if arguments.as_spare else [*exec_args, "--", *argv]
+        return Slot(home, job, arguments.spares, rank_args).run()
+    command, resumes = command_to_run(argv), _resumes(arguments, home, job)
+    has_peers = place_in_job()[1] > 1 or resumes_by_itself()  # alone too, somebody must requeue it
+    supervised = has_peers and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
     if supervised:
         os.environ[SUPERVISED] = supervised
     environment = register(home, config, job, argv)
-    if arguments.resume:
+    if resumes:
         environment["GRIDAGENT_RESUME"] = "1"
     has_node_pid = REPORT_TO not in os.environ
     if has_node_pid and not supervised:
@@ -162,6 +216,15 @@ def _exec(arguments: argparse.Namespace) -> int:
         raise
 
 
+def _run_launcher(argv: list[str], exec_args: list[str], spares: int | None) -> int:
+    """Become torchrun or `accelerate launch`; as one of srun's tasks for spares, run those instead."""
+    from gridagent.launcher.spare_nodes import run_all, split_tasks
+
+    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "600")  # or it kills ranks that are saving
+    (command, variables), *_ = lines = split_tasks(argv, exec_args, spares, os.environ)
+    return run_all(lines, os.environ) if variables else _run(command, dict(os.environ))
+
+
 def _run_with_restarts(
     home: Home, config: AgentConfig, job: str, options: restart_options.Options, arguments: argparse.Namespace
 ) -> int:
@@ -175,7 +238,8 @@ def _run_with_restarts(
     rank, world_size, local_rank = place_in_job()
     if not _agent_is_listening(home):
         print(f"gridagent: no agent is running in {home.root}: no restart until one starts", file=sys.stderr)
-    status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=arguments.resume)
+    resumes = _resumes(arguments, home, job) if is_rank else arguments.resume
+    status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=resumes)
     return Runner(home, config, arguments.argv, options, status).run(rank if is_rank else -1)
 
 
@@ -188,8 +252,7 @@ def _pod(arguments: argparse.Namespace) -> int:
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 
-    quorum_options.apply_options(arguments, os.environ)
-    restarts = restart_options.apply_options(arguments, os.environ)
+    restarts = _apply_options(arguments)
     if launcher := " ".join(starts_launcher(arguments.argv)):
         raise AgentError(
             f"`gridagent pod` takes the place of {launcher}: use `gridagent pod --pods N --ranks-per-pod N --"
@@ -228,6 +291,7 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
 
 def _park(arguments: argparse.Namespace) -> int:
+    from gridagent.environment import POOL
     from gridagent.launcher.spec import session_environment
     from gridagent.users.guest_home import home_of_caller
 
@@ -238,6 +302,10 @@ def _park(arguments: argparse.Namespace) -> int:
     home = home_of_caller(arguments.home)
     config = _config(home)
     os.environ.update(session_environment(home, config, job=""), GRIDAGENT_HOME=str(home.root.absolute()))
+    if arguments.pool or (
+        os.environ.get("SLURM_JOB_NAME", "").startswith(POOL_JOB) and "GRIDAGENT_SLOT" not in os.environ
+    ):
+        os.environ[POOL] = "1"
     activity = (
         "waiting for a rank"
         if _agent_is_listening(home)
@@ -305,6 +373,8 @@ def _hook(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.agent_client import query_agent
 
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
+    if moment == "preempt":
+        return _give_notice(Home(arguments.home), arguments.left or "30s")
     request = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
     try:
         status = query_agent(Home(arguments.home), *request)
@@ -313,6 +383,22 @@ def _hook(arguments: argparse.Namespace) -> int:
         return 0
     if status.get("cordoned") and moment != "epilog":
         raise AgentError(f"{status['node']} is cordoned: {status.get('cordon_reason', '')!a}")
+    return 0
+
+
+def _give_notice(home: Home, left: str) -> int:
+    from gridagent import duration
+    from gridagent.identity import write_file
+
+    try:
+        left_s = float(duration.parse_s(left, "s"))
+    except ValueError as error:
+        raise AgentError(f"--in: {error}") from None
+    home.config()
+    write_file(home.preemption_file, f"{left_s:.0f}s\n".encode(), 0o600)
+    print(
+        f"gridagent: ranks must leave within {left_s:.0f} s; to take that back, remove {home.preemption_file}"
+    )
     return 0
 
 

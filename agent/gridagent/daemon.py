@@ -26,8 +26,18 @@ from gridagent.http_log import server_log
 from gridagent.journal import JournalError
 from gridagent.launcher.spec import Launches
 from gridagent.network.paths import address_warnings, new_socket
+from gridagent.node_notice import read_notice
 from gridagent.open_files import BACKLOG, make_room
-from gridagent.ops import Effect, checkpoints, maintenance, rehearsal, runners, snapshot_keys, state_access
+from gridagent.ops import (
+    Effect,
+    checkpoints,
+    loans,
+    maintenance,
+    rehearsal,
+    runners,
+    snapshot_keys,
+    state_access,
+)
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
 from gridagent.ops.dispatcher import Dispatcher, RunEnd
 from gridagent.ops.evidence import CollectEvidence
@@ -43,6 +53,7 @@ from gridagent.ops.reset import ResetNode
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
+from gridagent.ops.starts import StartQuestions
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.ops.traffic import TrafficWatch
 from gridagent.peers import Meetings
@@ -95,6 +106,7 @@ class Daemon:
         self._recent = RecentDevices()
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
+        self._starts = StartQuestions()
         self.sessions = Sessions(
             home.socket,
             self.spool,
@@ -102,6 +114,7 @@ class Daemon:
             self._on_session_request,
             successor=successor,
             about_node=self._about_node,
+            on_start=self._starts.ask,
         )
         self.lease = Lease(home.lease_file)
         self.freezes = Freezes(home.freeze_file)
@@ -109,6 +122,7 @@ class Daemon:
         self.log = OpLog(home.ops)
         self.handovers = Handovers(self.log, config.node)
         self._park = SparePark(home, self.sessions)
+        self._loans = loans.Loans(home, config, self.sessions, self._park)
         self.evidence = CollectEvidence(home, config, self.launches, self.status)
         self._reset = ResetNode(
             config,
@@ -172,6 +186,7 @@ class Daemon:
             "handover.retire": RetireSpare(self.sessions, self.handovers),
             **dict.fromkeys(KINDS, self.snapshots),
             **dict.fromkeys(checkpoints.KINDS, self.checkpoints),
+            "job.start": self._starts,
             "rank.kill": KillRank(self.sessions),
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
@@ -184,6 +199,7 @@ class Daemon:
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.sessions),
             "spare.park": self._park,
+            **dict.fromkeys(loans.KINDS, self._loans),
             "spare.enlist": runners.EnlistSpare(self.sessions, self._cordons),
             **dict.fromkeys(runners.KINDS, runners.ToRunner(self.sessions)),
             "evidence.collect": self.evidence,
@@ -233,7 +249,7 @@ class Daemon:
             lease_left_s=self.lease.left_s,
             cert_not_after_unix_s=identity.own_identity(self.home.trust).not_after_unix_s,
             ranks=list(map(self._orders.vetted, self.sessions.ranks())),
-            spares=self.sessions.spares(),
+            spares=list(map(self._loans.vetted, self.sessions.spares())),
             runners=self.sessions.runners(),
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
@@ -248,6 +264,8 @@ class Daemon:
             stream_seq=self.spool.seq,
             supervisors=self.sessions.accounts.supervisors(),
             rehearsal=self._rehearsal.status(),
+            preemption=read_notice(self.home.preemption_file),
+            starting=self._starts.waiting(),
         )
 
     def _about_node(self) -> dict[str, Any]:
@@ -361,6 +379,7 @@ class Daemon:
         renew_at_s = 0.0
         while True:
             self._park.reap()
+            self._loans.sweep()
             open_home(self.home, self._config)
             self._coverage.remember()
             self._maintenance.sweep()

@@ -17,6 +17,7 @@ from gridagent.launcher.notices import CONTACT
 from gridagent.launcher.runner.options import VARIABLES as RESTART_VARIABLES
 from gridagent.redact import is_secret, redacted_text
 from gridagent.wire import LaunchSpec, PodRef, Seat, exits
+from gridagent.wire.preemption import AUTO_RESUME
 
 EXIT_REQUEUE, EXIT_LEFT = exits.EXIT_REQUEUE, exits.EXIT_LEFT
 _HOLD_S = 600.0
@@ -30,14 +31,18 @@ LAUNCHER_VARIABLES = (
     *(f"SLURM_{name}" for name in ("JOB_ID", "JOBID", "JOB_NAME", "ARRAY_JOB_ID", "RESTART_COUNT")),
     *(f"SLURM_{name}" for name in ("NODELIST", "JOB_NODELIST", "CPUS_PER_TASK", "GPUS_ON_NODE")),
     *("SLURM_STEP_TASKS_PER_NODE", "SLURM_DISTRIBUTION"),
-    "JOB_COMPLETION_INDEX",
+    *("JOB_COMPLETION_INDEX", "POD_JOB_UID"),
 )
 #: Counts the restarts of the job's ranks from 0.
 ATTEMPT = "GRIDAGENT_ATTEMPT"
+#: Mark a process of the site's pool, and a spare that runs on the GPU of one.
+POOL, LENT_BY, LENT_TO = "GRIDAGENT_POOL", "GRIDAGENT_LENT_BY", "GRIDAGENT_LENT_TO"
+#: Set in a process that has become a rank away from its launcher: the Slurm job that it was parked in.
+_PARKED_IN = "GRIDAGENT_PARKED_IN"
 #: Per-job settings: a spare drops its own values and takes the rank's.
 JOB_VARIABLES = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
-    "GRIDAGENT_RECOVERY",
+    *("GRIDAGENT_RECOVERY", AUTO_RESUME),
     *RESTART_VARIABLES,
     ATTEMPT,
     "GRIDAGENT_QUORUM",
@@ -94,6 +99,7 @@ NOT_COMPARED = (
         "ROLE_NAME",
         "NODE_RANK",
     ),
+    "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
     *("TORCHELASTIC_*", "PET_NNODES", "PET_NPROC_PER_NODE", "PET_NODE_RANK", "PET_RDZV_*", "PET_MASTER_*"),
     *("PET_MAX_RESTARTS", "PET_MONITOR_INTERVAL", "PET_STANDALONE", "PET_NO_PYTHON", "PET_MODULE", "PET_TEE"),
     *("PET_LOG_DIR", "PET_REDIRECTS", "PET_LOCAL_*", "PYTHON_EXEC", "KMP_AFFINITY", "KMP_BLOCKTIME"),
@@ -230,7 +236,9 @@ def carried_variables(environ: Mapping[str, str], also: Iterable[str]) -> dict[s
 
 def become_rank_of(environ: MutableMapping[str, str], launch: LaunchSpec, local_rank: int) -> None:
     """Replace a spare's own job variables by the rank's. It keeps its devices."""
-    for name in JOB_VARIABLES:
+    if environ.get("GRIDAGENT_SLOT") != launch.job:
+        environ.setdefault(_PARKED_IN, environ.get("SLURM_JOB_ID", ""))
+    for name in (*JOB_VARIABLES, POOL):
         environ.pop(name, None)
     environ.update({name: value for name, value in launch.env.items() if name not in _DEVICE_VARIABLES})
     if local_rank != launch.local_rank and environ.get("SLURM_LOCALID") == str(launch.local_rank):
@@ -274,12 +282,19 @@ def seat_from_environment(environ: Mapping[str, str]) -> Seat:
         shards and f"{shards[:8]} shards",
     )
     pod = [environ.get(name, "") for name in ("POD_NAMESPACE", "POD_NAME", "POD_UID")]
+    requeues = environ.get("SLURM_RESTART_COUNT", "")
     return Seat(
-        environ.get("SLURM_JOB_ID", ""),
+        environ.get(_PARKED_IN, environ.get("SLURM_JOB_ID", "")),
         environ.get("GRIDAGENT_SLOT", ""),
         ", ".join(filter(None, fractions)),
         describe_launcher(environ),
         pod=PodRef(*pod) if all(pod) and "JOB_COMPLETION_INDEX" in environ else None,
+        home=environ.get("SLURM_JOB_ID") or environ.get("POD_JOB_UID", ""),
+        requeues=int(requeues) if requeues.isascii() and requeues.isdecimal() and len(requeues) < 7 else 0,
+        borrowed=_PARKED_IN in environ,
+        pool=environ.get(POOL) == "1",
+        lent_by=environ.get(LENT_BY, ""),
+        lent_to=environ.get(LENT_TO, ""),
     )
 
 
@@ -296,6 +311,11 @@ def ranks_per_node(environ: Mapping[str, str], world_size: int) -> int:
 def release_exit_status() -> int:
     """Return the exit status for a process whose rank has moved or that is no longer needed as a spare."""
     return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") or CONTACT in os.environ else 0
+
+
+def resumes_by_itself() -> bool:
+    """Return whether this job was started with `--auto-resume`."""
+    return os.environ.get(AUTO_RESUME) == "1"
 
 
 def hold_s() -> float:

@@ -44,6 +44,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     renew: list[str] = []  #: the maintenance command, e.g. ["/usr/local/sbin/update-firmware"]
     load: list[str] = []  #: the load of an acceptance test, e.g. ["gpu_burn", "{seconds}"]; []: built-in
     rehearsal_folders: list[str] = []  #: `gridctl rehearse` may run scripts below these; []: only its own job
+    pool_user: str = ""  #: besides root, whose `gridagent park --pool` holds GPUs for all users
     snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots, and for checkpoints of other nodes
     snapshot_disk: str = ""  #: a folder on the node's fastest disk; "": the home
     snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
@@ -92,6 +93,7 @@ class Home:
         self.node_file = self.root / "node.json"
         self.reset_lock = self.root / "reset.lock"
         self.maintenance_file = self.root / "maintenance"
+        self.preemption_file = self.root / "preemption"
         self.caps_file = self.root / "caps.json"
         self.gpus_file = self.root / "gpus.json"
         self.streamed_file = self.root / "streamed"

@@ -58,6 +58,8 @@ ENDED_MAX = 64
 GONE_RUNNER_S = 900.0
 #: Between two warnings about one guest.
 GUEST_WARNING_S = 10.0
+#: What a process may ask without a session.
+_OPEN_ASKS = ("status", "start")
 
 
 AskHandler = Callable[[Session, Ask], Awaitable[Any]]
@@ -70,6 +72,7 @@ class Sessions:
         on_request: Handles a session's requests to the agent.
         successor: Whether an earlier agent used this home, whose sessions may reconnect.
         about_node: Returns what every user may know of the node's status.
+        on_start: Answers the request `start` of a guest, or of anyone else.
     """
 
     def __init__(
@@ -81,7 +84,9 @@ class Sessions:
         *,
         successor: bool,
         about_node: Callable[[], dict[str, Any]] = dict,
+        on_start: Callable[[dict[str, Any], int | None], Any] = lambda _args, _guest: None,
     ) -> None:
+        self._on_start = on_start
         self._path = path
         self._about_node = about_node
         self.accounts = Accounts(path)
@@ -303,8 +308,8 @@ class Sessions:
                         messages = unframer.feed(data)
                     for message in messages:
                         async with _turn(account):
-                            if session is None and isinstance(message, Ask) and message.kind == "status":
-                                writer.write(frame(Answer(message.id, True, self._status_for(account))))
+                            if session is None and isinstance(message, Ask) and message.kind in _OPEN_ASKS:
+                                writer.write(frame(Answer(message.id, True, self._tell(account, message))))
                                 break
                             checked = _checked(message, account.uid)
                             session = self._admit(session, checked, pid, owner, writer)
@@ -317,7 +322,9 @@ class Sessions:
                 session.writer, session.lost_since_s = None, time.monotonic()
                 self._follow(session)
 
-    def _status_for(self, account: Account) -> dict[str, Any]:
+    def _tell(self, account: Account, ask: Ask) -> Any:
+        if ask.kind == "start":
+            return self._on_start(ask.args, account.uid)
         own = self._of(account.uid)
         return {
             **self._about_node(),

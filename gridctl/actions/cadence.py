@@ -17,6 +17,7 @@ from gridctl.actions.verb import READ_ONLY, Param, Verb
 from gridctl.errors import Refused, UsageError
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Gate, Request
+from gridctl.model.runbooks import CHECKPOINT_NOW
 
 if TYPE_CHECKING:
     from gridctl.assess.cadence import Advice, Conditions
@@ -143,6 +144,7 @@ START = planned(
 STOP = planned(
     "unschedule", "C", "job", "take no more checkpoints", "checkpoint stop {name}", of_job("checkpoint")
 )
+NOW = planned("save", "k", "job", "write a checkpoint now", "checkpoint now {name}", of_job(CHECKPOINT_NOW))
 ADVISE = Verb(
     "advise",
     "v",
@@ -159,4 +161,4 @@ ADVISE = Verb(
     ),
 )
 
-VERBS = (START, STOP, ADVISE)
+VERBS = (START, STOP, NOW, ADVISE)

@@ -5,12 +5,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from gridagent.wire.preemption import StartAnswer
 from msgspec.structs import replace
 
 from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.fleet import join_names
+from gridctl.model.runbooks import CHECKPOINT_NOW
 
 #: Rules whose findings suggest that a job's state is corrupt. Each message begins "the loss of JOB".
 _SUSPICIOUS = ("progress.no-number", "progress.loss-spike")
@@ -32,6 +34,7 @@ class Marks:
         self.rewinds: dict[str, list[tuple[int, int, int]]] = {}  #: by series started in this journal
         self.retired: set[str] = set()  #: escrow keys
         self.reading: dict[str, str] = {}  #: by job: the checkpoint being verified
+        self.jobs: set[str] = set()  #: those that were ever given checkpoint settings
         self.restore_sessions: set[str] = set()  #: sessions for which a restore was started
 
     def take(self, kind: str, data: Mapping[str, Any]) -> None:
@@ -48,9 +51,11 @@ class Marks:
             self.rewinds.update(data.get("rewinds", {}))
         elif kind == "audit" and data.get("what") == "key-retired":
             self.retired.update(data["keys"])
-        elif kind == "plan" and data["plan"]["runbook"] == "checkpoint":
-            for call in data["plan"]["steps"][-1].get("calls", [])[:1]:  # none if they only stay off
-                self.rewinds.setdefault(call["args"]["series"], [])
+        elif kind == "plan" and data["plan"]["runbook"] in ("checkpoint", CHECKPOINT_NOW):
+            self.jobs.add(data["plan"]["job"])
+            for step in data["plan"]["steps"]:
+                for call in step.get("calls", [])[:1] if step["name"] == "checkpoint" else ():
+                    self.rewinds.setdefault(call["args"]["series"], [])
 
     def _state(self, name: str, state: str, data: Mapping[str, Any]) -> None:
         if state == "written":
@@ -247,6 +252,27 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
     if len(found) > 1:
         raise Refused("bad-request", f"{name} is ambiguous: specify one of {join_names(c.id for c in found)}")
     return found
+
+
+def how_to_start(job: str, catalog: Catalog, marks: Marks) -> StartAnswer:
+    """Return whether a job with --auto-resume has a checkpoint. It starts fresh only if it never had one."""
+    found = [c for c in reversed(catalog.checkpoints) if c.job == job]
+    if usable := next((c for c in found if not reason_unusable(c, job)), None):
+        return StartAnswer([], "resume", f"its newest complete checkpoint is {usable.id}")
+    if catalog.blind and (found or job in marks.jobs):
+        return StartAnswer([], "wait", f"its checkpoint may be out of reach: {catalog.blind[0]}")
+    known = [name for name in marks.seen if name.startswith(f"{job}@")]
+    known += [c.id for c in found if c.state != "incomplete"]
+    if known:
+        why = next(
+            (f" ({reason_unusable(c, job)})" for c in found if c.id == known[-1]), " (it was not found)"
+        )
+        text = (
+            f"its checkpoint {known[-1]} cannot be used{why}. Bring it back, or start over under another"
+            " --job"
+        )
+        return StartAnswer([], "wait", text)
+    return StartAnswer([], "fresh", "it has no checkpoint")
 
 
 def reason_unusable(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:

@@ -34,6 +34,8 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     p_24h: float = 0.0
     foreign: bool = False  #: it belongs to another tenant than the job
     paths: list[FabricPath] = []  #: the probed ones that begin or end at it
+    spares_end_unix_s: float = math.inf  #: the time limit of the Slurm job that holds its spares
+    ranks_end_unix_s: float = math.inf  #: and of the job whose ranks run on it
 
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
@@ -64,6 +66,8 @@ def _reasons(source: Candidate, spare: Candidate, way: Reach | None) -> Iterator
     yield (1, "no working path") if way and way.state == "down" else (0, "")
     yield spare.foreign, "another tenant's node" * spare.foreign
     yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
+    ends_early = spare.spares_end_unix_s < source.ranks_end_unix_s
+    yield ends_early, "its Slurm job ends before the rank's" * ends_early
     yield (0, "same machine") if there.node == here.node else (1, "another machine")
     yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict
     yield _compare("driver", source.driver, spare.driver)

@@ -13,6 +13,8 @@ from gridctl.control.archive.taps import Taps
 from gridctl.control.archive.telemetry import TelemetryArchiver
 from gridctl.control.checkpoints.manager import CheckpointManager
 from gridctl.control.drains.manager import DrainManager
+from gridctl.control.drains.notices import Notices
+from gridctl.control.drains.situations import is_vacated
 from gridctl.control.fleet.cursors import CursorFile, load_cursors
 from gridctl.control.fleet.exposures import ExposureWatch
 from gridctl.control.fleet.freezes import relay_missed
@@ -37,6 +39,7 @@ from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.rehearsals.manager import RehearsalManager
 from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.loans import Loans
 from gridctl.control.runs.lost_paths import journal_lost_paths
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.path_probes import PathProbes
@@ -46,6 +49,7 @@ from gridctl.control.runs.proofs import Prover
 from gridctl.control.runs.protection import Protector
 from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.scheduler.allocations import Allocations
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, run_forever
 from gridctl.control.slurm.manager import SlurmManager
@@ -85,9 +89,7 @@ class Controller:
         self.assessor = Assessor(fleet, self.monitor)
         self.notifier = Notifier(fleet)
         self.signer = JournalSigner(home, fleet.state)
-        self.poll_timer = PollTimer(
-            fleet.poll, lambda: self.monitor.nodes_changed(without_rehearsals(fleet.nodes.values()))
-        )
+        self.poll_timer = PollTimer(fleet.poll, self._nodes_changed)
         self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)
         self.path_probes = PathProbes(fleet)
         self.preconnector = Preconnector(fleet.agents)
@@ -121,11 +123,16 @@ class Controller:
         planner = Planner(fleet, self.monitor, self.assessor, spares)
         self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
-        self.ladder = Ladder(fleet, self.monitor, self.runs)
-        self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.schedulers = Schedulers(fleet)
+        self.allocations = Allocations(fleet, self.schedulers, self._nodes_changed)
+        self.runs.check_not_over = self.allocations.check_not_over
+        self.monitor.is_in_doubt = self.allocations.is_in_doubt
+        self.monitor.is_vacated = partial(is_vacated, fleet)
+        self.notices = Notices(fleet, self.allocations)
+        self.ladder = Ladder(fleet, self.monitor, self.runs, self.allocations)
+        self.replica_keeper = ReplicaKeeper(fleet, self.monitor, planner, self.runs)
         self.scheduler = SlurmManager(fleet, self.schedulers, spares)
-        self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers)
+        self.drain_manager = DrainManager(fleet, self.runs, self.autopilot, self.schedulers, self.notices)
         self.rehearsals = RehearsalManager(fleet, planner, self.runs, self.schedulers)
 
         plans, quarantine = MaintenancePlans(fleet, self.schedulers), QuarantineRecords(fleet)
@@ -143,6 +150,7 @@ class Controller:
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self.spare_pool = SparePool(fleet, self.monitor, plans, quarantine)
+        self.loans = Loans(fleet)
         self.prover = Prover(fleet, self.monitor, planner, self.runs)
         self.protector = Protector(fleet, self.monitor, self.assessor, planner, self.runs, self.prover.proved)
 
@@ -167,6 +175,7 @@ class Controller:
         return (
             ("following node streams", self._follow),
             ("watching Kubernetes", self.fleet.kubernetes.tick),
+            ("following the allocations of jobs", lambda: self.allocations.tick(self.monitor.jobs)),
             ("finding the tenants of jobs", self.fleet.tenancy.tick),
             ("attesting nodes", self.fleet.attestor.tick),
             ("watching for dead jobs", self.job_deaths.tick),
@@ -185,10 +194,12 @@ class Controller:
             ("managing checkpoints", self.checkpoint_manager.tick),
             ("mirroring cordons to the scheduler", self.schedulers.tick),
             ("reporting findings to Kubernetes", self.node_reporter.tick),
+            ("following notices of preemption", lambda: self.notices.tick(self.monitor.jobs)),
             ("following the drains of others", self.drain_manager.tick),
             ("running maintenances", self.maintenance_manager.tick),
             ("managing quarantines", self.quarantine_manager.tick),
             ("refilling the pool of spares", self.spare_pool.tick),
+            ("taking lent spares back", self.loans.tick),
             ("protecting jobs", self.protector.tick),
             ("proving jobs", self.prover.tick),
             ("confirming the ends of exposures", self.exposure_watch.tick),
@@ -238,9 +249,11 @@ class Controller:
     async def _close_actors(self) -> None:
         await self.maintenance_manager.close()  # before the runs, which it would resume
         await self.spare_pool.close()
+        await self.loans.close()
         await self.protector.close()
         await self.prover.close()
         await self.drain_manager.close()
+        await self.notices.close()
         await self.quarantine_manager.close()
         await self.rehearsals.close()
         await self.ladder.close()
@@ -250,6 +263,7 @@ class Controller:
         await self.job_deaths.close()
         await self.node_reporter.close()
         await self.checkpoint_manager.close()
+        await self.allocations.close()
         await self.schedulers.close()
 
     async def _propose(self, incident: Incident, decision: Decision) -> bool:
@@ -270,10 +284,12 @@ class Controller:
             self.ladder.feed(record)
         self.monitor.feed(record)
 
+    def _nodes_changed(self) -> None:
+        self.monitor.nodes_changed(without_rehearsals(self.fleet.nodes.values()))
+
     def _watch_nodes(self) -> None:
         self.fleet.refresh()
-        nodes = without_rehearsals(self.fleet.nodes.values())
-        self.monitor.nodes_changed(nodes)
+        self._nodes_changed()
         self.streams.sync(self.fleet.nodes)
 
     async def _follow(self) -> None:

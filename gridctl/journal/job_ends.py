@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
+from gridctl.model.scheduler import JOB_END
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
@@ -17,12 +18,15 @@ class JobEnds:
         self._last: dict[str, tuple[str, float]] = {}  #: job -> `Ending.session`, when it ended
         #: (action, Slurm's job or a node) -> when, and who ordered it
         self._orders: dict[tuple[str, str], tuple[float, str]] = {}
+        self._wanted: dict[str, tuple[float, str]] = {}  #: job -> when its scheduler last ended it, and how
 
     def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
         """Apply one journal record."""
         self._began_unix_s = self._began_unix_s or t_unix_s
         if ended := data.get("job_end"):
             self._last[data["job"]] = (ended["session"], ended["ended_unix_s"])
+        elif kind == "audit" and data.get("what") == JOB_END and data.get("state") == "wanted":
+            self._wanted[data["job"]] = (t_unix_s, data["reason"])
         elif kind == "audit" and data.get("what") in ("slurm-signal", "slurm-down"):
             key = (data["what"], str(data.get("id")))
             if data.get("state") == "begun":
@@ -38,6 +42,11 @@ class JobEnds:
     def predates_journal(self, ending: Ending, now_unix_s: float) -> bool:
         """Return whether the job ended well before this home began to watch: agents keep exits for a week."""
         return ending.ended_unix_s < (self._began_unix_s or now_unix_s) - RECENT_S
+
+    def ended_on_purpose(self, ending: Ending) -> str:
+        """Return how a scheduler or launcher has ended this run of the job, or ""."""
+        t_unix_s, why = self._wanted.get(ending.job, (0.0, ""))
+        return why if ending.started_unix_s <= t_unix_s <= ending.ended_unix_s + FOLLOWS_S else ""
 
     def ordered_by(self, ending: Ending) -> str:
         """Return who had gridctl end the job in Slurm just before its first exit, or ""."""

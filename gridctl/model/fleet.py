@@ -173,8 +173,9 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     session: str
-    state: str  #: one of `WAITING`, specialising, warm, standby, taken, lost, unknown
-    why: str = ""  #: who cordoned its node and why, or why it is unknown
+    #: One of `WAITING`, specialising, warm, standby, taken, lent, lost, unknown; in lists also barred.
+    state: str
+    why: str = ""  #: why it is not simply parked
     rack: str = ""
     gpus: list[int] = []
     facts: dict[str, str] = {}

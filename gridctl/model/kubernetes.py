@@ -45,16 +45,17 @@ class Condition(msgspec.Struct, frozen=True):
     message: str = ""
 
 
-class Taint(msgspec.Struct, frozen=True):
+class Taint(msgspec.Struct, frozen=True, rename="camel"):
     """A node's taint."""
 
     key: str
     effect: str
     value: str = ""
+    time_added: str | None = None
 
 
 class Cordon(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a node is unschedulable."""
+    """Why a node takes no pods: it is unschedulable, or has gridctl's taint."""
 
     ours: bool  #: gridctl set it, and nobody else has claimed it since
     owner: str = ""  #: ours: who asked for it; else the program that set it, e.g. "kubectl", if known
@@ -68,8 +69,10 @@ class KubeNode(msgspec.Struct, frozen=True, kw_only=True):
     uid: str = ""
     version: str = ""  #: its resourceVersion
     ready: bool | None = None  #: None: its kubelet does not report
-    cordon: Cordon | None = None
-    cordon_annotated: bool = False  #: it has our annotations, which outlive `kubectl uncordon`
+    cordon: Cordon | None = None  #: somebody else's, if there are two
+    hold: Cordon | None = None  #: gridctl's taint, or the cordon of an earlier release
+    unschedulable: bool = False
+    cordon_annotated: bool = False  #: it has our annotations, which outlive the taint
     tracked: bool = True  #: it has managedFields
     taints: list[Taint] = []
     conditions: dict[str, Condition] = {}  #: by type
@@ -146,6 +149,9 @@ class KubeJob(msgspec.Struct, frozen=True, kw_only=True):
     replacement_policy: str = ""
     restart_policy: str = "Never"
     containers: list[str] = []
+    grace_s: int = 30  #: its pods' terminationGracePeriodSeconds
+    suspend: bool = False  #: which its state shows only a moment later
+    deleting: bool = False
 
     @property
     def live(self) -> bool:

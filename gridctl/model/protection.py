@@ -91,6 +91,7 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
     usable_spares: int | None = None  #: None: the spares have not been compared with its ranks yet
     unusable_spares: dict[str, str] = {}  #: node -> why the job cannot use a spare that is parked there
     proved: Proved | None = None  #: None: it has no shadow steps
+    preemption: str = ""  #: why its grace time is too short
 
     def facts(self) -> list[tuple[str, str]]:
         """Return labels and texts for a job's page."""
@@ -101,4 +102,5 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
         if self.proved:
             found.append(("proved", ", ".join(self.proved.rungs) or "nothing"))
             found += [("not proved", self.proved.why_not)] * bool(self.proved.why_not)
+        found += [("grace time", self.preemption)] * bool(self.preemption)
         return found + [(f"NO {what}", why) for what, why in self.missing.items()]

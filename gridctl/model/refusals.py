@@ -72,6 +72,7 @@ MEANINGS: dict[str, str] = {
     "cut-aborted": "the handover was aborted before its commit; the job continued, or is still stalled",
     "target-lost": "the new process died before its first step; the old members continue, or stall again",
     "job-lost": "a rank died: the others are blocked waiting for a new process, or the job is requeued",
+    "job-over": "the job's scheduler or launcher has ended it, so nothing is done for it any more",
     "job-stands": "a process of the job has died; only an action that replaces it is possible now",
     "state-lost": "a rank died and there is no copy of its own state: the job is requeued",
     "no-checkpoint": "a restart would find no checkpoint to resume from",

@@ -12,6 +12,7 @@ FENCE = "fence"
 RESET = "reset"
 RESTART = "restart"
 PROVE = "prove"
+CHECKPOINT_NOW = "checkpoint-now"
 #: What a swap or recovery of a job with quorum steps becomes. It moves ranks within their generation.
 REJOIN = "rejoin"
 
@@ -102,6 +103,9 @@ RUNBOOKS = {
     "standby-drop": Runbook("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": Runbook("replicate {job} --every {every}", "{job} changes its snapshot settings"),
     "checkpoint": Runbook("checkpoint start {job}", "{job} changes its checkpoint settings"),
+    CHECKPOINT_NOW: Runbook(
+        "checkpoint now {job}", "{job} writes a checkpoint", irreversible="a checkpoint changes nothing"
+    ),
     "shares": Runbook("degrade shares {job}", "{job} redistributes its micro-batches"),
     "power-cap": Runbook("degrade power {node}", "GPUs of {node} get a new power limit", on_job=False),
 }

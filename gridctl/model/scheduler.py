@@ -3,6 +3,10 @@
 import msgspec
 
 SLURM, KUBERNETES = "Slurm", "Kubernetes"
+#: In place of a scheduler: a node, or the allocation of some ranks there, has notice of its end.
+NOTICE = "notice"
+#: The `what` of the audit record that gridctl has followed the end of a job's allocation or launcher.
+JOB_END = "job-end"
 #: The journal's names for taking a node out of service and for returning it.
 ACTIONS = {SLURM: ("slurm-drain", "slurm-resume"), KUBERNETES: ("kube-cordon", "kube-uncordon")}
 
@@ -23,6 +27,7 @@ class SchedulerNode(msgspec.Struct, frozen=True, kw_only=True):
     why_not_drain: str = ""
     why_not_resume: str = ""
     why_not_work: str = ""  #: why a maintenance must leave it alone
+    only_jobs: list[str] | None = None  #: of a notice: the jobs that it concerns; None: all
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,3 +42,25 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     ending: bool = False  #: it was told to stop
     pool: bool = False  #: gridctl submitted it to hold spares
     needs: dict[str, str] = {}  #: node -> why the workload's job would not survive without it
+
+
+class Allocation(msgspec.Struct, frozen=True, kw_only=True):
+    """The Slurm job or Kubernetes Job with which processes live and end. Times are 0 where there are none."""
+
+    scheduler: str
+    id: str  #: the job's number, or the Job's UID
+    name: str = ""  #: of a Job: NAMESPACE/NAME
+    state: str = "running"  #: ending: it is preempted, and in its grace time; ended
+    why: str = ""  #: unless it runs, such as "was cancelled"
+    on_purpose: bool = False  #: a person or the scheduler has ended it, and no failure
+    is_certain: bool = False  #: else it may only have outlived its use, as when all its ranks have moved
+    requeues: int = 0
+    may_requeue: bool = False
+    start_unix_s: float = 0.0
+    end_unix_s: float = 0.0  #: when it ends at the latest, or has ended
+    grace_s: float = 0.0  #: from SIGTERM to SIGKILL
+    batch_host: str = ""
+
+    @property
+    def title(self) -> str:
+        return f"Job {self.name}" if self.name else f"{self.scheduler} job {self.id}"

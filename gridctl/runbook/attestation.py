@@ -11,6 +11,7 @@ from gridctl.model.attestation import ATTEST, ATTESTED, REFUSAL
 from gridctl.model.fleet import WAITING, Node, join_names, spares
 from gridctl.model.plans import Move, Plan, Request, Step
 from gridctl.model.policy import Policy
+from gridctl.model.runbooks import CHECKPOINT_NOW
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.references import result_reference
 
@@ -69,7 +70,9 @@ def stores_state(request: Request | None) -> bool:
         return False
     if request.runbook == "checkpoint":
         return bool(request.schedule.every_steps or request.schedule.every_s)
-    return request.runbook == "replicate" and bool(request.cadence.memory_steps)
+    return request.runbook == CHECKPOINT_NOW or (
+        request.runbook == "replicate" and bool(request.cadence.memory_steps)
+    )
 
 
 def of_keepers(

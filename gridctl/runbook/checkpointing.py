@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionReport, plain
+from gridagent.wire.preemption import Preempt
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
@@ -21,6 +22,8 @@ from gridctl.runbook.swap.selection import members_of, status_of
 _CLOCK_CHECKS, _CLOCK_CHECK_STEPS_MAX = 16, 20
 #: liberasurecode's limit.
 _FRAGMENTS_MAX = 32
+#: `checkpoint now` waits so long for a step boundary, and as long again for the writing.
+_NOW_S = 600.0
 
 
 def node_settings(
@@ -156,3 +159,32 @@ def build(
     return JobCommand(
         members=members, steps=steps(job.name, members, nodes, wanted, strict=True), notes=notes
     )
+
+
+def build_now(job: Job, new: Checkpointing, nodes: Mapping[str, Node], name: str) -> JobCommand:
+    """Build the command for one checkpoint. `new` is for a job that has no settings. Raises `Refused`."""
+    members = members_of(job, nodes)
+    if old := [rank for rank in job.ranks if not rank.protection.stops]:
+        raise Refused(
+            "not-possible",
+            f"rank {old[0].rank} of {job.name}, or its agent, is too old for that: use `gridctl checkpoint"
+            " start`",
+        )
+    first, schedule = [], job.checkpointing.schedule if job.checkpointing else new.schedule
+    if not all(rank.protection.saving for rank in job.ranks):
+        names = {member.node for member in members}
+        schedule = replace(schedule, memory_each=schedule.memory_each * (len(names) > 1))
+        if job.checkpointing is None and all(status_of(nodes[name]).object_store for name in names):
+            schedule = replace(schedule, object_each=1)
+        first = steps(job.name, members, nodes, replace(new, schedule=schedule), strict=True)
+        first[-1] = replace(first[-1], text="give the ranks a key and the places of their copies")
+    order = plain(Preempt("save", name=name, wait_s=_NOW_S))
+    places = {"a buddy's memory": "memory", "fragments": "erasure", "the object store": "object"}
+    tiers = ["disk", *(text for text, tier in places.items() if getattr(schedule, f"{tier}_each"))]
+    save = Step(
+        name="save",
+        text=f"at the next step boundary, write a checkpoint to {', '.join(tiers)}; training continues",
+        calls=[to_session(member, "job.preempt", job.name, order, 2 * _NOW_S) for member in members],
+        deadline_s=2 * _NOW_S + 15.0,
+    )
+    return JobCommand(members=members, steps=[*first, save], notes=[])

@@ -2,10 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from gridagent.wire import NodeStatus
 from gridctl.model.fleet import ACTIVE_STATES, Node, active_ranks, jobs
 from gridctl.model.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
-from gridctl.model.scheduler import KUBERNETES, SchedulerNode, Workload
+from gridctl.model.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
 from gridctl.ports.kubernetes.cordons import objection
 from gridctl.runbook.scheduling import SchedulerView, is_signed
 from gridctl.runbook.swap.pods import eviction_failure
@@ -15,6 +17,12 @@ _DRAIN_TAINTS = {
     "ToBeDeletedByClusterAutoscaler": "cluster-autoscaler",
     "karpenter.sh/disrupted": "karpenter",
     "karpenter.sh/disruption": "karpenter",
+}
+#: Taints that give notice of a spot node's end -> the time that is left then.
+NOTICE_TAINTS_S = {
+    "aws-node-termination-handler/spot-itn": 120.0,
+    "cloud.google.com/impending-node-termination": 30.0,
+    "gridctl/preempted": 30.0,
 }
 _OUT_TAINTS = (*_DRAIN_TAINTS, "node.kubernetes.io/out-of-service")
 
@@ -40,12 +48,12 @@ def scheduler_node(node: KubeNode, *, busy: bool = False) -> SchedulerNode:
         closed=bool(cordon),
         draining=bool(cordon) or taint in _DRAIN_TAINTS,
         ours=not theirs and is_signed(reason),
-        own_reason=cordon.reason if cordon and cordon.ours else "",
+        own_reason=node.hold.reason if node.hold else "",
         reason=reason,
         reason_by=by,
         busy=busy,
         why_not_drain=objection(node),
-        why_not_resume=objection(node) if cordon else f"{node.name} is not cordoned",
+        why_not_resume="" if node.hold else objection(node) or f"{node.name} is not cordoned",
         why_not_work=theirs,
     )
 
@@ -73,6 +81,19 @@ def workload(pod: KubePod, job: KubeJob | None) -> Workload:
         ending=pod.deleting,
         needs={pod.node: why} if why else {},
     )
+
+
+def allocation(uid: str, name: str, job: KubeJob | None) -> Allocation:
+    """Return a Job, which may be gone, in the terms that the schedulers share."""
+    found = Allocation(scheduler=KUBERNETES, id=uid, name=name, may_requeue=True)
+    if job is None or job.uid != uid or job.deleting:
+        return replace(found, state="ended", why="was deleted", on_purpose=True)
+    found = replace(found, grace_s=job.grace_s)
+    if job.suspend:
+        return replace(found, state="ended", why="was suspended", on_purpose=True)
+    if job.state in ("Failing", "Failed"):
+        return replace(found, state="ended", why=f"has failed ({job.reason})")
+    return found
 
 
 def why_pod_needed(pod: KubePod, job: KubeJob | None, ending: Sequence[KubePod] = ()) -> str:

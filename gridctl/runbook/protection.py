@@ -14,6 +14,7 @@ from gridctl.model.fleet import Job, Node, Spare, spares
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Policy
 from gridctl.model.protection import ADVISED, RUNBOOK_OF, SNAPSHOTS, Interval, Setting, Wanted, table_for
+from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.spares import choose
 
@@ -27,6 +28,9 @@ CHECKPOINT_MAX_S = 1800.0
 DRIFT = 2.0
 #: Multiples of a rank's state that its node holds in memory, and the share of free memory they may take.
 SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 6, 1, 2, 0.5
+#: A job that may start again on other nodes sends every so many to the object store, and the one when it
+#: stops.
+OBJECT_EACH = 12
 #: Such a spare was never meant for the job.
 _FOREIGN = ("other-tenant", "other-user", "spare-barred")
 
@@ -37,6 +41,7 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     state_bytes: int  #: of one rank
     mtti_s: float  #: mean time between the job's interruptions
     free_bytes: float = math.inf  #: the least free memory per rank on any of its nodes
+    has_store: bool = False  #: all its nodes have an object store
 
 
 def is_protectable(job: Job) -> bool:
@@ -121,6 +126,13 @@ def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Re
         assert measures is not None
         value = advised(job, what, measures)
         setting = _within_memory(setting, measures) if settings == {None} else setting
+        if (
+            isinstance(setting, Schedule)
+            and settings == {None}
+            and measures.has_store
+            and resumes_by_itself(job)
+        ):
+            setting = replace(setting, object_each=OBJECT_EACH)
     if not isinstance(value, Interval):
         setting = value
     elif isinstance(setting, Cadence):
@@ -195,10 +207,9 @@ def judge_spares(
         alone = replace(node.status, spares=[s for s in node.status.spares if s.session == spare.session])
         only = {node.name: replace(node, status=alone)}
         chosen = choose([rank], nodes[rank.node], only, policy, allow_same_node=True, tenant=job.tenant)
-        blockers = [
-            *chosen.blockers,
-            *preflight.report_blockers(report, spare.facts, spare.node),
-            *preflight.environment_blockers(report, launch, spare),
-        ]
+        blockers = [*chosen.blockers]
+        if not spare.seat.pool:  # whose process is started with the job's own Python and variables
+            blockers += preflight.report_blockers(report, spare.facts, spare.node)
+            blockers += preflight.environment_blockers(report, launch, spare)
         if not any(blocker.code in _FOREIGN for blocker in blockers):
             yield spare, blockers[0].text if blockers else ""

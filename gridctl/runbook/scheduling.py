@@ -5,7 +5,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from gridctl.model.scheduler import SchedulerNode
+from gridctl.model.scheduler import NOTICE, SchedulerNode
 from gridctl.model.slurm import Reservation
 
 _SIGNED = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
@@ -84,6 +84,8 @@ class SchedulerView:
         """Return why no rank should move there, or "". Non-MAINT reservations may well be the job's own."""
         for node in self.of(name):
             if node.out and not _mirrors_cordon(node):  # cordons: trust the agent
+                if node.scheduler == NOTICE:
+                    return f"ranks must leave {name}: {node.reason}"
                 return f"{name} is out of service in {node.scheduler}: {node.reason or 'no reason'}"
         for reservation in self._reserved.get(name, []):
             if (

@@ -150,6 +150,10 @@ class _ClientConnection:
             raise CheckpointError("a tier is not in the job's schedule")
         return self._writer.commit(items, self._launch, tiers)
 
+    @_verb
+    def settle(self, tiers: list[str]) -> list[str]:
+        return self._writer.settle(tiers)
+
     # ------------------------------------------------------------------------- a rank, or a sandbox, reads
 
     @_verb

@@ -67,6 +67,7 @@ class Writer:
         self._flows: dict[str, BackgroundFlow] = {}  #: of the copies
         self._began_s, self._gap_s = -math.inf, math.inf
         self._copy_errors: dict[str, str] = {}  #: by tier
+        self._late: dict[str, tuple[Manifest, bytes]] = {}  #: by tier: the last one, if it was left out
         self._scratch = threading.local()
 
     def begin(self, shard: Shard, memory: memoryview | GuestMemory) -> None:
@@ -116,6 +117,7 @@ class Writer:
             raise
         self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
         late = [tier for tier in tiers if not self._start_copy(tier, content, signed)]
+        self._late = dict.fromkeys(late, (content, signed))
         return [
             *(
                 f"step {shard.step} was not copied to {tier}: the previous copy is still running"
@@ -123,6 +125,21 @@ class Writer:
             ),
             *filter(None, list(self._copy_errors.values())),
         ]
+
+    def settle(self, tiers: Sequence[str]) -> list[str]:
+        """Copy the last checkpoint to these tiers at full speed, since its node may go. Return the errors."""
+        self._hurry()
+        for tier, (content, signed) in self._late.items():
+            self._start_copy(tier, content, signed)
+        self._late = {}
+        self._hurry()
+        return [error for tier in tiers if (error := self._copy_errors.get(tier))]
+
+    def _hurry(self) -> None:
+        for flow in self._flows.values():
+            flow.promote("last checkpoint")
+        for copy in self._copies.values():
+            copy.join()
 
     def abandon(self) -> None:
         """Delete the uncommitted chunks, which frees space on a disk that has filled up."""

@@ -70,7 +70,7 @@ def watch_stop_signals(folder: Path, session: str) -> None:
     A handler in Python would not run while the script waits in a collective. That of `faulthandler` does.
     """
     for number in STOP_SIGNALS:
-        if signal.getsignal(number) == signal.SIG_IGN or _has_native_handler(number):
+        if signal.getsignal(number) == signal.SIG_IGN or has_native_handler(number):
             continue
         with contextlib.suppress(OSError):
             descriptor = _create(folder / f"{session}.{number.name}")
@@ -116,7 +116,7 @@ def _create(path: Path) -> int:
     return os.open(path, _APPEND, 0o600)
 
 
-def _has_native_handler(number: int) -> bool:
+def has_native_handler(number: int) -> bool:
     """Return whether a handler that Python does not know of, perhaps `faulthandler`'s own, is installed."""
     caught = re.search(rb"SigCgt:\s*([0-9a-f]+)", read_file(Path("/proc/self/status")))
     is_caught = caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)

@@ -88,7 +88,7 @@ class Exits:
             t_step_unix_s=rank.t_step_unix_s or (followed.stored.exit.t_step_unix_s if followed else 0.0),
             absent=rank.protection.absent,
             quorum=rank.protection.quorum is not None,
-            allocation=rank.seat.allocation,
+            allocation=rank.seat.home if rank.seat.home.isdecimal() else rank.seat.allocation,
             uid=self._uid,
         )
         if followed is None:

@@ -20,17 +20,21 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gridagent.environment import EXIT_LEFT
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.errors import AgentError
 from gridagent.exits import notes
 from gridagent.home import Home
 from gridagent.launcher.agent_client import query_agent
+from gridagent.launcher.requeue import is_preempted, requeue_if_due
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
 from gridagent.plural import plural
 
 POLL_S, BEAT_S = 1.0, 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
 SILENT_S = 120.0
+#: A rank that exits with status 75 has ended the job, unless a task that still has one says otherwise by
+#: then.
+LEFT_S = 4.0
 #: No more spares are parked after this many consecutive failures.
 FAILURES_MAX = 3
 
@@ -43,7 +47,10 @@ def leave_out_spares(spares: int) -> bool:
             f"invalid --spares {spares} for {plural(tasks, 'task')}: start one task per rank and spare"
         )
     os.environ["WORLD_SIZE"] = str(tasks - spares)
-    if os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
+    if spares and not rank:
+        text = f"the world size is {tasks - spares}: --spares {spares} is taken off {tasks} processes"
+        print(f"gridagent: {text}", file=sys.stderr, flush=True)
+    if spares and os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
         os.environ["SLURM_NTASKS"] = str(tasks - spares)
         nodes = int(os.environ.get("SLURM_NNODES", "1"))
         os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
@@ -57,6 +64,7 @@ class Heartbeat:
         self.path = path
         self._seen, self._changed_s = self._read(), time.monotonic()
         self.status: int | None = None  #: the job's exit status, once a task has reported it
+        self._has_left = False
 
     def has_ended(self) -> bool:
         """Return whether training has ended, successfully or not."""
@@ -64,13 +72,19 @@ class Heartbeat:
             self._seen, self._changed_s = text, time.monotonic()
             if self.status is None and (ended := re.match(r"ended ([0-9]{1,3}) ", text)):
                 self.status = int(ended[1])
+            self._has_left = text.startswith("left ")
+        if self.status is None and self._has_left and time.monotonic() - self._changed_s > LEFT_S:
+            self.status = EXIT_REQUEUE
         return self.status is not None or time.monotonic() - self._changed_s > SILENT_S
 
     def beat(self) -> None:
         """Write a heartbeat, unless another task just did or has reported the end."""
         self.has_ended()
-        if self.status is None and time.monotonic() - self._changed_s > BEAT_S:
+        if self.status is None and (self._has_left or time.monotonic() - self._changed_s > BEAT_S):
             self._write("trains")
+
+    def leave(self) -> None:
+        self._write("left")
 
     def end(self, status: int) -> None:
         self.status = status
@@ -88,15 +102,18 @@ class Heartbeat:
 
 
 class Slot:
-    """One task. `rank_args` are the `gridagent` arguments that start the rank. Raises `LaunchError`."""
+    """One task.
+
+    `rank_args` are the `gridagent` arguments that start its rank, if any. Raises `LaunchError`.
+    """
 
     def __init__(self, home: Home, job: str, spares: int, rank_args: list[str]) -> None:
-        is_rank = leave_out_spares(spares)
+        is_rank = bool(rank_args) and leave_out_spares(spares)
         self._home, self._heartbeat = home, Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
         self._heartbeat.path.touch()
         self._rank_args = rank_args if is_rank else []
         self._child: subprocess.Popen[bytes] | None = None
-        self._signal = 0
+        self._signal = self._signals = 0
         self._stop: notes.Note | None = None
         self._failed = 1  #: the exit status of this task's last failed rank
         os.environ["GRIDAGENT_SLOT"] = job
@@ -107,9 +124,19 @@ class Slot:
             signal.signal(number, self._forward_signal)
         for number in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm sends them to the child itself
             signal.signal(number, lambda *_: None)
+        status = self._run()
+        requeue_if_due(status, lambda: self._signals)
+        return status
+
+    def _run(self) -> int:
         park, failures = ["park", "--home", str(self._home.root)], 0
         status = self._run_child(self._rank_args, is_rank=True) if self._rank_args else 0
-        while not self._signal:
+        signals = 0
+        while True:
+            # In the grace time, ranks on other nodes still write their checkpoint.
+            if self._signals != signals and (status or not is_preempted()):
+                return _exit_status(status)
+            signals = self._signals
             if self._heartbeat.has_ended():
                 if self._heartbeat.status is not None:
                     return self._heartbeat.status
@@ -119,11 +146,10 @@ class Slot:
                 )
                 return self._failed
             node = self._status()
-            if node and not node.get("cordoned") and failures < FAILURES_MAX:
+            if node and not (node.get("cordoned") or self._signals) and failures < FAILURES_MAX:
                 status = self._run_child(park, is_rank=False)
                 failures = failures + 1 if status > 0 else 0
             time.sleep(POLL_S)
-        return _exit_status(status)
 
     def _run_child(self, args: list[str], *, is_rank: bool) -> int:
         """Run one process until it exits. `is_rank`: whether it starts as a rank."""
@@ -136,9 +162,9 @@ class Slot:
             known = known or bool(_state(node, "ranks", child.pid))
             agent_silent = agent_silent or not (known or node)
             is_rank = is_rank or known
-            if is_rank:
+            if is_rank and child.returncode is None:
                 self._heartbeat.beat()
-            elif self._heartbeat.has_ended() and _state(node, "spares", child.pid):
+            elif not is_rank and self._heartbeat.has_ended() and _state(node, "spares", child.pid):
                 child.kill()
         notes.write_child(notes.folder_of(self._home.socket), child.pid, child.returncode, self._stop)
         if child.returncode == 0 and is_rank:
@@ -147,10 +173,14 @@ class Slot:
             self._failed = _exit_status(child.returncode)
             if not (known or agent_silent):  # it died before it had a session, so no spare can take over
                 self._heartbeat.end(self._failed)
-        return 0 if child.returncode == EXIT_LEFT else child.returncode
+            elif child.returncode == EXIT_REQUEUE:
+                self._heartbeat.leave()
+        # srun may kill the ranks for a task that fails, though it only had a spare.
+        return 0 if child.returncode == EXIT_LEFT or (self._signal and not is_rank) else child.returncode
 
     def _forward_signal(self, number: int, _frame: object) -> None:
         self._signal, self._stop = number, self._stop or notes.stop_note(number)
+        self._signals += 1
         if self._child is not None:
             self._child.send_signal(number)
 

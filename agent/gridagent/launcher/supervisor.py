@@ -29,6 +29,7 @@ from gridagent.launcher.detect import SUPERVISED, find_store
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
+from gridagent.launcher.requeue import is_preempted, requeue_if_due
 from gridagent.launcher.spec import LaunchError
 
 _POLL_S, _PROBE_S = 0.05, 1.0
@@ -63,7 +64,7 @@ class Supervisor:
         self._outcome, self._lock = Outcome(hold_s()), threading.Lock()
         self._peers: list[Contact] = []
         self._child: subprocess.Popen[bytes] | None = None
-        self._signal = 0
+        self._signal = self._signals = 0
         self._stop: notes.Note | None = None
 
     def run(self, command: list[str]) -> int:
@@ -84,6 +85,7 @@ class Supervisor:
             child.send_signal(self._signal)
         threading.Thread(target=self._accept, daemon=True).start()
         status = self._wait(child)
+        requeue_if_due(status, lambda: self._signals)
         Path(self._entry.name).unlink(missing_ok=True)
         if status < 0:  # launchers report the signal by its name; the core dump is the rank's
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -93,7 +95,7 @@ class Supervisor:
         return status
 
     def _wait(self, child: "subprocess.Popen[bytes]") -> int:
-        probed_s, announced = 0.0, None
+        probed_s, announced, signals = 0.0, None, 0
         while True:
             time.sleep(_POLL_S)
             if child.returncode is None and (exited := child.poll()) is not None:
@@ -104,9 +106,11 @@ class Supervisor:
                 if child.returncode is not None:
                     self._outcome.child_ended(child.returncode, now_s)
                 status, last = self._outcome.status(now_s), self._outcome.last_exit(now_s)
-            if self._signal and child.returncode is not None:
-                # Perhaps only this node is shutting down and the job continues, so do not notify the others.
-                return 0 if last is None or last[0] == EXIT_LEFT else last[0]
+            if self._signals != signals and child.returncode is not None:
+                signals, has_moved = self._signals, last is None or last[0] == EXIT_LEFT
+                if not (has_moved and is_preempted()):  # else its rank is about to write a checkpoint
+                    # Perhaps only this node is shutting down and the job continues, so notify nobody.
+                    return 0 if last is None or has_moved else last[0]
             if status is not None:
                 with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
                     pool.map(send, self._peers[:_NOTIFIED_MAX], [Ended(status)] * _NOTIFIED_MAX)
@@ -153,6 +157,7 @@ class Supervisor:
     def _forward_signal(self, number: int, _frame: object) -> None:
         if number in _TERMINATING_SIGNALS:
             self._signal, self._stop = number, self._stop or notes.stop_note(number)
+            self._signals += 1
         if self._child is None or self._child.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):

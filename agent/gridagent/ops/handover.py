@@ -41,7 +41,9 @@ from gridagent.wire import (
     plain,
 )
 from gridagent.wire.attestation import TransferKey
+from gridagent.wire.loans import Seal
 from gridagent.wire.owner import uid_in
+from gridagent.wire.preemption import Preempt
 from gridagent.wire.proof import Prove
 from gridagent.wire.rejoin import Rejoin
 
@@ -122,6 +124,8 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "job.describe": _Describe,
     "job.interrupt": _Interrupt,
     "job.requeue": _Requeue,
+    "job.preempt": Preempt,
+    "job.seal": Seal,
     "job.replicate": Replication,
     "job.checkpoint": Checkpointing,
     "job.portions": Portions,
@@ -325,6 +329,8 @@ def check_may_take(spare: Session, launch: LaunchSpec, cordons: Cordons) -> None
             "bad-request",
             f"session {spare.id} is not a parked spare (role {spare.role}, state {spare.state})",
         )
+    if spare.seat.lent_to not in ("", launch.job):
+        raise Refused("forbidden", f"session {spare.id} was started for another job")
     if cordons.state.quarantined:
         raise Refused("quarantined", f"this node is quarantined: {cordons.state.reason}; choose another")
     # By the name too: an older controller drops the owner.

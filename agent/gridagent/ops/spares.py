@@ -70,7 +70,7 @@ class SparePark:
             for i in range(args.count)
         ]
         try:
-            sessions = [await self._wait_until_parked(child, log, gpus) for child, log, gpus in started]
+            sessions = [await self.wait_until_parked(child, log, gpus) for child, log, gpus in started]
         except BaseException:
             for child, _, _ in started:  # all or none: the caller would not learn of the others
                 child.kill()
@@ -78,12 +78,7 @@ class SparePark:
         return {"sessions": sessions, "pids": [child.pid for child, _, _ in started]}
 
     def _start(self, gpus: list[int], owner: Owner | None) -> tuple[subprocess.Popen[bytes], Path, list[int]]:
-        guest = self._sessions.accounts.open(guest_uid(owner)).uid
-        folder = self._home.root if guest is None else guest_folder(self._home.socket, guest)
-        taken = {path.name for path in folder.glob("spare-*.log")}
-        number = next(n for n in range(len(taken) + 1) if f"spare-{n}.log" not in taken)
-        log = folder / f"spare-{number}.log"
-        environment = child_environment(owner)
+        guest, environment = guest_uid(owner), child_environment(owner)
         command = [sys.executable, "-m", "gridagent", "park", "--home", str(self._home.root.absolute())]
         if (before := self._sessions.last_user(gpus, guest)) and before.visible > 1:
             command += ["--gpu", before.uuid]  # it sees all GPUs too, and so keeps a rank's LOCAL_RANK
@@ -92,24 +87,31 @@ class SparePark:
                 "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus)),
                 "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
             }
+        cwd = None if guest is None else "/"
+        how = {"stdin": subprocess.DEVNULL, "env": environment, "cwd": cwd, **child_options(owner)}
+        return *self.spawn(command, owner, **how), gpus
+
+    def spawn(
+        self, command: list[str], owner: Owner | None, **options: Any
+    ) -> tuple[subprocess.Popen[bytes], Path]:
+        """Start a process with a new log that the owner can read. `options` are those of `Popen`."""
+        guest = self._sessions.accounts.open(guest_uid(owner)).uid
+        folder = self._home.root if guest is None else guest_folder(self._home.socket, guest)
+        taken = {path.name for path in folder.glob("spare-*.log")}
+        number = next(n for n in range(len(taken) + 1) if f"spare-{n}.log" not in taken)
+        log = folder / f"spare-{number}.log"
         log.touch(mode=0o600)
         if guest is not None:
             os.chown(log, guest, -1)
         with log.open("wb") as output:
             child = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=environment,
-                start_new_session=True,
-                cwd=None if guest is None else "/",
-                **child_options(owner),
+                command, stdout=output, stderr=subprocess.STDOUT, start_new_session=True, **options
             )
         self._children.append(child)
-        return child, log, gpus
+        return child, log
 
-    async def _wait_until_parked(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
+    async def wait_until_parked(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
+        """Return the child's session. Raises `OpFailed` with the tail of its log if it exits first."""
         while (session := self._sessions.parked_by(child.pid)) is None:
             if child.poll() is not None:
                 with open_file(log, None) as file:

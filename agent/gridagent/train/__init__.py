@@ -10,6 +10,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.output_guard import hold_outputs_if_resuming
+from gridagent.train.preemption import workers
 from gridagent.train.quorum import without_agent
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import StateError
@@ -32,6 +33,8 @@ batched_p2p.install()
 if os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ):
     backend.take_over()
     CONTEXT.registry.recording.enabled = True
+if os.environ.get("GRIDAGENT_SOCKET") and not is_wanted(os.environ):
+    workers.install()
 hold_outputs_if_resuming()
 if os.environ.pop(without_agent.REJOIN, "") == "1":  # the loader's workers must not inherit it
     without_agent.rejoin()

@@ -67,6 +67,13 @@ class Context:
         own = initial_environment()
         self.environment = None if own is None else variable_digests({**own, **launch})
 
+    def join_job(self) -> None:
+        """Note where the job was started, once this spare has the rank's variables."""
+        job = seat_from_environment(os.environ)
+        self.seat = replace(
+            self.seat, home=job.home, requeues=job.requeues, borrowed=job.borrowed, pool=False
+        )
+
     def facts(self) -> dict[str, str]:
         """Return what a spare must share with the rank it takes over: code digests and numeric settings."""
         return {

@@ -13,6 +13,7 @@ from typing import Any
 from gridagent import wire
 from gridagent.environment import EXIT_REQUEUE, hold_s, release_exit_status
 from gridagent.exits import notes
+from gridagent.launcher.pod.reports import report_now
 from gridagent.network.bundle import finish_sending
 from gridagent.redact import redacted_text
 from gridagent.train.context import CONTEXT
@@ -43,6 +44,7 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
     with contextlib.suppress(Exception):
         sys.stdout.flush()
         sys.stderr.flush()
+        report_now()
         if status and CONTEXT.spare is not None:
             REPORTER.finish(status)
     finish_sending()

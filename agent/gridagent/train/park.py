@@ -26,6 +26,7 @@ from gridagent.launcher.pod.reports import RUNNER_SOCKET
 from gridagent.launcher.runner.borrowed import Loan, become_runner, start_runner
 from gridagent.plural import plural
 from gridagent.script import script_args
+from gridagent.surroundings import describe_pool
 from gridagent.train import CONTEXT, gpu_choice
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
@@ -49,7 +50,9 @@ def main(wanted_gpu: str = "") -> int:
     try:
         if not (socket := os.environ.get("GRIDAGENT_SOCKET")):
             raise SessionError("GRIDAGENT_SOCKET is not set; start it with `gridagent park`")
-        select_gpu(gpu_choice.choose_for_spare(wanted_gpu, Path(socket).parent))
+        gpu = gpu_choice.choose_for_spare(wanted_gpu, Path(socket).parent)
+        # A context of the pool's process would take memory from the spare that gets its GPU.
+        (CONTEXT.use_gpu if CONTEXT.seat.pool else select_gpu)(gpu)
     except SessionError as error:
         print(f"gridagent park: {error}", file=sys.stderr)
         return 2
@@ -90,6 +93,7 @@ def main(wanted_gpu: str = "") -> int:
         become_runner(loan)
 
     link.handlers |= {"specialise": specialise, "retire": retire, "enlist": enlist}
+    link.handlers["pool"] = lambda _args: describe_pool()
     link.handlers["rejoin"] = lambda args: _rejoin(msgspec.convert(args, Rejoin), requests.put)
     link.handlers |= {"startup": recordings.receive, "meet": recordings.meet, "key": transfer_key.reserve}
     # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
@@ -151,8 +155,9 @@ def run_as_rank(spec: wire.Specialise) -> int:
     """Run the rank's script against fake process groups and return its exit status."""
     launch = spec.launch
     CONTEXT.take_over(launch.env)
-    gpu = CONTEXT.seat.gpu
+    select_gpu(gpu := CONTEXT.seat.gpu)
     become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)
+    CONTEXT.join_job()
     if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
         torch.set_num_threads(int(threads))
     backend.take_over()

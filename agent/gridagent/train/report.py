@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
+from gridagent.environment import resumes_by_itself
 from gridagent.train import device, gpu_choice
 from gridagent.train.context import CONTEXT
 from gridagent.train.handover.membership import make_room_for_handover
@@ -178,6 +179,9 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             short_join=True,
             structure=parts.proofs.structure,
             late_groups=parts.proofs.late_groups,
+            stops=True,
+            preemption=runtime.preemption,
+            auto_resume=resumes_by_itself(),
         ),
         seat=CONTEXT.seat,
         gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],

@@ -14,6 +14,7 @@ from gridagent.agent_link import Link
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.state.inventory import RankState
+from gridagent.wire.preemption import Preemption
 
 
 class Runtime:
@@ -53,6 +54,8 @@ class Runtime:
         self.aborted = False  #: the training thread is blocked in an aborted step
         self.absent: list[int] = []  #: ranks that the job continues without
         self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares
+        self.preemption: Preemption | None = None
+        self.leaving = ""  #: why all ranks have stopped to be started again, however the script ends
         self.boundary_s = time.perf_counter()  #: when the running step began
         self.stores: list[Any] = []  #: the live generation's store, and its server if we host it
         # The training thread's mailbox. `end_step` checks only `attention`.

@@ -29,6 +29,7 @@ from gridagent import wire
 from gridagent.launcher.pod.reports import Report, keep_reporting
 from gridagent.names import job_name_error
 from gridagent.plural import plural
+from gridagent.surroundings import seal
 from gridagent.train import device, gpu_choice
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
@@ -45,6 +46,7 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.preemption.stopping import Preemptions
 from gridagent.train.proof.proving import Proofs
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.session import QuorumSession
@@ -131,6 +133,7 @@ class Session:
         self._groups_made, self._first_groups = 0, list[str]()
         self._mismatch_watch: MismatchWatch | None = None
         self._resuming = Resuming(runtime, self.feeds, self.saver)
+        self._preemptions = Preemptions(runtime, self.saver)
         self._parts = Parts(
             runtime,
             self.feeds,
@@ -175,6 +178,8 @@ class Session:
                 "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
+                "seal": lambda args: seal(self.job, args),
+                "preempt": self._preemptions.handle,
                 **self.handovers.handlers,
             }
             if resuming := self.resuming:
@@ -195,7 +200,8 @@ class Session:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         recoverable = self.attempts.enabled and CONTEXT.session is self
         ranks = [runtime.rank, *runtime.absent] if has_rank else []
-        return Report(ranks, runtime.epoch, recoverable, CONTEXT.session_id, runtime.aborted)
+        about = (ranks, runtime.epoch, recoverable, CONTEXT.session_id, runtime.aborted)
+        return Report(*about, leaving=runtime.leaving)
 
     # ----------------------------------------------------------------------- what a script calls
 
@@ -368,6 +374,7 @@ class Session:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
             self.loops.resume(self.runtime.step, restored=True)
+        self._preemptions.watch()
         self.attempts.between_steps()
 
     def _look_at_variables(self) -> None:
@@ -394,7 +401,7 @@ class Session:
             self.standbys.step_ended()
         if self.snapshots.replication is not None:
             self.snapshots.step_ended()
-        if self.saver.status is not None:
+        if self.saver.status is not None and not self._preemptions.step_ended(_number(loss), step_s):
             self.saver.step_ended(_number(loss), step_s)
         if self.runtime.link is not None:
             self.proofs.step_ended(loss)
@@ -423,6 +430,7 @@ class Session:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
+        self._preemptions.close()
         self.standbys.close()
         self.proofs.close()
         self.snapshots.wait_for_copy()
@@ -434,7 +442,7 @@ class Session:
         except StateError as error:
             _log.warning("cannot compute digests of the final state: %s", error)
             final_digests = {}
-        if self.runtime.link is not None and self.runtime.is_owner:
+        if self.runtime.link is not None and self.runtime.is_owner and not self.runtime.leaving:
             note_end("finished")
             self.runtime.link.close(
                 wire.Farewell(

@@ -15,6 +15,7 @@ from collections.abc import Callable
 import msgspec
 from torch.distributed import Store, distributed_c10d
 
+from gridagent.environment import EXIT_REQUEUE
 from gridagent.launcher.detect import SUPERVISED
 from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
@@ -68,7 +69,7 @@ class Reporter:
         runtime = self._runtime
         if runtime is not None and runtime.is_owner and not runtime.frozen:
             self._stop()
-            self._report(runtime, status)
+            self._report(runtime, EXIT_REQUEUE if runtime.leaving else status)
 
     def _at_exit(self) -> None:
         self._stop()  # a thread that is inside torch as Python ends aborts the process

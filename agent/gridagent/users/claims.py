@@ -40,7 +40,8 @@ def flaw_in(message: Message, uid: int) -> str:
 def _names(message: Message) -> tuple[list[str], list[str]]:
     """Return the jobs and the sessions that a message names."""
     if isinstance(message, Hello):
-        jobs, sessions = [message.job, message.seat.slot_of], [message.session, *message.protection.given_up]
+        jobs = [message.job, message.seat.slot_of, message.seat.lent_to]
+        sessions = [message.session, *message.protection.given_up]
         if message.runner:
             jobs.append(message.runner.seat.slot_of)
             sessions.append(message.runner.process or message.session)

@@ -4,6 +4,7 @@ import contextlib
 import os
 import socket
 import time
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -42,7 +43,7 @@ class GuestHome(Home):
         until_s = time.monotonic() + wait_s
         while True:
             try:
-                return self._ask_status()
+                return dict(ask_agent(self._agent_socket, "status", {}))
             except PermissionError:
                 raise AgentError(
                     f"uid {os.geteuid()} may not use the agent in {self.root}: run this as the agent's user,"
@@ -55,19 +56,21 @@ class GuestHome(Home):
                     ) from None
             time.sleep(_RETRY_S)
 
-    def _ask_status(self) -> dict[str, Any]:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(TIMEOUT_S)
-            connection.connect(str(self._agent_socket))
-            with contextlib.suppress(BrokenPipeError):  # it has refused already, and said why
-                connection.sendall(frame(Ask(id=0, kind="status")))
-            unframer = Unframer(at_agent=False)
-            while data := connection.recv(1 << 16):
-                for answer in unframer.feed(data):
-                    if not answer.ok:
-                        raise AgentError(f"the agent in {self.root} refused: {answer.error}")
-                    return dict(answer.value)
-        raise ConnectionError("it closed the connection")
+
+def ask_agent(path: Path, kind: str, args: dict[str, Any]) -> Any:
+    """Send an `Ask` without a session. Raises `OSError`, `WireError`, or `AgentError` for a refusal."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(TIMEOUT_S)
+        connection.connect(str(path))
+        with contextlib.suppress(BrokenPipeError):  # it has refused already, and said why
+            connection.sendall(frame(Ask(id=0, kind=kind, args=args)))
+        unframer = Unframer(at_agent=False)
+        while data := connection.recv(1 << 16):
+            for answer in unframer.feed(data):
+                if not answer.ok:
+                    raise AgentError(f"the agent in {path.parent} refused: {answer.error}")
+                return answer.value
+    raise ConnectionError("it closed the connection")
 
 
 def home_of_caller(root: str) -> Home:

@@ -66,6 +66,7 @@ class Saving(Message):
     waited_s: float = 0.0  #: back-pressure: total time that training has waited for earlier checkpoints
     missed: int = 0  #: checkpoints that were due and not written
     trouble: str = ""
+    size_bytes: int = 0  #: of this rank's part; 0: unknown
 
 
 class Item(Message):

@@ -47,11 +47,17 @@ class Seat(Message):
     gpu: Gpu | None = None
     pod: PodRef | None = None
     keyed_store: bool = False  #: the process and its agent are new enough for `HandoverOpen.keyed`
+    home: str = ""  #: of a rank: the Slurm job, or the UID of the Kubernetes Job, that its job was started in
+    requeues: int = 0  #: how often Slurm had started `home` before
+    borrowed: bool = False  #: it was parked outside its job, so neither launcher nor scheduler ends it
+    pool: bool = False  #: it only holds a GPU of the site's pool, for spares that its agent starts
+    lent_by: str = ""  #: the session of the pool's process whose GPU it has
+    lent_to: str = ""  #: of both: the only job that may use it
 
     @property
     def managed(self) -> bool:
         """Whether Slurm or a launcher owns the process, so that the agent must not park a replacement."""
-        return bool(self.allocation or self.slot_of)
+        return bool(self.allocation or self.slot_of or self.pool or self.lent_by)
 
 
 class SupervisorStatus(Message):

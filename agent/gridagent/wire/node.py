@@ -7,6 +7,7 @@ from gridagent.wire.lanes import Pacing
 from gridagent.wire.maintenance import PowerCap, Seat, SupervisorStatus
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
+from gridagent.wire.preemption import Preemption
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.rehearsal import RehearsalStatus
 from gridagent.wire.runner import RunnerStatus
@@ -138,6 +139,8 @@ class NodeStatus(Message):
     addresses: list[str] = []  #: the one of `url` first; []: an older agent
     pacing: Pacing | None = None  #: None: no checkpoint server runs, or an older agent
     runners: list[RunnerStatus] = []
+    preemption: Preemption | None = None
+    starting: dict[str, str] = {}  #: token -> job, of processes that wait for a `StartAnswer`
 
 
 class LeaseRequest(Message):
@@ -186,7 +189,8 @@ class OpRequest(Message):
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
     node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
     node.purge {} -> `PurgeReport`, supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`),
-    job.requeue {session, why}, spare.enlist {session, launch}, runner.* (see `wire/runner.py`).
+    job.requeue {session, why}, spare.enlist {session, launch}, runner.* (see `wire/runner.py`),
+    job.preempt and job.start (see `wire/preemption.py`), spare.offer|lend and job.seal (see `wire/loans.py`).
     """
 
     id: str

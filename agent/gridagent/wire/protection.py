@@ -6,6 +6,7 @@ import msgspec
 
 from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
 from gridagent.wire.message import Count, Message, Series
+from gridagent.wire.preemption import Preemption
 from gridagent.wire.quorum import QuorumStatus
 
 #: Where a snapshot can be stored, nearest first.
@@ -112,6 +113,9 @@ class Protection(Message):
     #: steps.
     structure: str = ""
     late_groups: list[str] = []  #: made after its first step; its donor may be in none of them
+    stops: bool = False  #: it and its agent follow `Preempt` and `Seal`
+    preemption: Preemption | None = None
+    auto_resume: bool = False  #: the job's next start restores its newest checkpoint by itself
 
 
 class Following(Message):

@@ -88,6 +88,10 @@ class Ask(Message, tag="ask"):
     snapshot_key  {}                       the key of the snapshot that it was told to load, once
     node      {}                           what every user may know of the node's status
     vault     {}                           the path of the checkpoint server's socket
+
+    These two may come without a `Hello`:
+    status    {}                           the node's status, with this user's processes only
+    start     {job, token}                 `StartAnswer`; None until a controller has given one
     """
 
     id: int
@@ -133,6 +137,9 @@ class Command(Message, tag="command"):
     resume          `Resume`               {} ; it trains
     interrupt       {step}                 {} ; breaks its groups' connections, so that it blocks
     requeue         {why}                  {} ; it exits with status 75
+    preempt         `preemption.Preempt`   see there
+    seal            `loans.Seal`           see there; also for a runner
+    pool            {}                     of the pool's process: the variables and hard limits of its job
     enlist          {launch}               none: a parked spare becomes a runner, see `wire/runner.py`
     digest          {}                     {"step", "epoch", "digests"} at the next boundary
     """

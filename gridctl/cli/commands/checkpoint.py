@@ -45,7 +45,12 @@ app = typer.Typer(
     no_args_is_help=True,
     help="Take, verify and restore encrypted checkpoints.\n\nThey restart a job of which no rank survives.",
 )
-for _command in (checkpoint_schedule.start, checkpoint_schedule.stop, checkpoint_schedule.advise):
+for _command in (
+    checkpoint_schedule.start,
+    checkpoint_schedule.stop,
+    checkpoint_schedule.now,
+    checkpoint_schedule.advise,
+):
     app.command()(_command)
 
 Name = Annotated[

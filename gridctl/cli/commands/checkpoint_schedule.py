@@ -1,4 +1,4 @@
-"""`gridctl checkpoint start|stop|advise`: how often a job takes checkpoints, and where they go."""
+"""`gridctl checkpoint start|stop|now|advise`: how often a job takes checkpoints, and where they go."""
 
 from typing import Annotated, Any
 
@@ -75,6 +75,21 @@ def stop(
 ) -> None:
     """Stop checkpointing a job; existing checkpoints are kept."""
     plan_and_apply(context, cadence.STOP, job, reason, output, yes=yes, dry_run=dry_run)
+
+
+def now(
+    context: typer.Context,
+    job: Job,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: PlanOnly = False,
+    output: Output = Format.table,
+) -> None:
+    """Write one checkpoint at the job's next step boundary.
+
+    It goes to every tier of the job's schedule, and training continues. The job needs no schedule.
+    """
+    plan_and_apply(context, cadence.NOW, job, reason, output, yes=yes, dry_run=dry_run)
 
 
 def advise(

@@ -46,7 +46,7 @@ from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import jobs, spares
+from gridctl.model.fleet import jobs
 from gridctl.model.live import update_between
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.notices import SilenceRequest
@@ -201,7 +201,7 @@ class Service:
             "nodes": lambda: nodes,
             "judged-nodes": lambda: controller.assessor.with_verdicts(nodes),
             "jobs": lambda: jobs(nodes),
-            "spares": lambda: spares(nodes),
+            "spares": lambda: placement.judged_spares(controller.fleet, nodes),
             "slots": lambda: controller.spare_pool.rows(),
             "incidents": lambda: state.incidents.all(_limit(request)),
             "open-incidents": state.incidents.open,

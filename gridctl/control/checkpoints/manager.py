@@ -15,6 +15,7 @@ from gridctl.assess.checkpoints import differences, named, reason_unusable, remo
 from gridctl.control.checkpoints import export, restore
 from gridctl.control.checkpoints.custody import Custody
 from gridctl.control.checkpoints.rotation import Rotation
+from gridctl.control.checkpoints.starts import Starts
 from gridctl.control.fleet.checkpoint_catalog import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
@@ -26,6 +27,7 @@ from gridctl.model.launches import launches
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.trust.escrow import Escrow
 
 VERBS = (
@@ -45,6 +47,9 @@ VERBS = (
 #: Pause between a job's listings: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
 _PAUSE_S, _PAUSE_FACTOR = 2.0, 10
 _DROP_S = 600.0
+#: A job with --auto-resume waits so long for a node that may have a newer checkpoint. Spot nodes never
+#: return.
+_HIDDEN_S = 120.0
 
 log = logging.getLogger("gridctl.control")
 
@@ -58,8 +63,9 @@ class CheckpointManager:
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._last_progress: dict[str, set[tuple[str, int]]] = {}
+        self._waiting: dict[str, tuple[str, float]] = {}  #: job -> a session, and since when it has waited
         self._resuming: set[str] = set()  #: jobs with a rank that waits for a checkpoint
-        self._rotation = Rotation(fleet)
+        self._rotation, self._starts = Rotation(fleet), Starts(fleet)
         self.custody = Custody(fleet, on_unlocked=self._last_progress.clear)  # a job may wait for the key
 
     async def handle(self, verb: str, request: CheckpointRequest) -> Any:
@@ -99,6 +105,7 @@ class CheckpointManager:
     async def tick(self) -> None:
         """Start a task for each job that has written a new checkpoint or begun to wait for one."""
         self.custody.forget_expired()
+        self._starts.tick()
         progress = defaultdict(set)
         for node in self._fleet.nodes.values():
             for rank in node.status.ranks if node.status else []:
@@ -109,6 +116,7 @@ class CheckpointManager:
         self._resuming = {job for job, latest in progress.items() if any(step < 0 for _, step in latest)}
         for job in self._last_progress.keys() - progress.keys():
             del self._last_progress[job]
+        self._waiting = {job: since for job, since in self._waiting.items() if job in self._resuming}
         for job, latest in progress.items():
             if (
                 latest != self._last_progress.get(job)
@@ -120,6 +128,7 @@ class CheckpointManager:
 
     async def close(self) -> None:
         self.custody.close()
+        await self._starts.close()
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
@@ -155,6 +164,9 @@ class CheckpointManager:
             usable = [c for c in named(catalog, name) if not reason_unusable(c, name)]
             await self._begin_restore(name, session, usable[0].id if usable and catalog.blind else name)
             return
+        if resumes_by_itself(job):  # its launch line is the confirmation
+            await self._auto_resume(name, session, catalog)
+            return
         if not fleet.policy.auto:
             return
         may_be_hidden = not catalog.checkpoints and catalog.blind
@@ -172,6 +184,22 @@ class CheckpointManager:
             self._request_operator(name, session, why, "It is then restored")
         else:
             await self._begin_restore(name, session, complete[0].id)
+
+    async def _auto_resume(self, job: str, session: str, catalog: Catalog) -> None:
+        """Restore the newest checkpoint that loads. A newer one that may be out of reach gets some time."""
+        usable = [c for c in reversed(catalog.checkpoints) if c.job == job and not reason_unusable(c, job)]
+        if not usable:
+            self._postpone(job, session, join_names(catalog.blind) or "its checkpoint has gone")
+            return
+        first = usable[0]
+        if why := Escrow(self._fleet.home.trust, first.tenant).why_locked(first.shards[0].order.escrow):
+            self._request_operator(job, session, why, "It is then restored")
+            return
+        if self._waiting.get(job, ("", 0.0))[0] != session:
+            self._waiting[job] = session, time.monotonic()
+        is_overdue = bool(catalog.blind) and time.monotonic() - self._waiting[job][1] > _HIDDEN_S
+        is_last_series = first.series == named(catalog, job)[0].series
+        await self._begin_restore(job, session, job if is_last_series and not is_overdue else first.id)
 
     def _was_restarted(self, job: str) -> bool:
         launch = launches(self._fleet.nodes.values()).get(job)

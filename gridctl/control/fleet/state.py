@@ -23,6 +23,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
+from gridctl.model.scheduler import Allocation
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.kubernetes_nodes import view_of
@@ -82,6 +83,8 @@ class FleetState:
             self.agents, self.poll, self.state, self.role, lambda: self.policy, home.config
         )
         self.slurm = SlurmView()  #: what Slurm reported last
+        self.allocations: dict[str, Allocation] = {}  #: of running jobs and spares, as last reported
+        self.notices = SchedulerView()  #: the nodes that ranks must leave because they or their spares end
         self._joined: tuple[object, SchedulerView] | None = None
         self._on_policy = on_policy
         self._files = _mtimes(home)
@@ -118,13 +121,13 @@ class FleetState:
 
     @property
     def scheduling(self) -> SchedulerView:
-        """What the schedulers reported last."""
-        if self.config.kubernetes is None:
+        """What the schedulers reported last, and the notices."""
+        if self.config.kubernetes is None and not self.notices.entries:
             return self.slurm
         cluster = self.kubernetes  # changed in place; comparing copies is far quicker than a new view
-        sources = (self.slurm, dict(cluster.nodes), dict(cluster.pods), cluster.nodes_stale)
+        sources = (self.slurm, self.notices, dict(cluster.nodes), dict(cluster.pods), cluster.nodes_stale)
         if self._joined is None or self._joined[0] != sources:
-            self._joined = sources, SchedulerView.joined([self.slurm, view_of(cluster)])
+            self._joined = sources, SchedulerView.joined([self.slurm, view_of(cluster), self.notices])
         return self._joined[1]
 
     async def poll_now(self, names: set[str]) -> Mapping[str, Node]:

@@ -136,8 +136,12 @@ class Tenancy:
         """Return the only tenant that a spare may serve; "" for an unused one of the site's pool."""
         if served := self._records.served.get((node.name, spare.session)):
             return served
+        if spare.seat.lent_by and (job := JobIndex(self._poll.nodes.values()).get(spare.seat.lent_to)):
+            return job.tenant
         tenant = self._attribution(node, spare, spare.seat.slot_of).tenant
-        pooled = tenant == DEFAULT_TENANT or (spare.owner is not None and spare.owner.uid == 0)
+        pooled = (
+            tenant == DEFAULT_TENANT or spare.seat.pool or (spare.owner is not None and spare.owner.uid == 0)
+        )
         return "" if pooled and not (spare.seat.pod or spare.seat.slot_of) else tenant
 
     def _allocation(self, node: Node, process: RankStatus | SpareStatus) -> str:

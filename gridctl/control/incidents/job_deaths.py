@@ -116,6 +116,8 @@ class JobDeaths:
             return "it was cancelled in Slurm"
         if in_slurm in _SLURM_FAILURES:
             return ""
+        if why := self._state.job_ends.ended_on_purpose(ending):
+            return why
         outcome, stalled = dead_jobs.outcome(ending), bool(self._incidents(ending.job, KINDS))
         if outcome == "stopped":
             stop = next(ended.of for ended in ending.exits if ended.of.how == "stopped")

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus, StreamRecord, uid_in
 from gridctl.control.fleet.job_cache import JobCache
@@ -31,6 +32,7 @@ from gridctl.runbook.standby import covered
 
 #: States of a rank whose job runs on the node.
 _ACTIVE_STATES = ("training", "standing")
+_OF_SILENCE = ("peer_unreachable", "missing_data")
 #: Delay before retrying a refused plan for a stalled job.
 RETRY_S = 2.0
 
@@ -87,6 +89,10 @@ class IncidentMonitor:
         self.rank_spikes = RankSpikes()
         #: Whether a job may just have died. The incident of its stall then stays open, to report that.
         self.is_undecided: Callable[[str], bool] = lambda _: False
+        #: Whether a stalled job's scheduler has ended it, or has yet to say. Then nobody is blamed.
+        self.is_in_doubt: Callable[[Job], bool] = lambda _: False
+        #: Whether somebody has drained the node and no rank is on it, so that it may be switched off.
+        self.is_vacated: Callable[[str], bool] = lambda _: False
         #: Returns node -> its leaf switches.
         self.switches: Callable[[], Mapping[str, tuple[str, ...]]] = dict
         #: Returns for how many seconds records may be waiting unread. That time is nobody's silence.
@@ -107,7 +113,11 @@ class IncidentMonitor:
         all_reported = all(node.status for node in nodes)
         known, by_name = self._job_cache.jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
-        synchronous = [job for job in known if not job.quorum]
+        synchronous = [
+            replace(job, state="incomplete") if job.state == "standing" and self.is_in_doubt(job) else job
+            for job in known
+            if not job.quorum
+        ]
         found = self._stalls.update(
             synchronous, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
         )
@@ -330,7 +340,7 @@ class IncidentMonitor:
 
     def _incident(self, output: Output) -> Incident | None:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""
-        if not opens_incident(output):
+        if not opens_incident(output) or (output.kind in _OF_SILENCE and self.is_vacated(output.node)):
             return None
         new = new_incident(_new_id(), output)
         kin = self._grouper.kinship(new)

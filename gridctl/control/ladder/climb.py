@@ -16,6 +16,7 @@ from gridctl.control.ladder.rungs import Rungs, rung_of
 from gridctl.control.ladder.sights import Sights
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
+from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import repeats, troubles
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.troubles import Sight
@@ -39,7 +40,16 @@ _TRIES_MAX = {"fence": 3, "live": 3, "restart": 4, "shrink": 2}
 _PASSING = ("stale-plan", "busy", "no-lease", "not-now", "node-unreachable", "op-failed")
 _PASSING_S = 8.0
 #: A person, another controller or a full disk is in the way, and no rung would do better.
-_HELD_BACK = ("frozen", "read-only", "fenced", "not-leader", "journal", "disk-full", "no-database")
+_HELD_BACK = (
+    "job-over",
+    "frozen",
+    "read-only",
+    "fenced",
+    "not-leader",
+    "journal",
+    "disk-full",
+    "no-database",
+)
 _Rung = Callable[[Trouble], Awaitable[Plan]]
 
 
@@ -54,10 +64,16 @@ class Climb:
     """Lives while its job is in trouble. What must outlive it is in the journal."""
 
     def __init__(
-        self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager, sights: Sights, job: str
+        self,
+        fleet: FleetState,
+        monitor: IncidentMonitor,
+        runs: RunManager,
+        sights: Sights,
+        allocations: Allocations,
+        job: str,
     ) -> None:
         self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
-        self._runs, self._sights, self._job = runs, sights, job
+        self._runs, self._sights, self._allocations, self._job = runs, sights, allocations, job
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
         self._stuck_s = 0.0  #: since when all are
         self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
@@ -86,7 +102,7 @@ class Climb:
             if recovery and not is_open:
                 self._close(recovery, sight)
             return is_open and is_armed(self._fleet, self._job, sight, set())
-        if troubles.is_cancelled(sight):
+        if await self._is_over(sight):
             return False
         armed = is_armed(self._fleet, self._job, sight, {trouble.node})
         if recovery and recovery.trouble.launch != trouble.launch:
@@ -109,6 +125,15 @@ class Climb:
             await self._propose(recovery, sight)
             return False
         return await self._next_rung(recovery, trouble, sight)
+
+    async def _is_over(self, sight: Sight) -> bool:
+        """Return whether the launcher or scheduler has ended the job, or may have. A tick looks again."""
+        if troubles.is_cancelled(sight):
+            return True
+        job = sight.job
+        return job is not None and bool(
+            await self._allocations.ask(job) or self._allocations.is_in_doubt(job)
+        )
 
     # ------------------------------------------------------------------------------------------- runs
 

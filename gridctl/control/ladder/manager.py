@@ -4,17 +4,20 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from gridagent.wire import StreamRecord, plain
 from gridagent.wire.runner import Roster
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
 from gridctl.control.ladder.sights import Sights
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate
+from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import troubles
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import GridctlError, Refused
@@ -27,15 +30,16 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.restart import rosters
 
 _ROSTERS_AT_ONCE = 64
-_EXIT_CANCELLED = 143
 log = logging.getLogger("gridctl.control")
 
 
 class Ladder:
     """One per controller."""
 
-    def __init__(self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager) -> None:
-        self._fleet, self._monitor, self._runs = fleet, monitor, runs
+    def __init__(
+        self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager, allocations: Allocations
+    ) -> None:
+        self._fleet, self._monitor, self._runs, self._allocations = fleet, monitor, runs, allocations
         self._sights = Sights(fleet, monitor)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
@@ -45,7 +49,12 @@ class Ladder:
         """Start what is due, without waiting for it."""
         if self._fleet.read_only:
             return
-        sights = dict(self._sights.all())
+        sights, state = dict(self._sights.all()), self._fleet.state
+        in_runs = {state.run(run).job for run in state.unfinished_runs()}
+        for known in self._monitor.jobs:
+            if (known.name in sights or known.name in in_runs) and self._allocations.end_of(known):
+                cancel = Cancel(self._fleet, self._monitor, self._runs, self._sights, self._allocations)
+                self._spawn(known.name, "cancel", partial(cancel.run, known.name))
         for job, sight in sights.items():
             self._keep_up(job, sight)
             if sight.is_stalled or troubles.find(sight, self._fleet.policy.hangs):
@@ -87,9 +96,8 @@ class Ladder:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _climb(self, job: str) -> None:
-        self._spawn(
-            job, "recovery", lambda: Climb(self._fleet, self._monitor, self._runs, self._sights, job).run()
-        )
+        parts = (self._fleet, self._monitor, self._runs, self._sights, self._allocations)
+        self._spawn(job, "recovery", lambda: Climb(*parts, job).run())
 
     async def _look(self, job: str) -> None:
         await self._sights.refresh(job)
@@ -101,11 +109,12 @@ class Ladder:
             return
         absent = sight.job.absent if sight.job and sight.ranks else []
         states = [runner.of.state for runner in sight.holders.values()]
+        is_saving = (job, "cancel") in self._tasks
         if states.count("finished") + len(absent) == launch.world_size:
             self._spawn(job, "end", lambda: end_job(fleet, job, sight, 0, "all ranks have finished"))
-        elif troubles.is_cancelled(sight):
+        elif troubles.is_cancelled(sight) and not is_saving:
             why = "its launcher or scheduler has ended the job"
-            self._spawn(job, "end", lambda: end_job(fleet, job, sight, _EXIT_CANCELLED, why))
+            self._spawn(job, "end", lambda: end_job(fleet, job, sight, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent)):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
 

@@ -90,17 +90,32 @@ async def plan_checkpoints(inputs: Inputs, request: Request) -> Plan:
     """Start, change or stop a job's checkpoints."""
     request, job = resolve_request(request, inputs.nodes)
     report = await _saving_report(inputs, job, begins=_begins_saving(request), needs_tenant=True)
-    escrow, key = Escrow(inputs.fleet.home.trust, job.tenant), _public_key(inputs, job)
-    wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
-    # Another home starts its own series, or it would remove checkpoints that the first has pinned.
-    if (before := job.checkpointing) and before.escrow in escrow.generations:
-        wanted = msgspec.structs.replace(
-            wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
-        )
+    escrow, wanted = Escrow(inputs.fleet.home.trust, job.tenant), _settings(inputs, request, job, report)
     command = _keep_off(inputs, request, job, CHECKPOINTS) or checkpointing.build(
         job, wanted, inputs.nodes, report, str(escrow.path)
     )
     return _as_plan(inputs, request, _attested(inputs, request, job, command))
+
+
+async def plan_checkpoint_now(inputs: Inputs, request: Request) -> Plan:
+    """Have a job write one checkpoint, whatever its schedule."""
+    request, job = resolve_request(request, inputs.nodes)
+    report = await _saving_report(inputs, job, begins=True, needs_tenant=True)
+    wanted = _settings(inputs, request, job, report)
+    command = checkpointing.build_now(job, wanted, inputs.nodes, secrets.token_hex(8))
+    notes = [f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers]
+    command = _attested(inputs, request, job, command)
+    return _as_plan(inputs, request, msgspec.structs.replace(command, notes=notes))
+
+
+def _settings(inputs: Inputs, request: Request, job: Job, report: SessionReport) -> Checkpointing:
+    key = _public_key(inputs, job)
+    wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
+    # Another home starts its own series, or it would remove checkpoints that the first has pinned.
+    before = job.checkpointing
+    if before and before.escrow in Escrow(inputs.fleet.home.trust, job.tenant).generations:
+        return msgspec.structs.replace(wanted, series=before.series, rewinds=before.rewinds, hash=before.hash)
+    return wanted
 
 
 def _keep_off(inputs: Inputs, request: Request, job: Job, what: str) -> JobCommand | None:

@@ -13,6 +13,7 @@ from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.rehearsal import plan_notes
 from gridctl.assess.spares import Candidate
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Inputs, describe, new_id, snapshot_copies
 from gridctl.control.runs.pod_check import check_pods
 from gridctl.control.runs.snapshot_keys import check_releasable
@@ -44,6 +45,7 @@ async def plan_rejoin(inputs: Inputs, request: Request, job: Job) -> Plan:
     candidates = inputs.candidates(concerned(request, nodes) & nodes.keys())
     claims = fleet.state.claims(time.time())
     selection = rejoin.select(request, job, nodes, fleet.policy, claims, candidates)
+    check_lent(job.name, selection.spares, preview=inputs.preview)
     # Only a plan that vacates the node may close the incident of a fault there.
     fault = None if request.traits.dead_only else incidents.open_for(request.node, job.name)
     known = fault or incident_for(job, (move.rank for move in selection.moves), incidents.open())
@@ -73,6 +75,7 @@ async def plan_proof(inputs: Inputs, request: Request) -> Plan:
     selections = proving.select_for_proof(
         request, nodes, fleet.policy, fleet.state.claims(time.time()), known
     )
+    check_lent(selections[0].job.name, (one.spares[0] for one in selections), preview=inputs.preview)
     (move,) = selections[0].moves
     return proving.build(
         selections,
@@ -118,6 +121,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     else:
         selection = select(request, nodes, fleet.policy, claims, snapshots, known_nodes)
     node, job = selection.request.node, selection.job.name
+    check_lent(job, selection.spares, preview=inputs.preview)
     is_corrupt = any(found.kind == SILENT_CORRUPTION for found in inputs.monitor.findings(node))
     last = fleet.state.proofs.newest(selection.job)
     selection = proving.with_shadow_steps(selection, nodes, fleet.policy, last, is_corrupt=is_corrupt)
@@ -145,6 +149,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
         ],
         forecasts=inputs.assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
         warnings=[*inputs.monitor.warnings(job), *pod_notes, *doubts],
+        allocations=fleet.allocations,
     )
     check_releasable(fleet, selection.job, plan)
     plan = adapt_to_drain(plan, fleet.state.incidents.get(incident))

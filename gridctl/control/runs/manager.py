@@ -54,6 +54,8 @@ class RunManager:
         self._tasks: set[asyncio.Task[None]] = set()  #: also of runs that have ended and are followed up
         #: Takes back the spares that proofs have borrowed, and returns whether there were any.
         self.free_spares: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
+        #: Asks the scheduler about a job, and raises `Refused` if that has ended it.
+        self.check_not_over: Callable[[str], Awaitable[None]] = lambda _: asyncio.sleep(0)
         fleet.lease.on_user_lost = self.halt
 
     async def close(self) -> None:
@@ -113,6 +115,7 @@ class RunManager:
         """
         self._fleet.check_may_act()
         self._fleet.check_config_and_journal()
+        await self.check_not_over(self._journal_state.plan(plan_id).job)
         just_made = just_made and not self._applying.locked()
         async with self._applying:
             plan = self._journal_state.plan(plan_id)
@@ -185,6 +188,7 @@ class RunManager:
         """Resume an interrupted or held run. Raises `Refused`."""
         self._fleet.check_config_and_journal()
         plan = self._confirmed_plan(run, gate, "resume")
+        await self.check_not_over(plan.job)
         if run in self._drivers:
             raise _already_running(run)
         return await self._restart_driver(run, plan, Started(gate.who, accept=True), gate)

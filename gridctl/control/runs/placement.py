@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Collection, Iterable
 
@@ -14,10 +15,11 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.switches import leaf_switches
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import Node, Spare, spares
 from gridctl.model.topology import Latency, Place
 from gridctl.ports.agents import AgentError
 from gridctl.runbook import serials
+from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.spares import candidate
 
 _PROBES, _CONCURRENT_MAX = 5, 64
@@ -66,8 +68,44 @@ def candidates(
             faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
             p_24h=forecasts[name].p_24h,
             paths=fleet.paths.paths_of(name, fleet.nodes, fleet.policy, now_unix_s),
+            **_time_limits(fleet, fleet.nodes[name]),
         )
     return found
+
+
+def _time_limits(fleet: FleetState, node: Node) -> dict[str, float]:
+    def limits_unix_s(names: Iterable[str]) -> list[float]:
+        return [(name in known and known[name].end_unix_s) or math.inf for name in names] or [math.inf]
+
+    known, status = fleet.allocations, node.status
+    if not (known and status):
+        return {}
+    ranks = [
+        rank for rank in status.ranks if rank.seat.home in known and known[rank.seat.home].state != "ended"
+    ]
+    return {
+        "spares_end_unix_s": min(limits_unix_s(spare.seat.allocation for spare in status.spares)),
+        "ranks_end_unix_s": max(limits_unix_s(rank.seat.home for rank in ranks)),
+    }
+
+
+def judged_spares(fleet: FleetState, nodes: Iterable[Node]) -> list[Spare]:
+    """Return the spares of these nodes, with the state barred for those that no plan would take."""
+    by_name = {node.name: node for node in nodes if node.status and node.status.spares}
+    barred = {place.node: place.barred for place in node_places(fleet, by_name)} if by_name else {}
+
+    def judged(spare: Spare) -> Spare:
+        node = by_name[spare.node]
+        if spare.state == "lent":
+            return replace(spare, why=f"to {spare.seat.lent_to or 'a job'}")
+        if spare.state != "parked":
+            return spare
+        if why := preflight.why_unfit(spare, node, fleet.policy, barred[spare.node]):
+            return replace(spare, state="barred", why=why)
+        is_doubted = node.attestation_problem and fleet.policy.attestation_mode != "off"
+        return replace(spare, why=f"not attested: {node.attestation_problem}") if is_doubted else spare
+
+    return list(map(judged, spares(by_name.values())))
 
 
 async def latencies(fleet: FleetState) -> list[Latency]:

@@ -8,14 +8,14 @@ from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
-from gridctl.control.runs import admission, command_plans, handover_plans, restart_plans
+from gridctl.control.runs import admission, command_plans, handover_plans, loans, restart_plans
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.plan_inputs import Builder, Inputs
 from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
-from gridctl.model.fleet import JobIndex, Node
+from gridctl.model.fleet import JobIndex, Node, join_names
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import FENCE, GROW, HOT_SWAP, PROVE, RESET, RESTART, RUNBOOKS
+from gridctl.model.runbooks import CHECKPOINT_NOW, FENCE, GROW, HOT_SWAP, PROVE, RESET, RESTART, RUNBOOKS
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import (
     attestation,
@@ -33,9 +33,12 @@ BUILDERS: dict[str, Builder] = {
     "standby-drop": command_plans.plan_standby_drop,
     "replicate": command_plans.plan_snapshots,
     "checkpoint": command_plans.plan_checkpoints,
+    CHECKPOINT_NOW: command_plans.plan_checkpoint_now,
     "shares": command_plans.plan_shares,
     "power-cap": command_plans.plan_power_cap,
 }
+_LOAN_ROUNDS = 4
+_LACK_OF_SPARES = ("no-spare", "spare-barred", "other-user", "other-tenant")
 
 
 class Planner:
@@ -88,6 +91,27 @@ class Planner:
         return plan
 
     async def _build(
+        self, request: Request, poll_only: set[str] | None, *, preview: bool, without: Collection[str] = ()
+    ) -> Plan:
+        """Build again after spares were started in the pool, or taken back there for a stalled job."""
+        fleet = self._fleet
+        for _ in range(_LOAN_ROUNDS):
+            try:
+                return await self._build_once(request, poll_only, preview=preview, without=without)
+            except loans.NeedsLoans as need:
+                await loans.lend(fleet, need.job, need.places, request.who)
+            except Refused as error:
+                if error.code == "no-spare" and without:
+                    text = f"the spare on {join_names(without)} has failed attestation, and apart from it"
+                    raise Refused(error.code, f"{text} {error.text}") from None
+                is_urgent = request.job in fleet.state.recoveries.open or request.traits.needs_stall
+                idle = [spare for spare in loans.idle_loans(fleet) if spare.seat.lent_to != request.job]
+                if preview or not (is_urgent and idle and error.code in _LACK_OF_SPARES):
+                    raise
+                await loans.take_back(fleet, idle)
+        raise Refused("no-spare", "the spares that the pool has started did not stay parked: see their logs")
+
+    async def _build_once(
         self, request: Request, poll_only: set[str] | None, *, preview: bool, without: Collection[str] = ()
     ) -> Plan:
         if request.runbook == RESET:  # it concerns no job, so it needs none of what follows

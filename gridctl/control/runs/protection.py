@@ -43,6 +43,7 @@ from gridctl.model.protection import (
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError
 from gridctl.runbook import protection
+from gridctl.runbook.lifetimes import allocation_of, grace_warning
 from gridctl.runbook.swap.selection import members_of
 
 RETRY_S, RETRY_MAX_S = 4.0, 600.0
@@ -157,6 +158,7 @@ class Protector:
                 what: protection.describe(wanted) for what, wanted in wanted_for(self._fleet, job).items()
             },
             proved=self._proved(job),
+            preemption=grace_warning(job, allocation_of(job, self._fleet.allocations)),
             missing=self._missing(job, with_spares) if job.state == "training" else {},
             usable_spares=sum(not why for _, why in judged) if is_known else None,
             unusable_spares={spare.node: why for spare, why in judged if why},
@@ -304,6 +306,7 @@ class Protector:
             state_bytes=sum(report.state_bytes.values()),
             mtti_s=_HOUR_S / max(per_day / 24 + last_hour, 1e-9),
             free_bytes=min(free_bytes, default=math.inf),
+            has_store=all((status := fleet.nodes[node].status) and status.object_store for node in ranks_on),
         )
 
     def _note(self, job: Job, text: str, about: str) -> None:

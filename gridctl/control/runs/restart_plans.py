@@ -9,6 +9,7 @@ from gridagent.wire import LaunchSpec, Protection
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Inputs, new_id
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog
@@ -64,6 +65,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
             shunned=shunned | fleet.scheduling.drained_by_others().keys(),
         ),
     )
+    check_lent(launch.job, placement.spares.values(), preview=inputs.preview)
     saved = fleet.state.saved.get(launch.job)
     may_have_ours = saved or (job and not job.sessionless) or any(r.of.resumes for r in launch.runners)
     catalog = await catalog_of(fleet, launch.job) if may_have_ours else Catalog([])

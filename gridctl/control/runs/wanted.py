@@ -2,7 +2,8 @@
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.model.fleet import Job
-from gridctl.model.protection import RUNBOOK_OF, Wanted
+from gridctl.model.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, Wanted
+from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.protection import by_policy
 
 
@@ -21,4 +22,6 @@ def wanted_for(fleet: FleetState, job: Job) -> dict[str, Wanted]:
         or by_policy(policy, job.name, what, armed=armed)
         for what in RUNBOOK_OF
     }
+    if resumes_by_itself(job):
+        found[CHECKPOINTS] = found[CHECKPOINTS] or Wanted(ADVISED, "--auto-resume")
     return {what: wanted for what, wanted in found.items() if wanted}

@@ -1,9 +1,10 @@
 """What gridctl asks of a scheduler. One contract test holds Slurm and Kubernetes to it."""
 
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from gridctl.errors import Refused
-from gridctl.model.scheduler import SchedulerNode, Workload
+from gridctl.model.scheduler import Allocation, SchedulerNode, Workload
 from gridctl.runbook.scheduling import SchedulerView
 
 
@@ -26,6 +27,9 @@ class Scheduler(Protocol):
 
     async def workloads(self, about: str = "") -> list[Workload]:
         """Return what holds or awaits nodes."""
+
+    async def allocations(self, ids: Collection[str], known: Mapping[str, Allocation]) -> list[Allocation]:
+        """Return those of `ids` that are its own, even if they have ended. `known`: its earlier answers."""
 
     async def drain(self, node: SchedulerNode, who: str, reason: str) -> None:
         """Keep new work off a node that was just read, unless someone else took it out. Its work goes on."""

@@ -1,19 +1,19 @@
 """Kubernetes as a `Scheduler`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 
 from gridctl.control.scheduler.interface import refuse_if
 from gridctl.model.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
-from gridctl.model.scheduler import KUBERNETES, SchedulerNode, Workload
+from gridctl.model.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
 from gridctl.ports.kubernetes import cordons, shapes
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.lists import list_all
-from gridctl.runbook.kubernetes_nodes import is_workload, scheduler_node, view_of, workload
+from gridctl.runbook.kubernetes_nodes import allocation, is_workload, scheduler_node, view_of, workload
 from gridctl.runbook.scheduling import SchedulerView
 
 
 class KubernetesScheduler:
-    """A drain is a cordon. `check_leads` is called right before each write."""
+    """A drain is a taint. `check_leads` is called right before each write."""
 
     name, away_code = KUBERNETES, "kubernetes-away"
 
@@ -33,6 +33,11 @@ class KubernetesScheduler:
 
     async def workloads(self, about: str = "") -> list[Workload]:
         return [workload(pod, await self._job_of(pod)) for pod in await self._pods(about) if is_workload(pod)]
+
+    async def allocations(self, ids: Collection[str], known: Mapping[str, Allocation]) -> list[Allocation]:
+        names = {uid: known[uid].name for uid in ids if uid in known and known[uid].name}
+        names |= {j.uid: f"{j.namespace}/{j.name}" for j in self._cluster.jobs.values() if j.uid in ids}
+        return [allocation(uid, name, await self._kube.job(*name.split("/"))) for uid, name in names.items()]
 
     async def drain(self, node: SchedulerNode, who: str, reason: str) -> None:
         refuse_if(node.why_not_drain)

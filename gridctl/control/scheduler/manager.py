@@ -15,7 +15,7 @@ from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Gate
-from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
+from gridctl.model.scheduler import KUBERNETES, SLURM, Allocation, Workload
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.scheduling import SchedulerView
 
@@ -46,7 +46,13 @@ class Schedulers:
 
     async def poll_now(self) -> SchedulerView:
         """Read all nodes now. Raises as a `Scheduler` does."""
-        return SchedulerView.joined([await self._read(scheduler) for scheduler in self._configured()])
+        views = [await self._read(scheduler) for scheduler in self._configured()]
+        return SchedulerView.joined([*views, self._fleet.notices])
+
+    async def allocations(self, ids: set[str]) -> list[Allocation]:
+        """Read these Slurm jobs and Kubernetes Jobs now. Raises as a `Scheduler` does."""
+        known = self._fleet.allocations
+        return [found for one in self._configured() for found in await one.allocations(ids, known)]
 
     async def survey(self, about: str = "") -> tuple[SchedulerView, list[Workload]]:
         """Read nodes and workloads now, all or `about` one node. Raises `Refused` or `ConfigError`."""

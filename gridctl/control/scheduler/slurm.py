@@ -1,9 +1,11 @@
 """Slurm as a `Scheduler`."""
 
+from collections.abc import Collection, Mapping
+
 from gridctl.control.scheduler.interface import refuse_if
-from gridctl.model.scheduler import SLURM, SchedulerNode, Workload
+from gridctl.model.scheduler import SLURM, Allocation, SchedulerNode, Workload
 from gridctl.ports.slurm import Slurm
-from gridctl.runbook.slurm.allocations import workload
+from gridctl.runbook.slurm.allocations import allocation, workload
 from gridctl.runbook.slurm.drains import SlurmView, scheduler_node
 
 
@@ -23,6 +25,15 @@ class SlurmScheduler:
 
     async def workloads(self, about: str = "") -> list[Workload]:
         return [workload(job) for job in await self._slurm.jobs() if job.live]
+
+    async def allocations(self, ids: Collection[str], known: Mapping[str, Allocation]) -> list[Allocation]:
+        numbers = sorted(
+            number for number in ids if number.isascii() and number.isdecimal() and len(number) < 10
+        )
+        rows = await self._slurm.job_rows(numbers) if numbers else {}
+        new = {row.partition for number, row in rows.items() if number not in known}
+        graces_s = await self._slurm.graces_s(new) if new else {}
+        return [allocation(number, rows.get(number), known.get(number), graces_s) for number in numbers]
 
     async def drain(self, node: SchedulerNode, who: str, reason: str) -> None:
         refuse_if(node.why_not_drain)

@@ -1,4 +1,4 @@
-"""Cordon and uncordon nodes. A write names the version that was judged, so it cannot undo another's."""
+"""Hold nodes with a taint. A write names the version that was judged, so it cannot undo another's."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,17 +9,9 @@ from gridctl.errors import Refused
 from gridctl.model.kubernetes import Cordon, KubeNode
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
-from gridctl.ports.kubernetes.shapes import MANAGER, OWNER_ANNOTATION, REASON_ANNOTATION, node_of
+from gridctl.ports.kubernetes.shapes import HOLD_TAINT, OWNER_ANNOTATION, REASON_ANNOTATION, node_of
 
 _TRIES = 8
-#: The server records who sets a field only on objects whose managedFields are not empty.
-_FIRST_ENTRY = {
-    "manager": MANAGER,
-    "operation": "Update",
-    "apiVersion": "v1",
-    "fieldsType": "FieldsV1",
-    "fieldsV1": {"f:spec": {"f:unschedulable": {}}},
-}
 #: Called with the node before each write; raises to prevent it.
 Check = Callable[[KubeNode], None]
 
@@ -33,12 +25,12 @@ def objection(node: KubeNode) -> str:
 
 
 async def cordon(kube: Kube, name: str, owner: str, reason: str, check: Check | None = None) -> KubeNode:
-    """Cordon the node, or reword our cordon, and return it. Raises `Refused` if it has someone else's."""
+    """Hold the node, or reword our hold, and return it. Raises `Refused` if somebody else has cordoned it."""
     return await _set(kube, name, Cordon(ours=True, owner=owner[:256], reason=reason[:1024]), check)
 
 
 async def uncordon(kube: Kube, name: str, check: Check | None = None) -> KubeNode:
-    """Lift our cordon, if any, and return the node. Raises `Refused` if it has someone else's."""
+    """End our hold, if any, and return the node. Somebody else's cordon stays; alone, it raises `Refused`."""
     return await _set(kube, name, None, check)
 
 
@@ -46,26 +38,28 @@ async def _set(kube: Kube, name: str, wanted: Cordon | None, check: Check | None
     for _ in range(_TRIES):
         if (node := await kube.node(name)) is None:
             raise KubeRefused(404, f"Kubernetes has no node {name!a}")
-        if why := objection(node):
+        if (why := objection(node)) and (wanted or not node.hold):
             raise Refused("not-owner", why)
-        if node.cordon == wanted:
+        if node.hold == wanted:
             return node
         if check:
             check(node)
-        # Writing the same value again would not make a left-over annotation ours, so it is removed first.
-        step = None if node.cordon is None and node.cordon_annotated else wanted
-        annotations = {OWNER_ANNOTATION: step and step.owner, REASON_ANNOTATION: step and step.reason}
-        patch: dict[str, Any] = {
-            "metadata": {"resourceVersion": node.version, "annotations": annotations},
-            "spec": {"unschedulable": True if step else None},
-        }
-        if step and not node.tracked:
-            patch["metadata"]["managedFields"] = [_FIRST_ENTRY]
         try:
-            reply = await kube.call("patch", "nodes", name, body=patch, shape=msgspec.Raw)
-            if step == wanted:
-                return node_of(reply, kube.access)
+            reply = await kube.call("patch", "nodes", name, body=_patch(node, wanted), shape=msgspec.Raw)
+            return node_of(reply, kube.access)
         except KubeRefused as error:
             if error.status != 409:
                 raise
     raise KubeRefused(409, f"node {name} keeps changing in Kubernetes; try again")
+
+
+def _patch(node: KubeNode, wanted: Cordon | None) -> dict[str, Any]:
+    """A patch replaces the whole list of taints."""
+    taints = [taint for taint in node.taints if taint.key != HOLD_TAINT.key] + [HOLD_TAINT] * bool(wanted)
+    spec: dict[str, Any] = {
+        "taints": [{key: value for key, value in msgspec.to_builtins(t).items() if value} for t in taints]
+    }
+    if node.unschedulable and not objection(node):  # by an earlier release
+        spec["unschedulable"] = None
+    annotations = {OWNER_ANNOTATION: wanted and wanted.owner, REASON_ANNOTATION: wanted and wanted.reason}
+    return {"metadata": {"resourceVersion": node.version, "annotations": annotations}, "spec": spec}

@@ -31,9 +31,11 @@ async def set_conditions(kube: Kube, node: KubeNode, conditions: Iterable[Condit
     return True
 
 
-def event_about(node: KubeNode, reason: str, message: str, *, warning: bool) -> dict[str, Any]:
-    """Return the event for a change to this version of the node. Its name makes a second post harmless."""
-    digest = hashlib.sha256(f"{node.uid} {node.version}".encode()).hexdigest()
+def event_about(
+    node: KubeNode, reason: str, message: str, *, warning: bool, occasion: str = ""
+) -> dict[str, Any]:
+    """Return the event of an occasion, or of this version of the node. A second post is harmless."""
+    digest = hashlib.sha256(f"{node.uid} {occasion or node.version}".encode()).hexdigest()
     return {
         "metadata": {"name": f"{MANAGER}.{digest[:24]}"},
         "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": node.name, "uid": node.uid},

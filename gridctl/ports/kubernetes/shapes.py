@@ -21,6 +21,8 @@ from gridctl.ports.kubernetes import topology
 MANAGER = "gridctl"
 OWNER_ANNOTATION = "gridctl/cordon-owner"
 REASON_ANNOTATION = "gridctl/cordon-reason"
+#: Unlike `spec.unschedulable`, which has room for one owner, a taint of our own hides nobody's cordon.
+HOLD_TAINT = Taint("gridctl/held", "NoSchedule")
 _GPUS = ("nvidia.com/gpu", "amd.com/gpu")
 #: A Job's condition -> its state; the first that holds counts.
 _JOB_STATES = {
@@ -99,6 +101,7 @@ class _PodSpec(msgspec.Struct, frozen=True, rename="camel"):
     node_name: str = ""
     restart_policy: str = ""
     security_context: _Security = _Security()
+    termination_grace_period_seconds: int = 30
     host_users: bool = True  #: False: the node sees other uids
 
     @property
@@ -115,6 +118,7 @@ class _Template(msgspec.Struct, frozen=True):
 
 class _JobSpec(msgspec.Struct, frozen=True, rename="camel"):
     template: _Template
+    suspend: bool = False
     completion_mode: str = ""
     completions: int | None = None
     parallelism: int = 1
@@ -138,12 +142,19 @@ def node_of(data: bytes | msgspec.Raw, access: KubernetesAccess) -> KubeNode:
     meta, spec, status = found.metadata, msgspec.json.decode(found.spec, type=_NodeSpec), found.status
     conditions = {condition.type: condition for condition in status.conditions}
     ready = conditions["Ready"].status if "Ready" in conditions else ""
+    cordon = _cordon(meta) if spec.unschedulable else None
+    hold = cordon if cordon and cordon.ours else None
+    if any(taint.key == HOLD_TAINT.key for taint in spec.taints):
+        owner, reason = (meta.annotations.get(name, "") for name in (OWNER_ANNOTATION, REASON_ANNOTATION))
+        hold = Cordon(ours=True, owner=owner, reason=reason)
     return KubeNode(
         name=meta.name,
         uid=meta.uid,
         version=meta.resource_version,
         ready={"True": True, "False": False}.get(ready),
-        cordon=_cordon(meta) if spec.unschedulable else None,
+        cordon=cordon or hold,
+        hold=hold,
+        unschedulable=spec.unschedulable,
         cordon_annotated=OWNER_ANNOTATION in meta.annotations or REASON_ANNOTATION in meta.annotations,
         tracked=bytes(meta.managed_fields) != b"[]",
         taints=spec.taints,
@@ -158,7 +169,7 @@ def node_of(data: bytes | msgspec.Raw, access: KubernetesAccess) -> KubeNode:
 
 
 def _cordon(meta: _Meta) -> Cordon:
-    """Our annotations outlive `kubectl uncordon`, so only managedFields tells whose the next cordon is."""
+    """Earlier releases cordoned. Our annotations outlive `kubectl uncordon`, so managedFields decides."""
     setters, editors = set[str](), set[str]()
     for entry in msgspec.json.decode(meta.managed_fields):
         fields = entry.get("fieldsV1", {})
@@ -225,6 +236,9 @@ def job_of(data: bytes | msgspec.Raw) -> KubeJob:
         replacement_policy=spec.pod_replacement_policy,
         restart_policy=spec.template.spec.restart_policy,
         containers=[container.name for container in spec.template.spec.containers],
+        grace_s=spec.template.spec.termination_grace_period_seconds,
+        suspend=spec.suspend,
+        deleting=meta.deletion_timestamp is not None,
     )
 
 

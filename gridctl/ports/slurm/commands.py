@@ -12,6 +12,7 @@ from subprocess import DEVNULL, PIPE
 
 import msgspec
 
+from gridagent import squeue
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.hostlist import Expander, compress
 from gridctl.model.slurm import Reservation, SlurmAccess
@@ -19,7 +20,6 @@ from gridctl.ports.slurm.shapes import RESUMED, SlurmUnreachable
 
 #: Unset for commands: a user's defaults could hide jobs or narrow a signal, and jobs must not inherit ours.
 _PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
-_TIMES = {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
 _UNREACHABLE = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
 _FIELD = re.compile(r"(\w+)=(.*?)(?= \w+=|\s*$)")
 _RESERVATION_FIELDS = {
@@ -84,6 +84,26 @@ class Commands:
             job, step, nodes = line.split("|")
             found[int(job)][step.rpartition(".")[2]] = _nodes(expand, nodes, "steps")
         return found
+
+    async def job_rows(self, ids: list[str]) -> dict[str, squeue.Row]:
+        """Return those of these jobs that Slurm still knows. Asking for a few is quick on any cluster."""
+        try:
+            return squeue.parse((await self._run(*squeue.command(ids))).decode(errors="replace"))
+        except ValueError as error:
+            raise SlurmUnreachable(f"squeue returned an unrecognized format: {error}") from None
+        except Refused as error:
+            if squeue.UNKNOWN_JOB not in error.text:
+                raise
+            return {}
+
+    async def graces_s(self, partitions: set[str]) -> dict[str, float]:
+        """Return for each partition the time from a preemption's SIGTERM to SIGKILL."""
+        config = (await self._run("scontrol", "show", "config")).decode(errors="replace")
+        kill_wait = re.search(r"^KillWait\s*=\s*([0-9]+)", config, re.MULTILINE)
+        rows = {row["PartitionName"]: row for row in await self._rows("partition", "PartitionName")}
+        graces = {name: rows.get(name, {}).get("GraceTime", "") for name in partitions}
+        wait_s = float(kill_wait[1]) if kill_wait else 0.0
+        return {name: wait_s + (float(text) if text.isdecimal() else 0.0) for name, text in graces.items()}
 
     async def token(self) -> str:
         """Return a JWT for the current account, valid for two minutes."""
@@ -154,7 +174,9 @@ class Commands:
         return [{name: value for name, value in row if value != "(null)"} for row in rows]
 
     async def _run(self, *words: str, cwd: str | None = None) -> bytes:
-        environment = self._environment | ({} if words[0] == "sbatch" else _TIMES)  # a job would inherit them
+        environment = self._environment | (
+            {} if words[0] == "sbatch" else squeue.TIMES
+        )  # a job would inherit them
         try:
             child = await asyncio.create_subprocess_exec(
                 *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=environment, cwd=cwd

@@ -12,7 +12,7 @@ from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank, join_names
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.quorum import Quorum, name_replicas
-from gridctl.model.runbooks import GROW, ROLLBACK
+from gridctl.model.runbooks import CHECKPOINT_NOW, GROW, ROLLBACK
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight
@@ -38,6 +38,7 @@ _INSTEAD = {
     "prove": "its steps depend on timing, so no spare can repeat them",
     "replicate": f"it has no snapshots, since {_SAVE}",
     "checkpoint": f"gridctl cannot checkpoint it, since {_SAVE}",
+    CHECKPOINT_NOW: f"gridctl cannot checkpoint it, since {_SAVE}",
     ROLLBACK: "it has no snapshots to roll back to. Restart it from the script's own checkpoint",
     "shares": "its steps do not wait for a slow replica. To replace one, use `gridctl swap plan NODE`",
     "fence": f"it leaves a hung replica out by itself. {_REPLACE}",

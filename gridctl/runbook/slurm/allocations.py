@@ -1,15 +1,28 @@
 """What happens to Slurm jobs that lose a node, as observed with Slurm 22.05 (docs/slurm.md). Pure."""
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
+from gridagent.wire.preemption import POOL_JOB
+from msgspec.structs import replace
+
+from gridagent import squeue
 from gridctl.model.fleet import Node
-from gridctl.model.scheduler import SLURM, Workload
+from gridctl.model.scheduler import SLURM, Allocation, Workload
 from gridctl.model.slurm import SlurmJob
 from gridctl.runbook.swap.launchers import must_stay_up
 
 #: Name prefix of our one-node jobs, followed by the node's name.
-POOL = "gridctl-spare-"
+POOL = POOL_JOB
+#: States of a job that somebody has ended, and of one that has failed.
+_ON_PURPOSE = {
+    "CANCELLED": "was cancelled",
+    "TIMEOUT": "has reached its time limit",
+    "DEADLINE": "has reached its deadline",
+    "PREEMPTED": "was preempted",
+}
+_FAILED = ("FAILED", "NODE_FAIL", "BOOT_FAIL", "OUT_OF_MEMORY")
+_REQUEUED = ("PENDING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT", "RESV_DEL_HOLD")
 _LIVE_STATES = ("training", "standing", "frozen")
 
 
@@ -61,6 +74,35 @@ def workload(job: SlurmJob) -> Workload:
         pool=job.name.startswith(POOL) and job.nodes == [job.name.removeprefix(POOL)],
         needs={name: why for name in job.nodes if (why := why_node_needed(job, name))},
     )
+
+
+def allocation(
+    number: str, row: squeue.Row | None, before: Allocation | None, graces_s: Mapping[str, float]
+) -> Allocation:
+    """Return a job, which Slurm may have forgotten, in the terms that the schedulers share."""
+    if row is None:
+        gone = before or Allocation(scheduler=SLURM, id=number)
+        return gone if gone.state == "ended" else replace(gone, state="ended", why="has ended")
+    found = Allocation(
+        scheduler=SLURM,
+        id=number,
+        requeues=row.requeues,
+        may_requeue=row.may_requeue,
+        start_unix_s=row.start_unix_s,
+        end_unix_s=row.end_unix_s,
+        grace_s=before.grace_s if before else graces_s.get(row.partition, 0.0),
+        batch_host=row.batch_host,
+    )
+    ended = replace(found, state="ended", is_certain=True)
+    if row.state in _ON_PURPOSE:
+        return replace(ended, why=_ON_PURPOSE[row.state], on_purpose=True)
+    if row.state in _FAILED or row.state in _REQUEUED:
+        return replace(ended, why=f"has ended as {row.state}" if row.state in _FAILED else "was requeued")
+    if row.state in ("COMPLETING", "COMPLETED"):  # the first hides any cause
+        return replace(ended, why="has ended", is_certain=False)
+    if row.preempted_unix_s:
+        return replace(ended, state="ending", why="is preempted", on_purpose=True)
+    return found
 
 
 def why_down_kills(script: str) -> str:

@@ -9,7 +9,7 @@ from gridctl.model.fleet import Rank, Spare
 
 def owner_blockers(rank: Rank, spare: Spare) -> Iterator[Blocker]:
     """Yield a blocker unless the spare has the rank's rights."""
-    if why := _difference(rank, spare):
+    if not spare.seat.pool and (why := _difference(rank, spare)):  # the pool starts one as the rank's user
         yield Blocker(code="other-user", text=f"the spare on {spare.node} {why}", fatal=True)
 
 

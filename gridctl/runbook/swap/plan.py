@@ -8,6 +8,7 @@ makes the plan from their reports.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -25,8 +26,10 @@ from gridctl.model.fabric import FabricPath
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
+from gridctl.model.scheduler import Allocation
 from gridctl.model.transfers import Outcome
-from gridctl.runbook import attestation
+from gridctl.runbook import attestation, lifetimes
+from gridctl.runbook.drains.course import describe_batch_host
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
@@ -52,6 +55,7 @@ def build(
     forecasts: Mapping[str, Forecast] | None = None,
     warnings: Sequence[str] = (),
     paths: Sequence[FabricPath] = (),
+    allocations: Mapping[str, Allocation] | None = None,
 ) -> Plan:
     """Return the digested plan.
 
@@ -115,7 +119,12 @@ def build(
             standing=selection.standing,
             assume_dead=request.assume_dead,
             blockers=blockers,
-            notes=[*warnings, *selection.notes, *notes, *_further_notes(selection, reports)],
+            notes=[
+                *warnings,
+                *selection.notes,
+                *notes,
+                *_further_notes(selection, reports, allocations or {}),
+            ],
         )
     )
 
@@ -131,14 +140,18 @@ def structure_facts(selection: Selection) -> dict[str, str]:
 def _uncompared(selection: Selection, nodes: Mapping[str, Node]) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
         yield from preflight.changed_local_rank(selection.rank(move), spare)
+        if spare.seat.pool:
+            yield f"the pool starts the spare on {spare.node} only for a real plan, so it was not compared"
         if move.origin in nodes and (source := nodes[move.origin].status):
             yield from preflight.uncompared(source, status_of(nodes[move.target.node]))
 
 
-def _further_notes(selection: Selection, reports: Sequence[SessionReport]) -> list[str]:
+def _further_notes(
+    selection: Selection, reports: Sequence[SessionReport], allocations: Mapping[str, Allocation]
+) -> list[str]:
     """Return the notes of the sessions and those about Slurm, each once."""
     notes = [note for report in reports for note in report.notes]
-    return list(dict.fromkeys([*notes, *_slurm_notes(selection)]))
+    return list(dict.fromkeys([*notes, *_slurm_notes(selection, allocations)]))
 
 
 def _adapt_report(reporter: Member, report: SessionReport, selection: Selection) -> SessionReport:
@@ -181,6 +194,8 @@ def report_blockers(
         yield from (blocker for report in reports for blocker in report.blockers)
     remaining_launches = iter(launches)
     for spare, report in zip(selection.spares, reports, strict=False):
+        if spare.seat.pool:  # only in a preview: a plan has the spare that was started like the rank
+            spare = msgspec.structs.replace(spare, facts=report.facts, environment=report.environment)
         yield from preflight.report_blockers(report, spare.facts, spare.node)
         if not spare.following:  # a standby has run the script, and its own plan checked all this
             launch = next(remaining_launches)
@@ -204,16 +219,24 @@ def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
         )
 
 
-def _slurm_notes(selection: Selection) -> Iterator[str]:
+def _slurm_notes(selection: Selection, allocations: Mapping[str, Allocation]) -> Iterator[str]:
+    job, home = selection.job, lifetimes.allocation_of(selection.job, allocations)
     for move, spare in zip(selection.moves, selection.spares, strict=True):
-        if move.allocation and selection.traits.vacates:
+        if home and home.batch_host == move.origin and selection.traits.vacates:
+            requeues = lifetimes.resumes_by_itself(job) and home.may_requeue
+            yield describe_batch_host(move.origin, job.name, requeues=requeues)
+        elif move.allocation and selection.traits.vacates and not selection.rank(move).seat.borrowed:
             yield (
                 f"{move.origin} stays in Slurm job {move.allocation} and drains at job end, unless `gridctl"
                 f" slurm shrink {move.origin}` can remove it"
             )
-        if spare.seat.allocation not in ("", move.allocation):
+        if spare.seat.allocation not in ("", move.allocation, home and home.id):
             held = f"the spare on {spare.node} runs in Slurm job {spare.seat.allocation}"
-            yield f"{held}: the rank exits when that job ends"
+            if (lent := allocations.get(spare.seat.allocation)) and lifetimes.ends_before(lent, home):
+                when = datetime.fromtimestamp(lent.end_unix_s, UTC).strftime("%F %R UTC")
+                yield f"{held}, which ends at {when}, before {job.name}: the rank must move again by then"
+            else:
+                yield f"{held}: the rank exits when that job ends"
 
 
 def _death_text(move: Move, selection: Selection) -> str:

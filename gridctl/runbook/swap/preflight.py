@@ -6,6 +6,8 @@ A fatal `Blocker` makes the swap impossible; one that is not fatal makes it not 
 from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
@@ -143,14 +145,22 @@ def spare_blockers(
     yield from _mismatch_blockers(source, status, policy)
 
 
+def why_unfit(spare: Spare, node: Node, policy: Policy, barred: str) -> str:
+    """Return why a parked spare fits no job, by the checks of a plan. `barred` is its `Place.barred`."""
+    if node.status is None:
+        return ""
+    # A job whose ranks run on a node just like this one is refused for no reason of its own.
+    twin = replace(node.status, node="", serial="")
+    found = [*node_blockers(node, "", policy), *spare_blockers(twin, len(spare.gpus), spare, node, policy)]
+    return next((blocker.text for blocker in found if blocker.fatal), barred)
+
+
 def seat_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
     """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
     if foreign := list(owner_blockers(rank, spare)):
         yield from foreign
-    elif spare.seat.slot_of not in ("", rank.job):
-        yield fatal(
-            "spare-barred", f"the spare on {spare.node} belongs to job {spare.seat.slot_of} and exits with it"
-        )
+    elif (job := spare.seat.slot_of or spare.seat.lent_to) not in ("", rank.job):
+        yield fatal("spare-barred", f"the spare on {spare.node} belongs to job {job}, not to {rank.job}")
     elif (pod := rank.seat.pod) and not (
         spare.seat.slot_of and spare.seat.pod and spare.seat.pod.namespace == pod.namespace
     ):

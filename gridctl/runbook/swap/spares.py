@@ -139,6 +139,9 @@ def _parked(
     for spare in unwanted if len(unwanted) >= len(ranks) else free:
         by_node.setdefault(spare.node, []).append(spare)
 
+    for on_node in by_node.values():  # a spare that the pool has started for this job is the one to take
+        on_node.sort(key=lambda spare: (not spare.seat.lent_to, spare.seat.pool))
+
     def candidate_for(node: Node, processes: int) -> Candidate:
         return replace(
             known.get(node.name) or candidate(node),
@@ -207,7 +210,7 @@ def _no_spare_blocker(nodes: Mapping[str, Node], to: str, *, in_pod: bool) -> Bl
             " an uncordoned node"
         )
     for spare in spares(nodes.values()):
-        if spare.state in ("specialising", "warm") and to in ("", spare.node):
+        if spare.state in ("specialising", "warm", "lent") and to in ("", spare.node):
             status = nodes[spare.node].status
             lease = f", {status.lease_holder} holds the lease there" if status and status.lease_holder else ""
             text += f"; the one on {spare.node} is {spare.state}{lease}"

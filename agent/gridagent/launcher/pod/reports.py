@@ -17,6 +17,7 @@ _POLL_S = 0.1
 _REPORT_BYTES_MAX = 1 << 17
 _SENDER = struct.Struct("iII")  # pid, uid, gid
 _exit_status: list[int] = []
+_senders: list[Callable[[], None]] = []
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -28,6 +29,7 @@ class Report(msgspec.Struct, frozen=True):
     session: str = ""
     stalled: bool = False  #: it is blocked in an aborted step
     status: int | None = None  #: it is about to exit with this
+    leaving: str = ""  #: why all ranks stop, for the scheduler to start them again
 
 
 class Inbox:
@@ -56,6 +58,12 @@ def note_exit_status(status: int) -> None:
     _exit_status[:] = [status]
 
 
+def report_now() -> None:
+    """Send what has changed, before an exit that skips `atexit`."""
+    for send in _senders:
+        send()
+
+
 def keep_reporting(current: Callable[[], Report]) -> None:
     """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`."""
     if not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
@@ -79,3 +87,4 @@ def keep_reporting(current: Callable[[], Report]) -> None:
 
     threading.Thread(target=run, name="gridagent-pod", daemon=True).start()
     atexit.register(send)
+    _senders.append(send)

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import msgspec
 
-from gridagent.environment import ATTEMPT, become_rank_of
+from gridagent.environment import ATTEMPT, LENT_BY, become_rank_of
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox
 from gridagent.wire import LaunchSpec
 from gridagent.wire.runner import RunnerStatus
@@ -74,7 +74,8 @@ def _main() -> None:
     runner = Runner(home, home.config(), launch.argv, options, status, loan.runner)
     runner.run(-1, spare)
     # A swap that is rolled back parks another spare by itself.
-    if not runner.was_cancelled and (runner.has_held_rank or not spare):
+    # The site's pool starts a new one for each job.
+    if not (runner.was_cancelled or LENT_BY in parked_with) and (runner.has_held_rank or not spare):
         os.chdir(parked_in)
         park = [sys.executable, "-m", "gridagent", "park", f"--gpu={loan.gpu}"]
         os.execve(sys.executable, park, parked_with)

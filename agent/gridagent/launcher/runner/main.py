@@ -32,6 +32,7 @@ from gridagent.launcher.detect import find_store, launcher_name
 from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.pod.reports import REPORT_TO
 from gridagent.launcher.registry import announce
+from gridagent.launcher.requeue import requeue_if_due
 from gridagent.launcher.runner import failure, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
@@ -124,7 +125,7 @@ class Runner:
         self._children = Children()
         self._reserved: socket.socket | None = None
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._signal = 0
+        self._signal = self._signals = 0
         self._stop_note: notes.Note | None = None
         self._exit_status: int | None = None
         self._asked_to_save = False
@@ -144,6 +145,7 @@ class Runner:
             "stop": lambda args: self._stop(msgspec.convert(args, Stop)),
             "start": lambda args: self._in_loop(self._start, msgspec.convert(args, Start)),
             "end": lambda args: self._in_loop(self._finish, msgspec.convert(args, End)),
+            "seal": self._seal,
             "describe": lambda _: wire.plain(self._describe()),
         }
 
@@ -185,6 +187,8 @@ class Runner:
         if rank >= 0 and has_node_pid:
             notes.write_child(notes.folder_of(self._home.socket), os.getpid(), status, self._stop_note)
         Path(entry.name).unlink(missing_ok=True)
+        if not self._status.borrowed:
+            requeue_if_due(status, lambda: self._signals)
         return _for_shell(status)
 
     def _loop(self) -> int:
@@ -270,6 +274,8 @@ class Runner:
             self._failures += status not in (0, EXIT_LEFT, -signal.SIGKILL)
         elif self._signal:
             self._exit_status = status
+        elif report.leaving:
+            self._finish(End(EXIT_REQUEUE, report.leaving))
         elif status == EXIT_LEFT and report.session:
             self._enter("idle", rank=-1, process="")
         elif self._asked_to_save:  # some scripts save and exit with 0, which does not mean that they are done
@@ -315,7 +321,10 @@ class Runner:
         own, contacts = self._view(), self._peers.contacts
         views = [contact.view for contact in contacts if contact.view]
         self._alone_s = self._alone_s + passed_s if all(c.silent_unix_s for c in contacts) else 0.0
-        if not (self._end or self._signal) and (end := next((view.end for view in views if view.end), None)):
+        is_leaving = self._child is not None and bool(self._child.report.leaving)  # its script may be saving
+        if not (self._end or self._signal or is_leaving) and (
+            end := next((view.end for view in views if view.end), None)
+        ):
             self._finish(replace(end, node_ranks=[]))
         ahead = [contact for contact in contacts if contact.is_ahead(own)]
         lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
@@ -461,6 +470,11 @@ class Runner:
                 with contextlib.suppress(RuntimeError, ImportError):  # without its store no launcher waits
                     check_in((self._store.host, self._store.port), node_rank, launchers)
 
+    def _seal(self, args: dict[str, Any]) -> str:
+        from gridagent.surroundings import seal
+
+        return seal(self._status.job, args)
+
     def _describe(self) -> wire.SessionReport:
         status = self._status
         return wire.SessionReport(
@@ -470,6 +484,7 @@ class Runner:
     def _on_signal(self, number: int, _frame: object) -> None:
         if number in _TERMINATING_SIGNALS:
             self._signal, self._stop_note = number, self._stop_note or notes.stop_note(number)
+            self._signals += 1
         by_slurm = self._launcher == "srun" and number not in _TERMINATING_SIGNALS  # it signals each process
         if (child := self._child) and not (self._status.parking or by_slurm):
             with contextlib.suppress(OSError):

@@ -7,6 +7,7 @@ import select
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +34,8 @@ _log = logging.getLogger("gridagent.train")
 WAIT_TIMEOUT_S = 20.0
 _LAST_CHECKPOINT_TIMEOUT_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
+#: In place of a checkpoint's number: it is out of turn, goes to every tier, and waits for its copies.
+_URGENT = -1
 _SHRUNK = (
     "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
 )
@@ -64,6 +67,8 @@ class Saver:
         self._prepared = self._waited = False
         self._overlap = True
         self._stall_s = 0.0
+        self._urgent_at = (-1, -1)  #: generation and step
+        self._urgent: Future[tuple[str, str]] = Future()
         self.total_stall_s = 0.0  #: what all checkpoints have cost the training thread
 
     @property
@@ -91,15 +96,34 @@ class Saver:
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
+        self._save(status.order, loss, step_s, lambda: self._clock.due(status.order.schedule, runtime.step))
+
+    def save_now(self, loss: float | None, step_s: float) -> None:
+        """Start a checkpoint for every tier of the schedule, unless this step has one. Likewise."""
+        if self.status is not None and self._urgent_at != (now := (self._runtime.epoch, self._runtime.step)):
+            self._urgent_at, self._urgent, self._waited = now, Future(), False
+            self._save(self.status.order, loss, step_s, lambda: _URGENT)
+
+    def wait_until_stored(self) -> tuple[str, str]:
+        """Wait for all copies of `save_now`. Return its name, or "" if it is not on disk, and any trouble."""
+        try:
+            found = [s._urgent.result(_LAST_CHECKPOINT_TIMEOUT_S) for s in (self, *self._adopted.values())]
+        except TimeoutError:
+            return "", "writing it takes too long"
+        return min(name for name, _ in found), "; ".join(trouble for _, trouble in found if trouble)
+
+    def _save(
+        self, order: wire.Checkpointing, loss: float | None, step_s: float, due: Callable[[], int | None]
+    ) -> None:
         began_s = time.perf_counter()
         try:
             if not self._prepared:
                 self._prepare()
-            if (number := self._clock.due(status.order.schedule, runtime.step)) is not None:
-                self._take(shard := self._shard(status.order, loss, step_s), number)
+            if (number := due()) is not None:
+                self._take(shard := self._shard(order, loss, step_s), number)
                 self._take_adopted(shard, number)
         except Exception as error:  # also from a registered object's own code
-            self._missed(runtime.step, error)
+            self._missed(self._runtime.step, error)
         self.total_stall_s += time.perf_counter() - began_s
 
     def wait_for_staging(self, *_: Any) -> None:
@@ -139,7 +163,9 @@ class Saver:
             finally:
                 self._free.set()
 
-        thread = threading.Thread(target=reserve, args=(self._stager().size_bytes,), daemon=True)
+        size_bytes = self._stager().size_bytes
+        self._update_status(size_bytes=size_bytes)
+        thread = threading.Thread(target=reserve, args=(size_bytes,), daemon=True)
         self._free.clear()
         thread.start()
 
@@ -193,9 +219,8 @@ class Saver:
         began_s, stager = time.perf_counter(), self._stager()
         stager.buffer = self._buffer_for(stager.size_bytes)
         each = {tier: getattr(shard.order.schedule, f"{tier}_each") for tier in wire.CHECKPOINT_TIERS[1:]}
-        writer = CheckpointWriter(
-            self._connect, stager, shard, [t for t, n in each.items() if n and not number % n]
-        )
+        tiers = [tier for tier, n in each.items() if n and (number == _URGENT or not number % n)]
+        writer = CheckpointWriter(self._connect, stager, shard, tiers, waits_for_copies=number == _URGENT)
         written = writer.start()
         self._staged, self._stall_s = stager.done, time.perf_counter() - began_s
         self._free.clear()
@@ -210,6 +235,8 @@ class Saver:
             threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing
         for rank, saver in self._adopted.items():
             saver.status, saver.taken = saver.status or wire.Saving(own.order), []
+            if number == _URGENT:
+                saver._urgent_at, saver._urgent = self._urgent_at, Future()
             try:
                 saver._wait()
                 saver._take(replace(own, rank=rank, loss=""), number)
@@ -233,6 +260,7 @@ class Saver:
             self.taken.append((shard.step, shard.checkpoint))
             write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.tier_errors)
             self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
+            self._report_urgent(shard.step, shard.checkpoint, trouble)
         self._free.set()
 
     def _connect(self) -> RpcConnection:
@@ -249,6 +277,11 @@ class Saver:
 
     def _missed(self, step: int, error: BaseException) -> None:
         self._update_status(missed=1, trouble=f"step {step} has no checkpoint: {error}")
+        self._report_urgent(step, "", str(error))
+
+    def _report_urgent(self, step: int, name: str, trouble: str) -> None:
+        if step == self._urgent_at[1] and not self._urgent.done():
+            self._urgent.set_result((name, trouble))
 
     def _update_status(self, missed: int = 0, waited_s: float = 0.0, **changes: Any) -> None:
         with self._lock:

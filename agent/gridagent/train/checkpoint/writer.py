@@ -10,7 +10,7 @@ import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch.distributed.checkpoint.storage import WriteResult
 
-from gridagent.checkpoint.rpc import RpcConnection, lower_priority
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection, lower_priority
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, digest_of, hashes_of
 from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
 from gridagent.train.state.hashes import hash_of
@@ -24,8 +24,15 @@ class CheckpointWriter(dcp.StorageWriter):
     """Writes one shard. `connect` returns the server connection; `tiers` are the targets besides the disk."""
 
     def __init__(
-        self, connect: Callable[[], RpcConnection], stager: Stager, shard: Shard, tiers: list[str]
+        self,
+        connect: Callable[[], RpcConnection],
+        stager: Stager,
+        shard: Shard,
+        tiers: list[str],
+        *,
+        waits_for_copies: bool = False,
     ) -> None:
+        self._waits_for_copies = waits_for_copies
         self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
         self.tier_errors: list[str] = []  #: errors of the other tiers, as the server reports them
 
@@ -60,6 +67,11 @@ class CheckpointWriter(dcp.StorageWriter):
             _TIMEOUT_S + self._stager.size_bytes / _TIMEOUT_BYTES_PER_S,
         )
         self.tier_errors = self._connection.call("commit", [items, self._tiers], list[str], timeout_s)
+        if self._waits_for_copies:
+            try:
+                self.tier_errors = self._connection.call("settle", [self._tiers], list[str], timeout_s)
+            except CheckpointError as error:
+                self.tier_errors.append(f"its copies may be incomplete: {error}")
 
     def _chunks(self, items: list[Item]) -> Iterator[Chunk]:
         """Yield the chunks. A large item gets its own, so that it is not written again if unchanged."""

@@ -12,12 +12,13 @@ from gridagent.wire import GpuProcess
 from gridctl.control.api.limited.call import Call, Rule
 from gridctl.control.api.limited.sight import BATCH
 from gridctl.control.api.routes import read_body, whole_number
+from gridctl.control.runs.placement import judged_spares
 from gridctl.journal.tenant_share import FLEET, TenantShare
 from gridctl.model.attestation import Attestations, Selection
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.devices import NodeDevices
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import Job, Node, jobs, jobs_on, spares
+from gridctl.model.fleet import Job, Node, jobs, jobs_on
 from gridctl.model.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
 from gridctl.model.notices import NotifyStatus
 from gridctl.model.plans import Plan
@@ -69,7 +70,7 @@ async def _list(call: Call) -> object:
         case "jobs":
             return jobs(sight.nodes())
         case "spares":
-            return spares(sight.nodes())
+            return judged_spares(call.controller.fleet, sight.nodes())
         case "incidents":
             return sight.incidents.all(max(0, whole_number(call.request, "limit")))
         case "open-incidents":

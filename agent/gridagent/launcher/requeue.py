@@ -1,0 +1,119 @@
+"""Have Slurm requeue a job whose ranks exit with status 75.
+
+Slurm does that by itself only with RequeueExit in slurm.conf. It does not even requeue a preempted job that
+ends within its grace time.
+"""
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+
+from gridagent import squeue
+from gridagent.environment import EXIT_REQUEUE, resumes_by_itself
+
+#: For any other reason than preemption or the time limit. Without --auto-resume each start may be the same.
+REQUEUES_MAX, REQUEUES_MAX_RESUMING = 5, 100
+#: The first task of so many nodes asks, one after the other: some may be dead.
+_NODES_ASKING = 4
+#: A task that exits may make srun end the job, so each waits this long for the requeue to end it.
+_WAIT_S, _POLL_S, _COMMAND_S = 10.0, 0.1, 8.0
+_NEAR_LIMIT_S = 3600.0
+
+
+def why_not_requeue(job: squeue.Row, now_unix_s: float, *, resumes: bool, was_terminated: bool) -> str:
+    """Return why a running job is left to end; "" if it is requeued. Pure."""
+    if not job.may_requeue:
+        return "it was not submitted with `sbatch --requeue`"
+    if job.preempted_unix_s:
+        return ""
+    if job.end_unix_s and job.end_unix_s - now_unix_s < min(_NEAR_LIMIT_S, now_unix_s - job.start_unix_s):
+        return "" if resumes else "it has reached its time limit, and has no --auto-resume"
+    if was_terminated:
+        return "somebody has ended it"
+    most = REQUEUES_MAX_RESUMING if resumes else REQUEUES_MAX
+    return f"it has been requeued {job.requeues} times" if job.requeues >= most else ""
+
+
+def is_preempted() -> bool:
+    """Return whether this task's Slurm job runs on in its grace time."""
+    job = _own_job()
+    return job is not None and bool(job.preempted_unix_s)
+
+
+def requeue_if_due(status: int, signals: Callable[[], int]) -> None:
+    """Call it before a task exits with `status`. `signals` counts the terminating ones that it has got."""
+    if status != EXIT_REQUEUE or "SLURM_JOB_ID" not in os.environ:
+        return
+    before, node = signals(), os.environ.get("SLURM_NODEID", "0")
+    is_first = os.environ.get("LOCAL_RANK", "0") == os.environ.get("SLURM_LOCALID", "0") == "0"
+
+    def wait(wait_s: float) -> None:
+        until_s = time.monotonic() + wait_s
+        while signals() == before and time.monotonic() < until_s:
+            time.sleep(_POLL_S)
+
+    if is_first and node.isdecimal() and int(node) < _NODES_ASKING:
+        wait(int(node))
+        if not _requeue(was_terminated=bool(before)):
+            return
+    wait(_WAIT_S)
+
+
+def _requeue(*, was_terminated: bool) -> bool:
+    if (job := _own_job()) is None:
+        return False
+    why = why_not_requeue(job, time.time(), resumes=resumes_by_itself(), was_terminated=was_terminated)
+    if not why and job.preempted_unix_s:
+        mode = re.search(
+            r"\bPreemptMode=(\S+)", _run("scontrol", "-o", "show", "partition", job.partition)[1]
+        )
+        why = "its partition cancels preempted jobs" if mode and "CANCEL" in mode[1] else ""
+    if not why:
+        _log(f"requeueing Slurm job {job.id}")
+        failed, said = _run("scontrol", "requeue", job.id)
+        why = said.strip() if failed > 0 else ""  # the requeue may have ended scontrol too
+    if why:
+        _log(f"Slurm job {job.id} is not requeued: {why}")
+    return not why
+
+
+def _own_job() -> squeue.Row | None:
+    """Return the job while this start of it runs. One that was cancelled must stay so."""
+    if not (number := os.environ.get("SLURM_JOB_ID", "")).isdecimal():
+        return None
+    failed, said = _run(*squeue.command([number]))
+    with contextlib.suppress(ValueError):
+        job = None if failed else squeue.parse(said).get(number)
+        if job and (job.state, str(job.requeues)) == ("RUNNING", os.environ.get("SLURM_RESTART_COUNT", "0")):
+            return job
+    if failed > 0:
+        _log(f"cannot ask Slurm about job {number} ({said.strip()}); see RequeueExit in docs/slurm.md")
+    return None
+
+
+def _run(*words: str) -> tuple[int, str]:
+    """Return the status, and the output or else the error."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
+    try:
+        done = subprocess.run(
+            words,
+            env=environment | squeue.TIMES,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_COMMAND_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return 1, str(error)
+    return done.returncode, done.stderr if done.returncode else done.stdout
+
+
+def _log(text: str) -> None:
+    with contextlib.suppress(OSError):
+        print(f"gridagent: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,49 @@
+"""`--auto-resume`: learn from the controller, before the script starts, whether the job has a checkpoint."""
+
+import secrets
+import sys
+import time
+
+import msgspec
+
+from gridagent.environment import hold_s
+from gridagent.errors import AgentError
+from gridagent.framing import WireError
+from gridagent.home import Home
+from gridagent.launcher.spec import LaunchError
+from gridagent.users.guest_home import ask_agent
+from gridagent.wire.preemption import StartAnswer
+
+_POLL_S, _QUIET_S, _REMIND_S = 0.2, 10.0, 60.0
+
+
+class NoAnswer(LaunchError):
+    """Nobody has said whether the job has a checkpoint. A later start may have more luck."""
+
+
+def has_checkpoint(home: Home, job: str, rank: int) -> bool:
+    """Wait until that is certain. Raises `NoAnswer`, or `LaunchError` if the controller cannot tell."""
+    token, began_s = secrets.token_hex(8), time.monotonic()
+    remind_s = began_s + _QUIET_S
+    while True:
+        answer, why = None, "no controller has answered; does `gridctl watch` run?"
+        try:
+            said = ask_agent(home.socket, "start", {"job": job, "token": token})
+            answer = msgspec.convert(said, StartAnswer | None)
+        except (OSError, WireError, AgentError) as error:
+            why = f"no current agent runs in {home.root} ({error})"
+        if answer and answer.how != "wait":
+            if rank == 0:
+                _log(f"{job} {'resumes' if answer.how == 'resume' else 'starts fresh'}: {answer.why}")
+            return answer.how == "resume"
+        text = f"it is unknown where {job} must resume: {answer.why if answer else why}"
+        if time.monotonic() - began_s > hold_s():
+            raise (LaunchError if answer else NoAnswer)(f"gave up after {hold_s():g} s: {text}")
+        if time.monotonic() > remind_s:
+            remind_s = time.monotonic() + _REMIND_S
+            _log(f"rank {rank} waits, since {text}")
+        time.sleep(_POLL_S)
+
+
+def _log(text: str) -> None:
+    print(f"gridagent: {text}", file=sys.stderr, flush=True)

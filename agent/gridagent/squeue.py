@@ -1,0 +1,51 @@
+"""Ask Slurm about a few jobs, for launchers and for the controller. `squeue --json` lists all jobs. Pure."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+#: The environment in which squeue prints times as numbers.
+TIMES = {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
+#: What squeue says of a single job that it has forgotten.
+UNKNOWN_JOB = "Invalid job id"
+_FIELDS = "JobID State RestartCnt StartTime EndTime PreemptTime Requeue BatchFlag BatchHost Partition".split()
+
+
+class Row(NamedTuple):
+    """A job. Times are 0 where it has none."""
+
+    id: str
+    state: str
+    requeues: int
+    start_unix_s: int
+    end_unix_s: int  #: its time limit, or the end of its grace time
+    preempted_unix_s: int
+    may_requeue: bool
+    batch_host: str  #: "": it has no batch script
+    partition: str
+
+
+def command(ids: Iterable[str]) -> list[str]:
+    """Return the command that lists these jobs, even if they have ended."""
+    form = ",".join(f"{field}:|" for field in _FIELDS)
+    return ["squeue", "--all", "--noheader", "--states=all", f"--jobs={','.join(ids)}", f"--Format={form}"]
+
+
+def parse(output: str) -> dict[str, Row]:
+    """Return the rows by the job's id. Raises `ValueError`."""
+    rows = {}
+    for line in filter(str.strip, output.splitlines()):
+        job, state, requeues, *times, requeue, batch, host, partition, _ = map(str.strip, line.split("|"))
+        start, end, preempted = (int(text) if text.isdecimal() else 0 for text in times)
+        is_batch = batch not in ("", "0")
+        rows[job] = Row(
+            job,
+            state,
+            int(requeues),
+            start,
+            end,
+            preempted,
+            is_batch and requeue == "1",
+            host * is_batch,
+            partition,
+        )
+    return rows
