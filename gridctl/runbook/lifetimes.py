@@ -37,6 +37,7 @@ class Departure(msgspec.Struct, frozen=True):
 
     why: str
     deadline_unix_s: float
+    is_signal: bool = False  #: the rank has got a signal, and holds it back
 
 
 def live(job: Job) -> list[Rank]:
@@ -186,4 +187,7 @@ def departures(
             t_unix_s = notice.t_unix_s - nodes[rank.node].skew_s
             left_s = home.grace_s if home and rank.seat.pod else NOTICE_S
             if now_unix_s - t_unix_s >= SETTLE_S:
-                yield rank, Departure(f"rank {rank.rank} of {job.name}: {notice.why}", t_unix_s + left_s)
+                yield (
+                    rank,
+                    Departure(f"rank {rank.rank} of {job.name}: {notice.why}", t_unix_s + left_s, True),
+                )

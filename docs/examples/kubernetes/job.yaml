@@ -17,13 +17,15 @@ spec:
   completionMode: Indexed
   completions: 3
   parallelism: 3
-  backoffLimit: 0
+  backoffLimit: 300  # counts the pods that exit with 75, to start again from a checkpoint
   podFailurePolicy:
     rules:  # a pod that is evicted or deleted is replaced; a failed training fails the Job
       - action: Ignore
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
       - action: Ignore
         onExitCodes: {operator: In, values: [76]}
+      - action: FailJob
+        onExitCodes: {operator: NotIn, values: [75]}
   successPolicy:
     rules:  # a pod succeeds only after all ranks have, so do not wait for a spare that has no node
       - succeededCount: 1
@@ -31,11 +33,12 @@ spec:
     spec:
       subdomain: lm
       restartPolicy: Never
+      terminationGracePeriodSeconds: 120  # for a step and a checkpoint
       automountServiceAccountToken: false
       containers:
         - name: train
           image: registry.example.com/lm:1  # with torch, gridagent and the script
-          command: [gridagent, pod, --pods=3, --spares=1, --ranks-per-pod=8, --, python, train.py]
+          command: [gridagent, pod, --auto-resume, --pods=3, --spares=1, --ranks-per-pod=8, --, python, train.py]
           env:
             - {name: MASTER_ADDR, value: lm-0.lm}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -12,6 +12,8 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
@@ -30,7 +32,8 @@ from gridctl.runbook.scheduling import SchedulerView
 #: The `what` of the audit record of a checkpoint or a stop that a notice has caused.
 PREEMPTION = "preemption"
 #: Kept in hand besides twice the estimate of a checkpoint: this loop, and the way to the ranks.
-_MARGIN_S = 5.0
+_MARGIN_S = 8.0
+_EXIT_S = 4.0
 _SAVE_S = 600.0
 
 log = logging.getLogger("gridctl.control")
@@ -53,9 +56,16 @@ class Notices:
         for job in jobs:
             if not lifetimes.live(job) or is_rehearsal(job.name) or self._allocations.end_of(job):
                 continue
-            own = list(lifetimes.departures(job, fleet.allocations, fleet.nodes, now_unix_s))
-            for rank, departure in own:
-                entries[rank.node, departure.why].add(job.name)
+            own = []
+            for rank, departure in lifetimes.departures(job, fleet.allocations, fleet.nodes, now_unix_s):
+                if departure.is_signal and fleet.state.rollout.why_not_armed(
+                    fleet.policy, job.name, {rank.node}
+                ):
+                    # Nobody confirms a swap within a grace time.
+                    own.append((rank, _at_once(job, departure, now_unix_s)))
+                else:
+                    own.append((rank, departure))
+                    entries[rank.node, departure.why].add(job.name)
             due.append(
                 (job, own + [(r, of_nodes[r.node]) for r in lifetimes.live(job) if r.node in of_nodes])
             )
@@ -115,9 +125,10 @@ class Notices:
         if home and home.end_unix_s and now_unix_s > lifetimes.stops_at_unix_s(job, home):
             self._last_resort(job, f"{home.title} is near its time limit", stops=may_stop)
         for rank, departure in leaving:
-            if (signal := _signal_of(rank)) and signal not in self._held:
+            if departure.is_signal and (signal := _signal_of(rank)) and signal not in self._held:
                 self._held.add(signal)
-                wait_s = min(max(0.0, departure.deadline_unix_s - now_unix_s), _SAVE_S)
+                # A pod that has to be killed fails its Job.
+                wait_s = min(max(0.0, departure.deadline_unix_s - now_unix_s - _EXIT_S), _SAVE_S)
                 self._hold(job, rank, wait_s)
         if leaving:
             rank, first = min(leaving, key=lambda pair: pair[1].deadline_unix_s)
@@ -172,6 +183,11 @@ class Notices:
         task = asyncio.create_task(run())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def _at_once(job: Job, departure: Departure, now_unix_s: float) -> Departure:
+    saves_s = (2 * lifetimes.stopping_s(job) + _MARGIN_S) * lifetimes.takes_checkpoints(job)
+    return replace(departure, deadline_unix_s=min(departure.deadline_unix_s, now_unix_s + saves_s - 1.0))
 
 
 def _signal_of(rank: Rank) -> tuple[str, float] | None:

@@ -89,6 +89,7 @@ def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, clie
 def test_a_refused_swap_names_a_fix_that_works(cluster, client, tmp_path):
     job = Training(cluster, tmp_path, "strict")
     del job.job["spec"]["podFailurePolicy"]
+    job.job["spec"]["backoffLimit"] = 0
     with job:
         ready(client, job)
         node = job.place(1)[1]

@@ -39,8 +39,10 @@ class SiteFleet(CrashFleet):
 class Site:
     """`fleet_toml` is appended to that file."""
 
+    fleet_type = SiteFleet
+
     def __init__(self, nodes: int, fleet_toml: str = "") -> None:
-        self.fleet = SiteFleet(nodes)
+        self.fleet = self.fleet_type(nodes)
         self.root, self.home = self.fleet.root, self.fleet.home()
         self.home.fleet_file.write_text(self.home.fleet_file.read_text() + fleet_toml)
         self.client = controller_of(self.home)

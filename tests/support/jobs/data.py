@@ -30,12 +30,12 @@ class Loader:
         self.at = state["at"]
 
 
-def torchdata_loader(rank: int) -> object:
+def torchdata_loader(rank: int, workers: int = 0) -> object:
     """torchdata's loader; it shuffles with seeds that it draws from torch's global generator."""
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     samples = list(torch.randn(44, FEATURES, generator=torch.Generator().manual_seed(rank)))
-    return StatefulDataLoader(samples, batch_size=4, shuffle=True, num_workers=0)
+    return StatefulDataLoader(samples, batch_size=4, shuffle=True, num_workers=workers)
 
 
 class Wrapped:
@@ -65,5 +65,5 @@ class Wrapped:
 def loader(rank: int, words: Sequence[str]) -> Any:
     """The loader that a job's words ask for."""
     if "torchdata" in words:
-        return torchdata_loader(rank)
+        return torchdata_loader(rank, "workers" in words)
     return Wrapped(rank) if "wrapped" in words else Loader(rank)

@@ -23,7 +23,7 @@ from torch.distributed import PrefixStore, TCPStore
 
 from gridagent.train import CONTEXT, Session
 
-WORDS = ("attempt", "regroup", "torchdata", "wrapped", "loose", "gpu")
+WORDS = ("attempt", "regroup", "torchdata", "wrapped", "workers", "loose", "gpu")
 
 
 def is_option(word: str) -> bool:

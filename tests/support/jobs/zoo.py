@@ -2,6 +2,8 @@
 
 import os
 import random
+import signal
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -457,6 +459,28 @@ def takeover() -> Training:
         session.on_takeover(lambda: path.write_text(f"{os.getpid()} {session.is_owner} {session.epoch}"))
 
     return Training(model, adamw(model), before_step=before_step)
+
+
+@kind
+def handled(then: str) -> Training:
+    """Has its own handler of SIGTERM, which notes its call. `then` the script exits with 0, or trains on."""
+    model = DDP(net())
+
+    def on_signal(*_: object) -> None:
+        (record.FOLDER / f"handled-{dist.get_rank()}").touch()
+        if then == "exits":
+            sys.exit(0)
+
+    signal.signal(signal.SIGTERM, on_signal)
+    return Training(model, adamw(model))
+
+
+@kind
+def exported() -> Training:
+    """Needs what its batch script has exported."""
+    model = DDP(net())
+    assert len(os.environ["DATA_TOKEN"]) > 8
+    return Training(model, torch.optim.AdamW(model.parameters(), lr=float(os.environ["RATE"])))
 
 
 @kind

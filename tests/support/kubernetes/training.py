@@ -19,12 +19,16 @@ EXAMPLES = REPOSITORY / "docs/examples/kubernetes"
 class Training:
     """Two pods with ranks and a spare pod. Only the script's logs and its stop file are in `out`."""
 
-    def __init__(self, cluster: Cluster, out: Path, name: str = "lm", ranks_per_pod: int = 1) -> None:
+    def __init__(
+        self, cluster: Cluster, out: Path, name: str = "lm", ranks_per_pod: int = 1, *, resumes: bool = False
+    ) -> None:
         self.cluster, self.out, self.name, self.ranks = cluster, out, name, 2 * ranks_per_pod
         self.service, self.job = yaml.safe_load_all((EXAMPLES / "job.yaml").read_text().replace("lm", name))
         pod = self.job["spec"]["template"]["spec"] = with_this_python(self.job["spec"]["template"]["spec"])
         self.container = pod["containers"][0]
         self.container["command"][-4:] = [f"--ranks-per-pod={ranks_per_pod}", "--", "python", *script(out)]
+        if not resumes:
+            self.container["command"].remove("--auto-resume")
         self.container["resources"] = {"limits": GPUS}
         self.container["volumeMounts"].append({"name": "out", "mountPath": str(out)})
         pod["volumes"].append({"name": "out", "hostPath": {"path": str(out)}})

@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -58,7 +59,17 @@ def release() -> tuple[int, int]:
 class Cluster:
     """Two nodes per rack, two GPUs per node. `environment` points Slurm's commands at this cluster."""
 
-    def __init__(self, count: int = 4, topology: str = "tree") -> None:
+    def __init__(
+        self,
+        count: int = 4,
+        topology: str = "tree",
+        settings: dict[str, str] | None = None,
+        within: Sequence[str] = (),
+    ) -> None:
+        """`settings` replaces texts of slurm.conf. The daemons run `within` that command."""
+        self._within, config = within, CONFIG
+        for old, new in (settings or {}).items():
+            config = config.replace(old, new)
         self.root = root = Path(tempfile.mkdtemp(prefix="s"))
         root.chmod(0o755)
         self.names = [f"n{number + 1}" for number in range(count)]
@@ -69,7 +80,7 @@ class Cluster:
         alike = f"NodeHostname={host} NodeAddr=127.0.0.1 CPUs=4 Gres=gpu:h200:2 Feature=h200,ib"
         nodes = "\n".join(f"NodeName={name} Port={free_port()} {alike}" for name in self.names)
         (root / "slurm.conf").write_text(
-            CONFIG.format(host=host, port=free_port(), root=root, nodes=nodes, topology=topology)
+            config.format(host=host, port=free_port(), root=root, nodes=nodes, topology=topology)
         )
         if release() > (22, 5):  # or slurmd asks systemd for a scope
             (root / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
@@ -116,7 +127,7 @@ class Cluster:
             }
         with (root / f"{name}.log").open("ab") as log:
             self.daemons[name] = subprocess.Popen(
-                [*command.split(), *options],
+                [*(() if "user" in how else self._within), *command.split(), *options],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -149,12 +160,16 @@ class Cluster:
     def idle(self) -> None:
         wait_for("all nodes are idle", lambda: set(self("sinfo", "-hNo", "%T").split()) == {"idle"})
 
+    def kill_jobs(self) -> None:
+        with suppress(OSError):
+            if jobs := self("squeue", "-ho", "%A").split():
+                self("scancel", "--quiet", "--signal=KILL", *jobs)
+            wait_for("no job is left", lambda: not self("squeue", "-h"))
+
     def close(self) -> None:
         if self.daemons and "slurmctld" not in self.daemons:  # or a failed test's jobs run for ever
             self.start("slurmctld")
-        with suppress(OSError):
-            self("scancel", "--signal=KILL", "--user=root")
-            wait_for("no job is left", lambda: not self("squeue", "-h"))
+        self.kill_jobs()
         for name in list(self.daemons):
             self.kill(name)
         shutil.rmtree(self.root, ignore_errors=True)

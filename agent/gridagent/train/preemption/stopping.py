@@ -129,9 +129,10 @@ class Preemptions:
             else:
                 self._is_ordered = True
             before = runtime.preemption
-            runtime.preemption = replace(before or Preemption(why, time.time()), stopping=self._is_ordered)
-            if before is None or not number:
-                self._patient_until_s = max(self._patient_until_s, time.monotonic() + PATIENCE_S)
+            if before and (number or before.stopping):  # a signal comes more than once
+                return
+            runtime.preemption = replace(before or Preemption(why, time.time()), stopping=not number)
+            self._patient_until_s = max(self._patient_until_s, time.monotonic() + PATIENCE_S)
         if before is None:
             note_end("stop", "" if number else f"stopped: {why}", -number if number else None)
             self._judged.clear()
