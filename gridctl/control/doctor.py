@@ -101,6 +101,8 @@ def job_protection(job: JobProtection) -> Iterator[Check]:
     for what, why in job.missing.items():
         if what != SPARE or not job.unusable_spares:
             yield Check(what="protection", state="warn", text=f"{job.job} has no {what}: {why}")
+    if job.preemption:
+        yield Check(what="protection", state="warn", text=job.preemption)
     if job.usable_spares is None:
         text = f"{job.job} could not be compared with the spares: its ranks answer only between two steps"
         yield Check(what="spares", state="unknown", text=text)

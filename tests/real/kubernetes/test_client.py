@@ -168,12 +168,31 @@ def test_our_cordon_has_owner_and_reason_and_leaves_nothing_behind(stage, loop):
             loop.run(cordon(kube, unknown, "al", ""))
 
 
-def test_we_can_lift_our_second_cordon_after_somebody_edited_and_lifted_the_first(stage, loop):
-    kube, name = loop.client(stage.access()), stage.node()
-    loop.run(cordon(kube, name, "al", "fan"))
-    edit = {"metadata": {"annotations": {"gridctl/cordon-owner": "bo"}}, "spec": {"unschedulable": None}}
-    stage.api.call("PATCH", f"/api/v1/nodes/{name}", edit)
-    assert loop.run(cordon(kube, name, "bo", "fan")).cordon.ours
+def test_a_cordon_that_somebody_sets_over_our_hold_outlasts_it(stage, loop):
+    kube, name = loop.client(stage.access()), stage.node({"has": "managed-fields"})
+    theirs = {"key": "repair", "effect": "NoExecute", "timeAdded": "2026-01-02T03:04:05Z"}
+    stage.api.call("PATCH", f"/api/v1/nodes/{name}", {"spec": {"taints": [theirs]}})
+    assert not loop.run(cordon(kube, name, "al", "fan")).unschedulable
+    stage.api.kubectl("cordon", name)
+    both = loop.run(kube.node(name))
+    assert (both.cordon.ours, both.hold.reason) == (False, "fan")
+    left = loop.run(uncordon(kube, name))
+    assert (left.unschedulable, left.hold, left.cordon_annotated) == (True, None, False)
+    assert theirs in stage.api.call("GET", f"/api/v1/nodes/{name}")["spec"]["taints"]
+
+
+def cordon_as_0_1_0(stage, name):
+    annotations = {"gridctl/cordon-owner": "al", "gridctl/cordon-reason": "fan"}
+    patch = {"metadata": {"annotations": annotations}, "spec": {"unschedulable": True}}
+    stage.api.call("PATCH", f"/api/v1/nodes/{name}?fieldManager=gridctl", patch)
+
+
+def test_a_cordon_of_an_earlier_release_is_lifted(stage, loop):
+    kube, name = loop.client(stage.access()), stage.node({"has": "managed-fields"})
+    cordon_as_0_1_0(stage, name)
+    assert loop.run(kube.node(name)).cordon == Cordon(ours=True, owner="al", reason="fan")
+    lifted = loop.run(uncordon(kube, name))
+    assert (lifted.cordon, lifted.unschedulable, lifted.cordon_annotated) == (None, False, False)
 
 
 @pytest.mark.parametrize(
@@ -193,7 +212,7 @@ def test_a_cordon_that_somebody_takes_between_our_read_and_write_stays(stage, lo
         "metadata": {"name": name},
         "spec": {"unschedulable": True},
     }
-    assert loop.run(cordon(kube, name, "al", "fan")).cordon.ours
+    cordon_as_0_1_0(stage, name)
 
     def take(_):
         for command in commands:

@@ -153,6 +153,8 @@ def test_an_eviction_waits_for_the_swap_or_for_the_deadline(site: Site) -> None:
 
     site.api.kubectl("cordon", "d0")
     site.says("d0", "no spare is parked")
+    asked = "/api/v1/events?fieldSelector=reason=GridctlDrainWaits,involvedObject.name=d0"
+    wait_for("an event says why", lambda: "no spare is parked" in str(site.api.call("GET", asked)["items"]))
     kill_controller(site.home)
     assert site.evict("d0")
     site.home.policy_file.write_text('[drains]\ndeadline_s = "1s"')
@@ -270,3 +272,31 @@ def test_a_missing_permission_is_named_and_a_faulty_node_is_still_cordoned(site:
     site.says("d1", "no rank is left")
     assert site.runs() == [("d1", "policy", "done")]
     assert site.cordoned() == (["d1"], ["d1"])
+
+
+@pytest.mark.matrix
+def test_a_persons_cordon_outlasts_ours_and_their_vacated_node_may_be_switched_off(site: Site) -> None:
+    def spec() -> dict[str, Any]:
+        return site.api.call("GET", "/api/v1/nodes/d1")["spec"]
+
+    def verdict() -> str:
+        return next(node.verdict for node in site.client.view("judged-nodes", Node) if node.name == "d1")
+
+    site.begin(spares=2, policy="auto = true")
+    gridctl(site.root, "cordon", "d1", *YES)
+    wait_for("it is held", lambda: "gridctl/held" in str(spec()))
+    site.api.kubectl("cordon", "d1")
+    site.says("d1", "no rank is left")
+    gridctl(site.root, "uncordon", "d1", *YES)
+    wait_for("it is not held", lambda: "gridctl/held" not in str(spec()))
+    assert spec()["unschedulable"]
+
+    agent, address = site.agents["d1"], site.agents["d1"].url.removeprefix("https://")
+    agent.process.kill()
+    wait_for("it is known to be down", lambda: verdict() == "faulty")
+    config = agent.home / "agent.toml"
+    config.write_text(config.read_text().replace(f"{agent.address}:0", address))
+    agent.start()
+    site.api.kubectl("uncordon", "d1")
+    wait_for("it is back", lambda: verdict() != "faulty")
+    assert site.client.view("open-incidents", Incident) == []

@@ -105,21 +105,14 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
             "recover", "apply", wait_for(f"a plan for {args}", plan), "--yes", "--reason", "a test"
         )
 
-    def uncordon(node: str) -> None:
-        wait_for("the recovery has cordoned it in Kubernetes", lambda: not cluster.all_ready())
-        running = "SELECT run FROM handovers WHERE ended_unix_s IS NULL"
-        wait_for("the recovery has ended", lambda: not release.read("sql", running))
-        release.gridctl("uncordon", node, "--yes", "--reason", "it is healthy")
-        wait_for("it is uncordoned in Kubernetes", cluster.all_ready)
-
     cluster = release.cluster
     with Training(cluster, tmp_path, "struck") as job:
         job.trains()
         holders(release)
-        pod, node = job.place(0)
-        cluster.kubectl("delete", "pod", pod)
-        job.trains()  # `auto` has recovered the rank
-        uncordon(node)
+        cluster.kubectl("delete", "pod", job.place(0)[0])
+        job.trains()  # `auto` has moved the rank
+        running = "SELECT run FROM handovers WHERE ended_unix_s IS NULL"
+        wait_for("the swap has ended", lambda: not release.read("sql", running))
 
         node = min(holders(release) - {release.pods()["gridctl-0"]["spec"]["nodeName"]})
         (pid,) = [r["pid"] for r in release.read("nodes", node)[0]["status"]["ranks"] if r["connected"]]

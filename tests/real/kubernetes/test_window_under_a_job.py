@@ -12,6 +12,7 @@ from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import Cluster
 from support.kubernetes.node_agents import YES, node_agents, ready, spare_pod
 from support.kubernetes.training import Training
+from support.services.schedulers import is_held
 
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
 
@@ -48,7 +49,7 @@ def test_each_node_is_empty_for_its_work_and_then_hosts_the_spare(cluster: Clust
         maintain(client, "apply", id=plan.id, gate=Gate(digest=plan.digest, **YES))
         for node in nodes:
             reaches(client, plan.id, node, "working")
-            assert cluster.call("GET", f"/api/v1/nodes/{node}")["spec"]["unschedulable"]
+            assert is_held(cluster.call("GET", f"/api/v1/nodes/{node}"))
             assert all(
                 p["status"]["phase"] == "Failed" for p in job.pods() if p["spec"].get("nodeName") == node
             )

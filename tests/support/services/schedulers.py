@@ -49,6 +49,10 @@ class SlurmAdmin:
                 self.resume(name)
 
 
+def is_held(node: dict[str, Any]) -> bool:
+    return {"key": "gridctl/held", "effect": "NoSchedule"} in node["spec"].get("taints", [])
+
+
 class KubeAdmin:
     """gridctl gets only the permissions that it declares. No kubelet runs, so a deleted pod stays."""
 
@@ -65,14 +69,19 @@ class KubeAdmin:
         self.api.kubectl("cordon", node)
 
     def take_over(self, node: str) -> None:
-        self.api.kubectl("annotate", "--overwrite", "node", node, "gridctl/cordon-owner=bo")
+        self.resume(node)
+        self.drain(node)
 
     def resume(self, node: str) -> None:
         self.api.kubectl("uncordon", node)
+        if is_held(self.api.call("GET", f"/api/v1/nodes/{node}")):
+            self.api.kubectl("taint", "node", node, "gridctl/held-")
 
     def shown(self, node: str) -> str:
         found = self.api.call("GET", f"/api/v1/nodes/{node}")
-        return f"cordoned {found['metadata'].get('annotations')}" * found["spec"].get("unschedulable", False)
+        return f"cordoned {found['metadata'].get('annotations')}" * (
+            is_held(found) or found["spec"].get("unschedulable", False)
+        )
 
     def run_on(self, node: str, **metadata: Any) -> str:
         body = {"metadata": {"generateName": "p-", **metadata}, "spec": POD | {"nodeName": node}}
