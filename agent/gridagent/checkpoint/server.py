@@ -29,7 +29,7 @@ from gridagent.wire import Chunk, Holdings, Item, Manifest, Owner, Release, Sche
 from gridagent.wire.lanes import Lane, Pacing, PathChange
 
 _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
-_GUEST_VERBS = frozenset({"begin", "put", "commit", "manifests", "chunk", "launch"})
+_GUEST_VERBS = frozenset({"begin", "put", "commit", "settle", "manifests", "chunk", "launch"})
 GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX = 64, 32 << 20
 _RETRY_S = 0.1
 

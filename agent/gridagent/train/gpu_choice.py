@@ -44,6 +44,8 @@ def guess_node_indices(gpu: wire.Gpu | None) -> list[int]:
     listed = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     if gpu:
         listed = listed[gpu.index : gpu.index + 1] if any(listed) else [str(gpu.index)]
+    elif (local_rank := os.environ.get("LOCAL_RANK", "")).isdecimal():  # as for a rank of the same launcher
+        listed = listed[int(local_rank) : int(local_rank) + 1] or listed
     return [int(name) for name in listed if name.strip().isdecimal()]
 
 

@@ -35,7 +35,7 @@ def swap(site: SlurmSite, job: BatchJob, node: str) -> dict:
 
 def preempt(job: BatchJob) -> None:
     requeues = job.field("RestartCnt")
-    job.cluster("sbatch", "-purgent", "--exclusive", f"-w{job.field('NodeList:100')}", "--wrap", "sleep 1")
+    job.cluster("sbatch", "-purgent", "--exclusive", f"-w{job.nodes()[0]}", "--wrap", "sleep 1")
     is_requeued(job, requeues)
 
 
@@ -66,7 +66,7 @@ def test_a_rank_borrows_from_the_pool_loses_no_step_to_a_preemption_and_ends_wit
         site.do("uncordon", "n2")
         job.slurm("scancel", job.id)
         site.is_tidy()
-        assert (job.field("State"), site.spares()) == ("CANCELLED", ["n3"])
+        wait_for("it has ended", lambda: (job.field("State"), site.spares()) == ("CANCELLED", ["n3"]))
         assert {incident.kind for incident in site.client.view("incidents", Incident)} == {"manual"}
         loans = wait_for("the loans' ends", lambda: (found := site.audit("spare-loan"))[3:] and found)
         assert [loan["state"] for loan in loans] == ["lent", "returned"] * 2
@@ -121,7 +121,7 @@ def test_a_cancel_leaves_nothing_behind(runbook: str, step: str, how: str) -> No
         runs = [run for run in site.client.view("runs", Run) if run.targets and not run.gives_way]
         return not step or any(one.name == step and one.started_unix_s for run in runs for one in run.steps)
 
-    with slurm_site(UNATTENDED, nodes=3) as site:
+    with slurm_site(f"watch_steps = 40\n{UNATTENDED}", nodes=3) as site:
         job = BatchJob(site, TWO, "-N2", "-wn[1-2]", line=LINE)
         job.is_protected()
         job.run.pace(0.5)
@@ -134,7 +134,7 @@ def test_a_cancel_leaves_nothing_behind(runbook: str, step: str, how: str) -> No
         site.cluster("scancel", *["--signal=KILL"] * (how == "KILL"), job.id)
         site.is_tidy()
         wait_for("the pool has its spare back", lambda: site.spares() == ["n3"])
-        assert job.field("State") == "CANCELLED"
+        wait_for("Slurm is done with it", lambda: job.field("State") == "CANCELLED")
 
 
 @pytest.mark.matrix
@@ -147,7 +147,7 @@ def test_a_rank_leaves_a_spare_before_its_time_limit_and_the_pool_serves_the_nex
         site.cluster("scontrol", "update", f"JobId={pool}", "TimeLimit=600")
         wait_for(
             "a plan names its end",
-            lambda: f"before {job.name}" in str(site.data("swap", "plan", "n2", "--dry-run")["notes"]),
+            lambda: f"before {job.name}" in str(site.data("swap", "now", "n2", "--dry-run")["notes"]),
         )
         swap(site, job, "n2")
         site.hold("n4")
@@ -171,7 +171,7 @@ def test_a_drained_batch_host_is_freed_at_the_deadline() -> None:
         job = BatchJob(site, TWO, "-N3")
         job.is_protected()
         wait_for("its spare", site.spares)
-        notes = site.data("swap", "plan", "n1", "--dry-run")["notes"]
+        notes = site.data("swap", "now", "n1", "--dry-run")["notes"]
         assert [note for note in notes if "batch script" in note and "requeues it" in note]
         assert "slurm shrink" not in str(notes)
         site.cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new firmware")

@@ -94,8 +94,8 @@ class Runner:
         name: str = "",
     ) -> None:
         self._home, self._config, self._argv, self._options = home, config, argv, options
-        self._id = name or session_of(own_uid(), secrets.token_hex(8))
         os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
+        self._id = name or session_of(own_uid(), secrets.token_hex(8))  # own_uid reads those variables
         os.environ[ATTEMPT] = str(status.attempt)
         self._command = command_to_run(argv)
         self._launcher, self._store = launcher_name(os.environ), find_store(os.environ)
