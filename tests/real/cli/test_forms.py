@@ -66,7 +66,7 @@ ELSEWHERE = {
     "rehearse",
     "rehearsals",
     *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "restart", "apply")),
-    *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
+    *(f"checkpoint {verb}" for verb in "start now stop advise ls show diff verify restore pin gc".split()),
     *(f"slurm {what}" for what in ("nodes", "jobs", "reservations")),
     "keys status",
     *(f"kube {what}" for what in ("nodes", "jobs")),

@@ -107,6 +107,7 @@ REFUSED = """
     degrade power none --restore !; run abort r-none !; run rollback r-none !; run resume r-none !
     spares hold 1 !; spares release !; standby add none 0 !; standby drop none 0 !; checkpoint stop none !
     checkpoint show none; checkpoint diff a b; checkpoint verify none; checkpoint restore none !
+    checkpoint now none !
     checkpoint pin none !; checkpoint gc none !; checkpoint rotate none !; checkpoint retire none !
     maintain replan m-none; maintain apply m-none !; maintain done m-none n1 !; maintain pause m-none !
     maintain resume m-none !; maintain cancel m-none !; quarantine add none !; quarantine return none !

@@ -17,7 +17,15 @@ from gridagent.train.checkpoint.staging import Stager, StagingBuffer, TornCopyEr
 from gridagent.train.state.inventory import Entry, RankState
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
-from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, removals, sanity_problem
+from gridctl.assess.checkpoints import (
+    Marks,
+    assemble,
+    how_to_start,
+    may_retry,
+    named,
+    removals,
+    sanity_problem,
+)
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Node
@@ -182,5 +190,19 @@ def test_what_is_written_after_the_boundary_is_in_no_checkpoint(written: str) ->
 
 def test_a_plan_that_only_keeps_checkpoints_off_starts_no_series() -> None:
     marks = Marks()
-    marks.take("plan", {"plan": {"runbook": "checkpoint", "steps": [{"name": "remember", "calls": []}]}})
+    steps = [{"name": "remember", "calls": []}]
+    marks.take("plan", {"plan": {"runbook": "checkpoint", "job": "j", "steps": steps}})
     assert marks.rewinds == {}
+
+
+def test_a_job_starts_fresh_only_if_it_surely_has_no_checkpoint() -> None:
+    marks = Marks()
+
+    def how(found: list[Copy], *blind: str) -> str:
+        return how_to_start("j", Catalog(assemble(found, marks), blind=list(blind)), marks).how
+
+    assert how([]) == how([], "n9 does not answer") == how(copies(1, "half")) == "fresh"
+    assert how(copies(1) + copies(2, "half")) == how(copies(1), "n9 does not answer") == "resume"
+    assert how(copies(1, "half"), "n1 does not answer") == "wait"
+    marks.take("checkpoint", {"path": copies(1)[0].shard.checkpoint, "state": "written", "sha256": "0"})
+    assert how([]) == how(copies(1, "half")) == "wait"
