@@ -111,7 +111,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.script", "gridagent.reserve", "gridagent.exits", "torch", "msgspec", "cryptography",
         "gridagent.launcher.detect", "gridagent.launcher.notices", "gridagent.open_files",
         "gridagent.users", "gridagent.checkpoint.keys", "gridagent.checkpoint.snapshot_file",
-        "gridagent.network", "gridagent.lanes.marks",
+        "gridagent.network", "gridagent.surroundings", "gridagent.lanes.marks",
         "gridagent.agent_link", "gridagent.duration", "gridagent.launcher.exit_barrier",
         "gridagent.launcher.runner.options", "gridagent.launcher.runner.borrowed",
     )  # fmt: skip

@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import logging
+import time
 from collections import defaultdict
 
-from gridagent.wire.preemption import StartAnswer
 from msgspec.structs import replace
 
 from gridagent.wire import plain
+from gridagent.wire.preemption import StartAnswer
 from gridctl.assess.checkpoints import how_to_start
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
@@ -20,6 +21,8 @@ from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook.engine.calls import to_node
 
 _RETRY_S = 2.0
+#: The ranks of one start ask in many batches.
+_NOTE_EACH_S = 600
 
 log = logging.getLogger("gridctl.control")
 
@@ -51,7 +54,7 @@ class Starts:
         fleet = self._fleet
         try:
             answer = await self._decide(job)
-            key = ("start", job, answer.why, min(min(some) for some in tokens.values()))
+            key = ("start", job, answer.why, str(int(time.time() // _NOTE_EACH_S)))
             if key not in fleet.state.journaled_keys:
                 verb = {"resume": "resumes", "fresh": "starts fresh", "wait": "cannot start yet"}[answer.how]
                 fleet.state.append(

@@ -86,23 +86,20 @@ def test_the_manuals_script_is_swapped_preempted_loses_a_node_and_reaches_its_ti
         job.trains()
 
         preempt(job)
+        cluster("scontrol", "update", f"JobId={job.id}", "TimeLimit=3")
+        is_requeued(job, "1")
+        cluster("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
+        assert [record["state"] for record in site.audit("preemption")] == ["stop"]
+
         (lost,) = [rank for rank in job.view().ranks if rank.rank == 1]
         cluster.kill(lost.node)
         site.fleet.agents[lost.node].process.kill()
+        site.fleet.agents[lost.node].process.wait()
         for pid in (int(Path(f"/proc/{lost.pid}/stat").read_text().split()[3]), lost.pid):
             os.kill(pid, signal.SIGKILL)
         cluster("scontrol", "update", f"NodeName={lost.node}", "State=DOWN", "Reason=Not responding")
         wait_for("it is recovered", lambda: lost.node not in job.nodes())
         job.trains()
-        site.fleet.agents[lost.node].start()
-        cluster.start(lost.node)
-        for node in ("n2", lost.node):
-            cluster("scontrol", "update", f"NodeName={node}", "State=RESUME")
-
-        cluster("scontrol", "update", f"JobId={job.id}", "TimeLimit=3")
-        is_requeued(job, "1")
-        cluster("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
-        assert [record["state"] for record in site.audit("preemption")] == ["stop"]
         job.finish(lines_lost_max=1)
         assert {run["who"] for run in site.data("run", "list")} == {"policy"}
 

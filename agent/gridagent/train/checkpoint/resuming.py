@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.environment import resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver, provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
@@ -49,7 +50,7 @@ class Resuming:
         if self._warmup_left == 0:
             self._feeds.rehearse_now()
             bind_bucket_views(self._runtime.state)
-            if self._runtime.rank == 0 and CONTEXT.link:
+            if self._runtime.rank == 0 and CONTEXT.link and not resumes_by_itself():
                 print(
                     f"gridagent: waiting for `gridctl checkpoint restore {self._runtime.job}`",
                     file=sys.stderr,
