@@ -71,7 +71,7 @@ def test_an_example_is_valid_and_draws_no_objection(api, name):
     ],
 )
 def test_what_the_eviction_of_two_pods_does(api, rules, changes, refused, text):
-    job = stored(api, example("job") | {"podFailurePolicy": {"rules": rules}} | changes)
+    job = stored(api, example("job") | {"podFailurePolicy": {"rules": rules}, "backoffLimit": 0} | changes)
     why = eviction_failure(job, [POD, KubePod(namespace="ml", name="lm-1")])
     assert bool(why) == refused
     assert text in (why or " ".join(job_notes(job)))
