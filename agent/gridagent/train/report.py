@@ -16,7 +16,6 @@ from gridagent.train.numerics import unverified_numerics
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, RankState, StateError, inventory_digest
-from gridagent.train.step.eligibility import unsupported_library
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
@@ -41,8 +40,6 @@ def describe(
     blockers = list(_device_blockers(runtime.state))
     sizes = dict.fromkeys(CATEGORIES, 0)
     inventory = ""
-    if library := unsupported_library(runtime.state):
-        blockers.append(wire.Blocker(code="state-cannot-move", text=library, fatal=True))
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
@@ -87,6 +84,7 @@ def describe(
             *doubtful,
             *unverified_numerics(),
         ],
+        untested=runtime.untested,
         backend=job_backend(),
         device_free_bytes=device.free_bytes(),
         # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.

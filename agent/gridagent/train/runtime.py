@@ -55,6 +55,7 @@ class Runtime:
         self.absent: list[int] = []  #: ranks that the job continues without
         self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares
         self.preemption: Preemption | None = None
+        self.untested = ""  #: a library and its release, of which only a proof can tell that it moves
         self.leaving = ""  #: why all ranks have stopped to be started again, however the script ends
         self.boundary_s = time.perf_counter()  #: when the running step began
         self.stores: list[Any] = []  #: the live generation's store, and its server if we host it

@@ -39,6 +39,7 @@ from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
+from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, note_end, print_notice, requeue
 from gridagent.train.handover import startup_transfer
@@ -55,13 +56,13 @@ from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import build_hello, describe, structure_of
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError, digests
-from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.step.process_age import process_age_s
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
+from gridagent.train.support import untested
 from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
@@ -75,8 +76,9 @@ _WARMUP_EXTRA_STEPS = 3
 class Session:
     """One rank's membership in the job. Objects given by name are the rank's state.
 
-    Pass the model(s), the optimizer(s), and the data loader as `loader`. The script's other variables move
-    too. Register those that an exported checkpoint should have: a scheduler, a grad scaler, an EMA, a dict.
+    Pass the model(s), the optimizer(s), and the data loader as `loader`; DeepSpeed's engine stands for
+    its model and optimizer. The script's other variables move too.
+    Register those that an exported checkpoint should have: a scheduler, a grad scaler, an EMA, a dict.
 
     Raises:
         SessionError: there is no process group, or it is not one of gridagent's.
@@ -85,7 +87,7 @@ class Session:
 
     is_adapted = False  #: a framework's loop ends the steps, not the script's
 
-    def __new__(cls, *_args: Any, **objects: Any) -> Any:
+    def __new__(cls, *args: Any, **objects: Any) -> Any:
         if not is_wanted(os.environ):
             return super().__new__(cls)
         if cls is not Session:
@@ -93,16 +95,18 @@ class Session:
         _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
-        _bind_device(state := RankState(with_local_optimizers(objects)))
+        _bind_device(state := state_of({**dict(zip(["model"], args, strict=False)), **objects}))
+        if state.engines:
+            refuse(state.engines[0].package, "use DistributedDataParallel")
         return QuorumSession(state)
 
-    def __init__(self, **objects: Any) -> None:
+    def __init__(self, model: Any = None, /, **objects: Any) -> None:
         if not (unsupported_reason := self._unsupported_reason()):
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
         # Attributes that docs/training-scripts.md does not name are for the framework adapters.
-        self.state = RankState(with_local_optimizers(objects))
+        self.state = state_of(objects if model is None else {"model": model, **objects})
         _bind_device(self.state)
         self._ddp = self.state.replicas
         self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation, self._on_restore)
@@ -115,6 +119,11 @@ class Session:
         self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
         self._warming_up = CONTEXT.spare is not None
         self._starting_up = CONTEXT.spare is None
+        runtime.untested = untested(*(engine.package for engine in self.state.engines))
+        for engine in self.state.engines:
+            engine.is_rehearsing = lambda steps=self._warmup_left: (
+                self._warming_up and self._warmup_left < steps
+            )  # type: ignore[misc]
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.restored: Callable[[], None] = lambda: None  #: likewise, once the rank's state is in place
@@ -274,10 +283,17 @@ class Session:
         step is aborted: the block is left, and `batches` yields the step's batches again.
 
         Args:
-            end_step: end the step at the end of the block.
+            end_step: end the step at the end of the block; with DeepSpeed, if its engine has updated.
         """
-        self.attempts.ends_step = self.end_step if end_step else None
+        self.attempts.ends_step = self._end_if_updated if end_step else None
         return self.attempts
+
+    def _end_if_updated(self) -> None:
+        engines = [engine for engine in self.state.engines if engine.loss is not None]
+        if not engines or any(engine.has_stepped for engine in engines):
+            for engine in engines:
+                engine.has_stepped = False
+            self.end_step(engines[0].loss if engines else None)
 
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
         """Yield epochs like `range(start, stop)`. After a takeover, continue in the rank's epoch."""
@@ -510,6 +526,8 @@ class Session:
 
     def _on_restore(self) -> None:
         OUTPUTS.follow(self.state.variables.renamed)
+        for engine in self.state.engines:
+            engine.restored()
         self.restored()
 
     def _enter_generation(self, epoch: int) -> None:

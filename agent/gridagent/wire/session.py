@@ -212,6 +212,7 @@ class SessionReport(Message):
     backend: str = ""  #: what can send its tensors point to point, such as "nccl"; "": nothing
     device_free_bytes: int | None = None  #: None: it trains on the CPU, or does not say
     file_shortage: str = ""  #: why its limit on open files is too low for a handover of this job
+    untested: str = ""  #: a framework and its release, which is unverified until a proof has passed
 
 
 class LaunchSpec(Message):

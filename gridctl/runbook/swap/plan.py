@@ -83,6 +83,11 @@ def build(
     relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
     cost = estimate_cost(selection, reports, policy, outcomes, forecasts or {}, paths)
     doubts = [text for report in reports for text in report.unverified]
+    doubts += [
+        f"{report.untested} is not tested with the job's gridagent: `gridctl prove {job.name}` checks it"
+        for report in reports
+        if report.untested and not (selection.proves or selection.is_proved)
+    ]
     unverified = list(dict.fromkeys([*doubts, *_uncompared(selection, nodes)]))
     notes = [*_risks(selection, launches), *_standby_notes(selection, cost), *_notes(selection, nodes)]
     notes += [

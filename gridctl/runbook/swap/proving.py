@@ -54,6 +54,7 @@ def with_shadow_steps(
     `last`: the job's newest proof. `is_corrupt`: the node that it leaves.
     """
     job, node = selection.job, selection.request.node
+    selection = replace(selection, is_proved=bool(last and last.holds))
     if last and last.verdict == DIFFERS and not last.outvoted and selection.moves and not is_corrupt:
         text = "; ".join([f"the last shadow steps of {job.name}, {last.line}", *last.unverified])
         selection = replace(selection, blockers=[*selection.blockers, Blocker(STEPS_DIFFER, text, False)])

@@ -48,6 +48,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     leaves_domain: bool = False  #: a spare is on another tenant's node
     returning: list[Rank] = []  #: in a grow: the absent ranks' last processes, or stand-ins for them
     proves: bool = False  #: the parked spares compute shadow steps first
+    is_proved: bool = False  #: the job's last shadow steps have passed
 
     @property
     def reporters(self) -> list[Member]:

@@ -6,6 +6,7 @@ with script(fleet, Script(EXAMPLES / "train_trainer.py", auto=True)) as it:
 """
 
 import json
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -52,17 +53,22 @@ class Script:
 class ScriptFleet(CrashFleet):
     """Its processes are forks of one that has imported `modules`; without any, programs of their own."""
 
-    def __init__(self, modules=FRAMEWORKS):
+    def __init__(self, modules=FRAMEWORKS, packages=()):
+        """`packages`: folders with other releases than the installed ones."""
         super().__init__(nodes=5)
         self.modules, self.controls = modules, {}
+        path = os.pathsep.join(filter(None, [*map(str, packages), os.environ.get("PYTHONPATH")]))
+        self._env = {"PYTHONPATH": path, "DS_ACCELERATOR": "cpu"} if packages else {}
 
     def _fork(self, run, what, argv, environment):
         (run.folder / "out").mkdir(exist_ok=True)
         if "RANK" in environment:  # as torchrun sets them
             environment = {**environment, "LOCAL_RANK": "0", "GROUP_RANK": environment["RANK"]}
         if self.modules:
-            return shared(self.modules).start(argv, environment, run.folder / f"{what}.log")
-        return self._execute(run, what, argv, environment)
+            return shared(self.modules, **self._env).start(
+                argv, environment | self._env, run.folder / f"{what}.log"
+            )
+        return self._execute(run, what, argv, environment | self._env)
 
     def _argv(self, run):
         if run.job.script == "steered.py":

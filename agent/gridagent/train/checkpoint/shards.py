@@ -97,6 +97,7 @@ class Placement:
                 self._tensors[f"{name}/{index}"] = (parameter, parameter)
                 for key, value in optimizer.state.get(parameter, {}).items():
                     self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
+        self._tensors |= {name: (tensor, None) for name, tensor in state.engine_tensors().items()}
 
     def place(self, entry: Entry) -> tuple[Item, bool, bool]:
         """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""

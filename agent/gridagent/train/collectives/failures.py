@@ -57,11 +57,12 @@ _WRONG_ARGUMENTS = re.compile(
 #: Collectives whose first argument is output only. It is zeroed if they fail.
 OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
                 "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
-#: A caller below one of these files is torch's own machinery, which no exception may reach.
+#: A caller below one of these files is a library's own machinery, which no exception may reach.
 _TORCH_INTERNAL_PATHS = (
     "/torch/nn/parallel/",
     "/torch/distributed/fsdp/",
     "/torch/autograd/",
+    "/deepspeed/runtime/",
     "/torch/nn/modules/_functions.py",
 )
 _OWN_FILES = ("/gridagent/train/collectives/group.py", "/gridagent/train/collectives/failures.py")

@@ -8,7 +8,7 @@ import contextlib
 import itertools
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ from gridagent.train.data.batch import Sample
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
-PARTS = ("base_dataloader", "batch_sampler", "sampler", "dataset")
+PARTS = ("base_dataloader", "batch_sampler", "sampler", "data_sampler", "dataset")
 EPOCH_NAMES = ("epoch", "_epoch", "iteration")
 _DEPTH_MAX = 6
 #: Up to this many batches are read rather than jumped over.
@@ -33,7 +33,8 @@ def is_loader(name: str, value: Any) -> bool:
     """Return whether a registered object is a data loader. A stateless iterator cannot be reopened."""
     stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
     if name == "loader":
-        return stateful or (isinstance(value, Iterable) and not isinstance(value, Iterator | Mapping | str))
+        is_once = isinstance(value, Iterator) and not isinstance(value, Sized)  # DeepSpeed's starts anew
+        return stateful or (isinstance(value, Iterable) and not (is_once or isinstance(value, Mapping | str)))
     return isinstance(value, DataLoader) or (stateful and hasattr(value, "__iter__"))
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.train.context import CONTEXT
-from gridagent.train.frameworks.support import NOTICES
+from gridagent.train.support import NOTICES
 
 #: The module that holds a framework's trainer -> its adapter.
 _ADAPTERS = {

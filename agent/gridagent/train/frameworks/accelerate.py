@@ -7,11 +7,11 @@ import torch.distributed as dist
 
 from gridagent.train.data.loaders import LoaderSettings
 from gridagent.train.errors import SessionError
-from gridagent.train.frameworks.run import wrap
-from gridagent.train.frameworks.support import NOTICES, untested, version_of
 from gridagent.train.session import Session
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.attempt import Attempts
+from gridagent.train.support import NOTICES, missing, untested
+from gridagent.train.wrapping import wrap
 
 _PRIVATE = "_models _optimizers _schedulers _dataloaders _custom_objects step gradient_state"
 
@@ -31,7 +31,7 @@ class AccelerateSession(Session):
     def __init__(self, accelerator: Any, *, loader: Any = None, **objects: Any) -> None:
         self._loader: Any = None
         self._stepped, self._loss = False, None
-        self._why_not = untested("accelerate", needs=[(accelerator, _PRIVATE)]) or _unsupported(accelerator)
+        self._why_not = missing("accelerate", [(accelerator, _PRIVATE)]) or _unsupported(accelerator)
         if not self._why_not:
             if loader is None and not accelerator._dataloaders:
                 raise SessionError(
@@ -46,11 +46,9 @@ class AccelerateSession(Session):
         if self._loader is not None:
             self.state.own_attributes.append((accelerator, ("_dataloaders",)))
             wrap(type(self._loader), "__iter__", self._iterate)
+        self.runtime.untested = untested("accelerate") or self.runtime.untested
         if self.is_owner and self.runtime.link is not None:
-            NOTICES.show(
-                f"handover enabled for accelerate {version_of('accelerate')}: rank {self.rank} of {self.job}"
-                " can move"
-            )
+            NOTICES.enabled("accelerate", "", self.rank, self.job, self.runtime.untested)
 
     def _unsupported_reason(self) -> str:
         return self._why_not or ("" if dist.is_initialized() else "the training is not distributed")
@@ -98,8 +96,8 @@ class AccelerateSession(Session):
 
 
 def _unsupported(accelerator: Any) -> str:
-    kind = accelerator.distributed_type.value
-    return f"{kind} is not supported" if kind in ("DEEPSPEED", "MEGATRON_LM") else ""
+    is_megatron = accelerator.distributed_type.value == "MEGATRON_LM"
+    return "Accelerate's plugin for Megatron-LM is not supported" * is_megatron
 
 
 def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
@@ -110,7 +108,7 @@ def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
     kinds = {
         "model": [wrapped.get(id(model), model) for model in accelerator._models],
         "optimizer": [optimizer.optimizer for optimizer in accelerator._optimizers],
-        "scheduler": [scheduler.scheduler for scheduler in accelerator._schedulers],
+        "scheduler": [getattr(one, "scheduler", one) for one in accelerator._schedulers],
         "custom": accelerator._custom_objects,
         "scaler": [accelerator.scaler],
         "loader": [loader],

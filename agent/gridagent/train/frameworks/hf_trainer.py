@@ -1,14 +1,18 @@
 """Adapter for `transformers.Trainer`.
 
 A step ends just before the callbacks' `on_step_end`; logging, evaluation and saving lie between two steps.
-The position in an epoch is a local variable of `_run_epoch`. So after a take-over or an aborted step that
-method is left, and entered again the way a resume from a checkpoint enters it.
+Trainer keeps its position in local variables. So after a take-over or an aborted step its loop over epochs is
+left, and entered again with the variables that a resume from a checkpoint would have.
 """
 
 import contextlib
+import dis
 import functools
+import inspect
 import itertools
 import json
+import sys
+import traceback
 from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -27,16 +31,20 @@ from gridagent.train.frameworks.run import (
     session_blocker,
     uses_tracker,
     warn_on_train,
-    wrap,
 )
 from gridagent.train.frameworks.start_hooks import observing
-from gridagent.train.frameworks.support import NOTICES, untested
 from gridagent.train.state import earlier
+from gridagent.train.support import NOTICES, missing
+from gridagent.train.variables.bytecode import position_in
+from gridagent.train.variables.interpreter import call_from_line, variables_of
+from gridagent.train.wrapping import wrap, wrapped
 
-_PRIVATE = (
-    "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"
-    " _get_learning_rate _load_rng_state get_resumed_dataloader get_batch_samples"
+_METHODS = (
+    "_inner_training_loop _maybe_log_save_evaluate _evaluate _load_rng_state _save_checkpoint _get_output_dir"
+    " get_batch_samples"
 )
+_LOG_ARGUMENTS = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
+_VARIABLES = "epochs_trained steps_trained_in_current_epoch resume_from_checkpoint num_train_epochs"
 _CONFIGS = ("config", "generation_config")
 _START_EVENTS = ("on_init_end", "on_train_begin", "on_epoch_begin")
 #: Set on the callback handler while it has only the callbacks that may run now.
@@ -45,37 +53,74 @@ _TRACKERS = "transformers.integrations"
 
 
 def install(module: ModuleType) -> None:
-    """Give the first `Trainer.train()` of this process a session."""
-    why = untested("transformers", "accelerate", needs=[(module.Trainer, _PRIVATE)])
-    if why:
-        warn_on_train(module.Trainer, "train", why)
+    """Give `Trainer.train()` a session."""
+    if not (why := missing("transformers", [(module.Trainer, _METHODS), (module, "skip_first_batches")])):
+        loop = inspect.unwrap(module.Trainer._inner_training_loop)
+        line = _line_of_epochs(loop.__code__)
+        found = SimpleNamespace(**dict.fromkeys(loop.__code__.co_varnames + loop.__code__.co_cellvars))
+        why = missing("transformers", [(found, f"{_VARIABLES} train_dataloader {' '.join(_LOG_ARGUMENTS)}")])
+    if why or not line:
+        warn_on_train(module.Trainer, "train", why or "Trainer has no loop over epochs that gridagent knows")
         return
-    wrap(module.Trainer, "_prepare_for_training", _prepare)
+    enter = functools.partial(call_from_line, loop, line)
+    wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
     wrap(module.CallbackHandler, "call_event", _call_event)
+
+
+def _line_of_epochs(code: Any) -> int:
+    """Return the line of the outermost `for epoch in`; 0 if there is none."""
+    for at, after in itertools.pairwise(
+        op for op in dis.get_instructions(code) if op.opname != "EXTENDED_ARG"
+    ):
+        name = after.argval[0] if isinstance(after.argval, tuple) and after.argval else after.argval
+        if at.opname == "FOR_ITER" and name == "epoch":
+            loop = position_in(code, after.offset).loops[-1]
+            return 0 if loop.slot else loop.line
+    return 0
+
+
+def _variables_beside(name: str) -> dict[str, Any]:
+    """Return the variables of the nearest of Trainer's running methods that has one of this name."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    own = (frame for frame in frames if frame.f_globals.get("__name__") == "transformers.trainer")
+    return next((variables_of(frame) for frame in own if name in frame.f_code.co_varnames), {})
+
+
+def _train(
+    module: ModuleType, enter: Callable[..., Any], loop: Any, trainer: Any, *args: Any, **kwargs: Any
+) -> Any:
+    runs: list[_TrainerRun] = []
+
+    def begin(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not runs and (why := session_blocker() or _unsupported(trainer)):
+            NOTICES.warn_no_handover(why)
+        elif not runs:
+            runs.append(_TrainerRun(trainer, module))
+        return call(*args, **kwargs)
+
+    try:
+        with wrapped(trainer.callback_handler, "on_train_begin", begin):
+            output = loop(trainer, *args, **kwargs)
+    except Restart:  # at the first epoch
+        output = None
+    if output is None and runs:
+        output = runs[0].run(enter)
+    for run in runs:
+        run.close()
+    return output
 
 
 def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
     """Call the callbacks, except on a spare. They also trigger logging, evaluation and saving."""
     if is_warming() and not vars(handler).get(_SELECTED):
         return args[2]
+    if event == "on_train_begin" and not (NOTICES.given or vars(handler).get(_SELECTED)):
+        NOTICES.warn_no_handover("this Trainer has an _inner_training_loop of its own")
     with observing(handler.model) if event in _START_EVENTS else contextlib.nullcontext():
         return call(handler, event, *args, **kwargs)
 
 
-def _prepare(prepare: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-    model, loader = prepare(trainer, *args, **kwargs)
-    if why := session_blocker() or _unsupported(trainer):
-        NOTICES.warn_no_handover(why)
-    else:
-        _TrainerRun(trainer, model, loader)
-    return model, loader
-
-
 def _unsupported(trainer: Any) -> str:
-    if trainer.is_deepspeed_enabled:
-        return "DeepSpeed is not supported"
-    if trainer.is_fsdp_enabled and getattr(trainer.accelerator.state.fsdp_plugin, "fsdp_version", 1) != 2:
-        return "FSDP 1 is not supported; use fsdp_version 2"
     if trainer.args.auto_find_batch_size or trainer.hp_search_backend is not None:
         return "auto_find_batch_size and hyperparameter searches start the training several times"
     if trainer.args.ignore_data_skip:
@@ -88,13 +133,13 @@ class _Loader(PreparedLoader):
 
     def __init__(self, loader: Any, shorten: Callable[[Any, int], Any]) -> None:
         super().__init__(loader)
-        self._whole, self._shorten, self._left_out = loader, shorten, 0
+        self.whole, self._shorten, self._left_out = loader, shorten, 0
 
     def leave_out(self, batches: int) -> None:
         """Make the next iteration begin `batches` batches into the epoch."""
         if batches != self._left_out:
             self.close()
-            self.wrapped = self._shorten(self._whole, batches) if batches else self._whole
+            self.wrapped = self._shorten(self.whole, batches) if batches else self.whole
             self._left_out = batches
 
     def state_dict(self) -> dict[str, Any]:
@@ -114,15 +159,38 @@ class _Position:
         self.learning_rate: float | None = None
 
 
+class _NoBatches:
+    """What Trainer's loop has for a loader. When an epoch begins, it passes `set_epoch` and the like on."""
+
+    def __init__(self, loader: _Loader, opened: Callable[[], None]) -> None:
+        self.is_opening, self._loader, self._opened = False, loader, opened
+
+    def __len__(self) -> int:
+        return len(self._loader.whole)
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.is_opening:
+            self._opened()
+        self.is_opening = False
+        return iter(())
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader.wrapped if self.is_opening else None, name)
+
+
 class _TrainerRun(Run):
-    def __init__(self, trainer: Any, model: Any, loader: Any) -> None:
-        self._trainer, self._position = trainer, _Position()
-        self._step = SimpleNamespace(grad_norm=None)  #: what the running step has measured so far
-        self._loader = _Loader(loader, trainer.get_resumed_dataloader)
+    def __init__(self, trainer: Any, module: ModuleType) -> None:
+        self._trainer, self._position, model = trainer, _Position(), trainer.model_wrapped
+        self._step = SimpleNamespace(grad_norm=None)  #: what the last step has measured
+        resumer = (trainer, "get_resumed_dataloader")
+        resumer = resumer if hasattr(*resumer) else (module, "skip_first_batches")
+        self._loader = _Loader(trainer.callback_handler.train_dataloader, getattr(*resumer))
+        self._no_batches = _NoBatches(self._loader, self._open_epoch)
+        self._variables: dict[str, Any] = {}  #: of the loop, as its first epoch began
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._loss: Any = 0.0
-        self._in_step = self._reentered = self._stops = False
+        self._in_step = self._reentered = self._has_epoch_begun = self._has_epoch_ended = False
         self._starting: list[Any] | None = None
         counters = {"state": trainer.state, "position": self._position}
         objects = {
@@ -145,6 +213,7 @@ class _TrainerRun(Run):
         self._reporting = [one for one in callbacks if _only_reports(one) or uses_tracker(one)]
         self.hold_back(one for one in self._reporting if not _only_reports(one))
         state.earlier_entries |= self._earlier_entries(model)
+        self.wrap(*resumer, self._skip_batches)
         self._wrap_loop()
 
     def _earlier_entries(self, model: Any) -> dict[str, Callable[[Any], None]]:
@@ -168,95 +237,105 @@ class _TrainerRun(Run):
 
     def _wrap_loop(self) -> None:
         trainer = self._trainer
-        wrap(trainer, "_run_epoch", self._run_epochs)
-        wrap(trainer, "get_batch_samples", self._begin_step)
-        wrap(trainer, "training_step", self._training_step)
-        wrap(trainer, "_get_grad_norm", self._grad_norm)
-        wrap(trainer, "_get_learning_rate", self._learning_rate)
-        wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
-        wrap(trainer, "_evaluate", lambda call, *a, **k: {} if is_warming() else call(*a, **k))
-        wrap(trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path))
-        wrap(trainer, "get_resumed_dataloader", lambda _call, loader, _batches: loader)
-        wrap(trainer, "_save_checkpoint", self._save)
-        wrap(trainer, "_finalize_training", self._finalize)
-        wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
-        wrap(trainer.callback_handler, "call_event", self._call_some)
+        self.wrap(trainer, "get_batch_samples", self._begin_step)
+        self.wrap(trainer, "training_step", self._training_step)
+        self.wrap(trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
+        self.wrap(trainer, "_evaluate", lambda call, *a, **k: {} if is_warming() else call(*a, **k))
+        self.wrap(trainer, "_load_rng_state", lambda call, path: None if self._reentered else call(path))
+        self.wrap(trainer, "_save_checkpoint", self._save)
+        self.wrap(trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin)
+        self.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
+        self.wrap(trainer.callback_handler, "call_event", self._call_some)
 
     # The loop.
 
-    def _run_epochs(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
-        """Run all epochs that are left: Trainer's own loop over them could not be set to the rank's."""
-        trainer, position = self._trainer, self._position
-        accumulation = trainer.args.gradient_accumulation_steps
-        resumed = arguments["resume_from_checkpoint"] is not None and self.session.is_owner
-        skipped = arguments["steps_trained_in_current_epoch"] if resumed else 0
-        position.epoch, position.updates = arguments["epoch"] if resumed else 0, skipped // accumulation
-        while True:
-            self._open_epoch(skipped, arguments["resume_from_checkpoint"] if resumed else None)
-            self._run_epoch(run_epoch, arguments, resumed=bool(skipped))
-            last = position.epoch + 1 >= trainer.state.num_train_epochs and self.session.is_owner
-            if last or trainer.control.should_training_stop:
-                break
-            position.epoch, position.updates, skipped, resumed = position.epoch + 1, 0, 0, False
-            self._step.grad_norm = position.learning_rate = None
-            self._event("on_epoch_begin")
-        self._stops, trainer.control.should_training_stop = trainer.control.should_training_stop, True
-
-    def _open_epoch(self, skipped: int, checkpoint: str | None) -> None:
-        if self._feed is not None:
-            self.session.feeds.close(self._feed)
-        self._loader.leave_out(skipped)
-        self._reentered = False
-        if checkpoint and not skipped:
-            self._trainer._load_rng_state(checkpoint)
-        loader = self._loader.wrapped
-        for part in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
-            if part is not None and hasattr(part, "set_epoch"):
-                part.set_epoch(self._position.epoch)
-        self._feed = self.session.feeds.open(self._loader)
-
-    def _run_epoch(self, run_epoch: Callable[..., None], arguments: dict[str, Any], *, resumed: bool) -> None:
-        """Run the rest of the epoch, entering Trainer's loop again after each takeover or aborted step."""
-        trainer, position, restored = self._trainer, self._position, False
-        self._reentered = not resumed
+    def run(self, enter: Callable[..., Any]) -> Any:
+        """Run the loop over epochs, and enter it again after each takeover or aborted step."""
+        restored = False
         while True:
             with contextlib.suppress(Restart, StepAborted), self._attempt:
-                updates = self._after_restore(arguments) if restored else position.updates
-                batches = updates * trainer.args.gradient_accumulation_steps
-                run_epoch(
-                    **{
-                        **arguments,
-                        "epoch": position.epoch,
-                        "epochs_trained": position.epoch,
-                        "train_dataloader": (),  # `_begin_step` reads the real one
-                        "steps_trained_in_current_epoch": batches,
-                        "resume_from_checkpoint": (arguments["resume_from_checkpoint"] or "")
-                        if batches
-                        else None,
-                    }
-                )
-                return
-            self._reentered, self._in_step, restored = True, False, self.was_restored()
+                if restored:
+                    self._after_restore()
+                return enter(self._variables | self._place(), self._trainer)
+            self._reentered = self._has_epoch_begun = True
+            self._in_step = self._has_epoch_ended = False
+            restored = self.was_restored()
 
-    def _after_restore(self, arguments: dict[str, Any]) -> int:
-        """Run what follows a step's end. Return the update step at which the loop continues."""
-        trainer, position = self._trainer, self._position
+    def _place(self) -> dict[str, Any]:
+        """Return the variables with which the loop continues where the rank is. A spare's never ends."""
+        epochs = self._trainer.state.num_train_epochs if self.session.is_owner else sys.maxsize
+        place = {"train_dataloader": self._no_batches, "num_train_epochs": epochs}
+        if self._reentered or not self.session.is_owner:
+            batches = self._position.updates * self._trainer.args.gradient_accumulation_steps
+            place |= zip(
+                _VARIABLES.split(), (self._position.epoch, batches, "" if batches else None), strict=False
+            )
+        return place | ({"tr_loss": self._step.tr_loss} if hasattr(self._step, "tr_loss") else {})
+
+    def _on_epoch_begin(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._starting is not None:
+            return call(*args, **kwargs)
+        variables = _variables_beside("num_train_epochs")
+        if not self._variables:
+            self._variables = variables
+            self._keep(variables)
+            raise Restart
+        if self._has_epoch_begun:
+            self._has_epoch_begun = False
+            return self._trainer.control
+        self._position.epoch, self._position.updates = variables["epoch"], 0
+        self._reentered = self._has_epoch_ended = False
+        control = call(*args, **kwargs)
+        if self._feed is not None:
+            self.session.feeds.close(self._feed)
+        self._loader.leave_out(0)
+        self._feed, self._no_batches.is_opening = None, True
+        return control
+
+    def _skip_batches(self, _skip: Callable[..., Any], loader: Any, batches: int) -> Any:
+        if not self._reentered:
+            self._loader.leave_out(batches)
+            self._position.updates = batches // self._trainer.args.gradient_accumulation_steps
+        return loader
+
+    def _open_epoch(self) -> None:
+        self._feed = self.session.feeds.open(self._loader)
+
+    def _keep(self, variables: dict[str, Any]) -> None:
+        """Keep those that outlive a step. Later releases have the sum of the losses in an attribute."""
+        self._step.grad_norm = variables.get("grad_norm")
+        self._position.learning_rate = variables.get("learning_rate")
+        if "tr_loss" in variables:
+            self._step.tr_loss = variables["tr_loss"]
+
+    def _after_restore(self) -> None:
+        """Run what follows a step's end."""
         self._event("on_step_end")
-        names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
-        values = {**arguments, "epoch": position.epoch}
-        trainer._maybe_log_save_evaluate(trainer._tr_loss, None, *(values[name] for name in names))
-        stops = trainer.control.should_epoch_stop or trainer.control.should_training_stop
-        return int(arguments["num_update_steps_per_epoch"]) if stops else position.updates
+        values = {**self._variables, "epoch": self._position.epoch}
+        loss = self._step.tr_loss if hasattr(self._step, "tr_loss") else self._trainer._tr_loss
+        self._trainer._maybe_log_save_evaluate(loss, None, *(values[name] for name in _LOG_ARGUMENTS))
 
-    def _begin_step(self, collect: Callable[..., Any], _iterator: Any, count: int, device: Any) -> Any:
+    def _begin_step(self, collect: Callable[..., Any], _iterator: Any, count: int, *args: Any) -> Any:
         self._attempt.close()
+        if self._reentered and (count := self._batches_left(count)) <= 0:
+            return [], None
         batches = self._batches()
         first = list(itertools.islice(batches, 1))
         if first:  # else the data has run out before Trainer expected it
             self.unmute()
             self._attempt.enter_context(self.session.attempt())
             self._loss, self._in_step = 0.0, True
-        return collect(itertools.chain(first, batches), count, device)
+        return collect(itertools.chain(first, batches), count, *args)
+
+    def _batches_left(self, wanted: int) -> int:
+        """Before release 5.2, a loop that resumes counts the steps of a whole epoch."""
+        trainer = self._trainer
+        if trainer.control.should_epoch_stop or trainer.control.should_training_stop:
+            return 0
+        with contextlib.suppress(TypeError):  # a stream
+            taken = self._position.updates * trainer.args.gradient_accumulation_steps
+            return min(wanted, len(self._loader.whole) - taken)
+        return wanted
 
     def _batches(self) -> Iterator[Any]:
         assert self._feed is not None
@@ -271,20 +350,11 @@ class _TrainerRun(Run):
         self._loss = self._loss + loss
         return loss
 
-    def _grad_norm(self, measure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._step.grad_norm = measure(*args, **kwargs)
-        return self._step.grad_norm
-
-    def _learning_rate(self, read: Callable[[], float]) -> float:
-        rate = read()
-        if self._in_step:
-            self._position.learning_rate = rate
-        return rate
-
     def _on_step_end(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._in_step:
             self._in_step = False
             self._position.updates += 1
+            self._keep(_variables_beside("grad_norm"))
             self.end_step(self._loss)
             self._attempt.close()
         return call(*args, **kwargs)
@@ -301,26 +371,16 @@ class _TrainerRun(Run):
         if is_warming():
             control.should_evaluate = control.should_save = False
         call(loss, self._step.grad_norm if grad_norm is None else grad_norm, *args, **kwargs)
+        is_last = self.session.is_owner and self._position.epoch + 1 >= self._trainer.state.num_train_epochs
+        if self._has_epoch_ended and (is_last or self._trainer.control.should_training_stop):
+            self.finish()
 
-    def _save(self, save: Callable[..., None], model: Any, trial: Any) -> None:
+    def _save(self, save: Callable[..., None], model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         with self.session.proofs.unrecorded():
-            save(model, trial)
+            save(model, trial, *args, **kwargs)
         trainer = self._trainer
         if trainer.is_world_process_zero() and not self.muted:
             self.session.saved(f"{trainer._get_output_dir(trial)}/checkpoint-{trainer.state.global_step}")
-
-    def _finalize(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._trainer.control.should_training_stop = self._stops
-        self.session.attempts.stop()
-        if self.session.resuming is not None:
-            self.session.resuming.closing()
-        self.unmute()
-        output = finalize(*args, **kwargs)
-        self.session.close()
-        for owner in (self._trainer, self._trainer.callback_handler):
-            for name in [name for name, value in vars(owner).items() if _is_ours(value)]:
-                delattr(owner, name)
-        return output
 
     # Callbacks.
 
@@ -334,6 +394,7 @@ class _TrainerRun(Run):
         """Call the callbacks that may run in this process now."""
         handler = self._trainer.callback_handler
         everyone = handler.callbacks
+        self._has_epoch_ended |= event == "on_epoch_end"
         if self._starting is not None:
             chosen = self._starting
         elif is_shadowing():
@@ -364,7 +425,3 @@ def _only_reports(callback: Any) -> bool:
     """Return whether it is one of Trainer's reporting callbacks, which start afresh in a new process."""
     own = type(callback).__name__ in ("ProgressCallback", "PrinterCallback", "NotebookProgressCallback")
     return own or type(callback).__module__.startswith(_TRACKERS)
-
-
-def _is_ours(value: Any) -> bool:
-    return callable(value) and getattr(value, "__module__", "") == wrap.__module__

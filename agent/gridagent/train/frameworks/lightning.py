@@ -26,24 +26,36 @@ from gridagent.train.frameworks.run import (
     session_blocker,
     uses_tracker,
     warn_on_train,
-    wrap,
 )
 from gridagent.train.frameworks.start_hooks import observing
-from gridagent.train.frameworks.support import NOTICES, untested
 from gridagent.train.state import earlier
+from gridagent.train.support import NOTICES, missing
+from gridagent.train.wrapping import wrap
 
 #: What Lightning keeps on the script's module while it calls it.
 _MODULE_INTERNALS = ("forward", "_current_fx_name", "_compiler_ctx", "training_step", "validation_step")
 #: A new process makes the loaders itself.
 _LOADER_ATTRIBUTES = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
+_LOOP_METHODS = {
+    "_FitLoop": "on_run_end setup_data",
+    "_TrainingEpochLoop": "advance on_advance_end _should_check_val_fx _should_accumulate"
+    " _update_learning_rates",
+    "_AutomaticOptimization": "_make_closure",
+}
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
 def install(package: ModuleType) -> None:
     """Give the first `Trainer.fit()` of this process a session."""
     hooks = importlib.import_module(f"{package.__name__}.trainer.call")
-    needs = [(package.Trainer, "_run_stage"), (hooks, "_call_setup_hook _call_callback_hooks")]
-    if why := untested(package.__name__.partition(".")[0], needs=needs):
+    loops = importlib.import_module(f"{package.__name__}.loops")
+    needs = [
+        (package.Trainer, "_run_stage"),
+        (hooks, "_call_setup_hook _call_callback_hooks _call_lightning_module_hook"),
+        *((loops, name) for name in _LOOP_METHODS),
+        *((getattr(loops, name, None), methods) for name, methods in _LOOP_METHODS.items()),
+    ]
+    if why := missing(package.__name__.partition(".")[0], needs):
         warn_on_train(package.Trainer, "fit", why)
         return
     adapter = _Adapter(package, hooks)
@@ -92,15 +104,15 @@ class _Adapter:
         finally:
             self._run = None
             run.unwrap()
-        run.session.close()
+        run.close()
         return None
 
     def _unsupported(self, trainer: Any) -> str:
         strategies, callbacks = self.package.strategies, self.package.callbacks
         strategy = trainer.strategy
-        served = isinstance(strategy, strategies.DDPStrategy | strategies.ModelParallelStrategy)
-        if not served or isinstance(strategy, strategies.DeepSpeedStrategy):
-            return f"{type(strategy).__name__} is not supported; use DDPStrategy or ModelParallelStrategy"
+        names = ("DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
+        if not isinstance(strategy, tuple(getattr(strategies, name, ()) for name in names)):
+            return f"{type(strategy).__name__} is not supported; use {', '.join(names)} or DeepSpeedStrategy"
         if getattr(strategy, "_start_method", "popen") != "popen":
             return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"
         if any(
@@ -126,7 +138,6 @@ class _FitRun(Run):
         self._attempt = contextlib.ExitStack()
         self._stepped = False
         self._redone_unix_s = (0.0, 0.0)  #: checkpoints from this time span are saved again
-        self._wrapped: list[tuple[Any, str, Any]] = []
         model = trainer.strategy.model
         kinds = {
             "optimizer": trainer.optimizers,
@@ -221,17 +232,13 @@ class _FitRun(Run):
             ),
         ]
         for owner, name, wrapper in wrappers:
-            self._wrapped.append((owner, name, vars(owner).get(name)))
-            wrap(owner, name, wrapper)
-        wrap(self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists)
+            self.wrap(owner, name, wrapper)
+        self.wrap(self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists)
 
     def unwrap(self) -> None:
         """Restore the trainer's original methods."""
         self._loader.detach()
-        for owner, name, before in self._wrapped:
-            vars(owner).pop(name)
-            if before is not None:
-                setattr(owner, name, before)
+        self._wrapped.close()
 
     # The loop.
 
@@ -344,10 +351,7 @@ class _FitRun(Run):
             update(**arguments)
 
     def _run_end(self, end: Callable[[], None]) -> None:
-        self.session.attempts.stop()
-        if self.session.resuming is not None:
-            self.session.resuming.closing()
-        self.unmute()
+        self.finish()
         end()
 
     # Callbacks and loggers.

@@ -9,7 +9,7 @@ import torch
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import ReplayedLoader
-from gridagent.train.frameworks.run import wrap
+from gridagent.train.wrapping import wrap
 
 _META = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),

@@ -15,17 +15,17 @@ from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.frameworks import start_hooks
-from gridagent.train.frameworks.support import NOTICES, version_of
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.session import Session
 from gridagent.train.state import earlier
 from gridagent.train.state.modules import unwrap
 from gridagent.train.state.rng import Rng
-from gridagent.train.unsupported import unsupported
+from gridagent.train.support import NOTICES, untested
 from gridagent.train.variables.bytecode import nested_codes
 from gridagent.train.variables.process import TRACKERS, package_of
 from gridagent.train.variables.scopes import SCALARS
+from gridagent.train.wrapping import wrap, wrapped
 from gridagent.wire.quorum import is_wanted
 
 _log = logging.getLogger("gridagent.train")
@@ -33,18 +33,6 @@ _log = logging.getLogger("gridagent.train")
 
 class Restart(BaseException):
     """The rank's state was replaced, so the loop's local variables are stale: enter it again."""
-
-
-def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace `owner.name(...)` by `wrapper(original, ...)`. For a class, `self` follows `original`."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    call.__module__ = __name__  # so that a plan does not take it for the script's
-    setattr(owner, name, call)
 
 
 def warn_on_train(trainer_class: type, method: str, why: str) -> None:
@@ -73,7 +61,7 @@ def session_blocker() -> str:
         return "the training is not distributed, so there is no process group"
     if not isinstance(dist.group.WORLD, ForwardingGroup):
         return "the process group was created before gridagent was enabled, or uses neither gloo nor nccl"
-    return unsupported()
+    return ""
 
 
 def is_shadowing() -> bool:
@@ -151,13 +139,27 @@ class Run:
         session.attempts.restarts = True
         session.restored, session.starting = self._on_restore, self._take_over
         self._takeovers = session.takeovers
+        self._wrapped = contextlib.ExitStack()
+        doubt = session.runtime.untested = untested(package) or session.runtime.untested
         if session.is_owner:
             session.step = step
-            place = f"rank {session.rank} of {session.job}"
-            NOTICES.show(
-                f"handover enabled for {package} {version_of(package)} on {dist.get_backend()}:"
-                f" {place} can move"
-            )
+            NOTICES.enabled(package, f" on {dist.get_backend()}", session.rank, session.job, doubt)
+
+    def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Wrap a method until the run is closed."""
+        self._wrapped.enter_context(wrapped(owner, name, wrapper))
+
+    def finish(self) -> None:
+        """Note that the last step and what follows it are done."""
+        self.session.attempts.stop()
+        if self.session.resuming is not None:
+            self.session.resuming.closing()
+        self.unmute()
+
+    def close(self) -> None:
+        """End the session, and give the framework its own methods back."""
+        self._wrapped.close()
+        self.session.close()
 
     @contextlib.contextmanager
     def without_effects(self) -> Iterator[None]:

@@ -21,11 +21,12 @@ from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import LoaderWithEpochs
-from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker, wrap
-from gridagent.train.frameworks.support import NOTICES, untested
+from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker
 from gridagent.train.state import earlier
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
+from gridagent.train.support import NOTICES, missing
+from gridagent.train.wrapping import replaced, wrap
 
 _log = logging.getLogger("gridagent.train")
 #: Attributes of the metrics processor and the validation data that measure this process or belong to it.
@@ -42,17 +43,18 @@ _LOCAL = (
 
 def install(_package: ModuleType) -> None:
     """Give the first `Trainer.train()` of this process a session."""
-    if why := untested("torchtitan"):
-        NOTICES.warn_no_handover(why)
-        return
     names = ("components.checkpoint", "components.metrics", "config")
-    checkpoint, metrics, config = (importlib.import_module(f"torchtitan.{name}") for name in names)
+    try:
+        checkpoint, metrics, config = (importlib.import_module(f"torchtitan.{name}") for name in names)
+    except ImportError as error:
+        NOTICES.warn_no_handover(f"this torchtitan lacks a module that gridagent uses ({error})")
+        return
     needs = [
         (checkpoint.CheckpointManager, "load save _should_save _create_checkpoint_id"),
         (metrics, "_build_metric_logger"),
         (config, "JobConfig"),
     ]
-    if why := untested("torchtitan", needs=needs):
+    if why := missing("torchtitan", needs):
         NOTICES.warn_no_handover(why)
         return
     wrap(checkpoint.CheckpointManager, "load", _load)
@@ -158,7 +160,6 @@ class _TitanRun(Run):
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._loader = trainer, _resumable(trainer.dataloader)
         self._feed: Feed | None = None
-        self._wrapped = contextlib.ExitStack()
         self._loss: Any = 0.0
         #: The arguments of the last step's log line, which a new process may have to write.
         self._line: dict[str, Any] = {"call": None}
@@ -198,8 +199,7 @@ class _TitanRun(Run):
         if trainer.job_config.validation.enable:
             wrappers.append((trainer.validator, "validate", self._validate))
         for owner, name, wrapper in wrappers:
-            wrapped = functools.partial(wrapper, getattr(owner, name))
-            self._wrapped.enter_context(_replaced(owner, name, wrapped))
+            self.wrap(owner, name, wrapper)
         if not self.session.is_owner:
             names = _stock_globals(trainer, "train")
             for name in ("maybe_enable_profiling", "maybe_enable_memory_snapshot"):
@@ -254,10 +254,10 @@ class _TitanRun(Run):
         trainer = self._trainer
         postponed: list[Any] = []
         with contextlib.ExitStack() as stack:
-            stack.enter_context(_replaced(trainer.metrics_processor, "log", self._keep_line))
+            stack.enter_context(replaced(trainer.metrics_processor, "log", self._keep_line))
             if _stock_globals(trainer, "train_step"):
                 for part in (trainer.optimizers, trainer.lr_schedulers):
-                    stack.enter_context(_replaced(part, "step", functools.partial(postponed.append, part)))
+                    stack.enter_context(replaced(part, "step", functools.partial(postponed.append, part)))
             yield
         for part in postponed:
             part.step()
@@ -321,12 +321,8 @@ class _TitanRun(Run):
         return False
 
     def _close(self) -> None:
-        self.session.attempts.stop()
-        if self.session.resuming is not None:
-            self.session.resuming.closing()
-        self.unmute()
-        self.session.close()
-        self._wrapped.close()
+        self.finish()
+        self.close()
 
     # A new process.
 
@@ -350,17 +346,3 @@ class _TitanRun(Run):
             _log.exception("a tracker failed to start on rank %s; training continues", self.session.rank)
             metrics.logger = importlib.import_module("torchtitan.components.metrics").BaseLogger()
         rng.put_back()
-
-
-@contextlib.contextmanager
-def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Replace an object's method for the duration of the block."""
-    own = vars(owner).get(name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        if own is None:
-            delattr(owner, name)
-        else:
-            setattr(owner, name, own)

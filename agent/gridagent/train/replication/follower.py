@@ -42,7 +42,7 @@ class Follower:
         self._commits = 0  #: since that boundary
         self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
         #: So far, one update per step has been the only change to parameters and moments.
-        self._updates_suffice = len(runtime.state.optimizers) == 1
+        self._updates_suffice = len(runtime.state.optimizers) == 1 and not runtime.state.engines
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
         self._channel.settimeout(None)  # a rank may evaluate for an hour

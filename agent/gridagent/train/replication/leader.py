@@ -30,7 +30,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
 from gridagent.train.state.modules import unwrap
-from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, plain_groups
+from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, is_wrapped, plain_groups
 from gridagent.train.transport import partial as parcel
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
@@ -147,7 +147,7 @@ class Leader:
     def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._offered = ""
         closure = kwargs.get("closure") or any(args[1:])
-        if self.drop_reason or self._stepping or closure or self._broken():
+        if self.drop_reason or self._stepping or closure or is_wrapped(optimizer) or self._broken():
             return
         if self._members.get(name) != _count_members(optimizer):  # the standby learns of them at the boundary
             return

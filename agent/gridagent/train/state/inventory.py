@@ -26,12 +26,14 @@ from gridagent.plural import plural
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered
+from gridagent.train.state.engine import Engine
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.modules import unreduced_parameters, unwrap, with_extra_state
 from gridagent.train.state.optimizers import (
     extra_state,
     indexed,
+    is_wrapped,
     keep_zeroed,
     kept_elsewhere,
     set_extra_state,
@@ -84,11 +86,11 @@ class Entry:
 
 
 def local(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of a DTensor, or any other tensor, detached and sharing memory.
+    """Return this rank's shard of a DTensor or of ZeRO-3, or any other tensor, detached and sharing memory.
 
     Raises `StateError` for a sparse tensor.
     """
-    inner = getattr(tensor, "_local_tensor", tensor)
+    inner = getattr(tensor, "ds_tensor", getattr(tensor, "_local_tensor", tensor))
     result: Tensor = inner.detach()
     if result.layout != torch.strided:
         raise StateError(f"the state contains a tensor with layout {result.layout}, which cannot be moved")
@@ -106,7 +108,8 @@ class RankState:
     Raises `StateError` as `register` does.
     """
 
-    def __init__(self, objects: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, objects: Mapping[str, Any] | None = None, engines: Iterable[Engine] = ()) -> None:
+        self.engines = list(engines)
         self.modules: dict[str, nn.Module] = {}
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.trees: dict[str, Any] = {}  #: objects with state_dict/load_state_dict, or dicts
@@ -127,6 +130,9 @@ class RankState:
         for name, value in (objects or {}).items():
             if value is not None:
                 self.register(name, value)
+        for engine in self.engines:
+            self.variables.roots |= engine.roots
+            self.own_attributes += engine.own_attributes
 
     def register(self, name: str, value: Any) -> None:
         """Add an object under a name that must be the same on every rank. Raises `StateError`."""
@@ -164,8 +170,14 @@ class RankState:
             registered.add_loader(found, name, loader)
         for tree in self.trees.values():
             registered.add_tree(found, tree)
+        for name, tensor in self.engine_tensors().items():
+            found.add(name, tensor)
         found.skipped |= {id(owner): names for owner, names in self.own_attributes}
         return found
+
+    def engine_tensors(self) -> dict[str, Tensor]:
+        """Return what the engines keep outside of modules and optimizers."""
+        return {name: tensor for engine in self.engines for name, tensor in engine.tensors().items()}
 
     # ---------------------------------------------------------------------------------------- reading
 
@@ -221,7 +233,11 @@ class RankState:
         The `variables` hold times of day, so that two runs of a job differ in them.
         """
         device.synchronize_all()  # a side stream of the script may still write, for instance an EMA
-        entries: list[Entry] = []
+        if why := next(filter(None, (engine.blocker for engine in self.engines)), ""):
+            raise StateError(why)
+        entries = [
+            Entry(name, "optimizer", tensor.detach()) for name, tensor in self.engine_tensors().items()
+        ]
         for name, module in self.modules.items():
             entries += _module_entries(name, unwrap(module))
         entries += self.marker_entries()
@@ -298,7 +314,7 @@ class RankState:
         found = []
         for name, optimizer in self.optimizers.items():
             unknown = sum(not (id(p) in known or self.variables.holds(p)) for p in indexed(optimizer))
-            if unknown:
+            if unknown and not is_wrapped(optimizer):
                 text = (
                     f"{name} has {plural(unknown, 'parameter')} in no registered module: pass the model to"
                     " Session"
@@ -584,7 +600,8 @@ def _state_device(
     """Return where the optimizer keeps state that this process has not created yet."""
     if parameter.is_cpu:
         return parameter.device
-    group = next(group for group in optimizer.param_groups if any(p is parameter for p in group["params"]))
+    groups = optimizer.param_groups
+    group = next((group for group in groups if any(p is parameter for p in group["params"])), groups[0])
     for other in group["params"]:
         if isinstance(known := optimizer.state.get(other, {}).get(key), Tensor):
             return known.device if known.is_cpu else parameter.device

@@ -19,6 +19,7 @@ SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 _bucket_views: Any = WeakTensorKeyDictionary()
 _ZERO = "ZeroRedundancyOptimizer"
 _partitioned: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+_wrapped: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
 
 
 class GroupSettings:
@@ -54,8 +55,20 @@ def partitioned(optimizer: Optimizer) -> bool:
     return _partitioned[optimizer]
 
 
+def mark_wrapped(optimizer: Optimizer, parameters: list[Tensor]) -> None:
+    """Note that an `Engine` steps it, on these parameters. Between steps its groups may be empty."""
+    _wrapped[optimizer] = parameters
+
+
+def is_wrapped(optimizer: Optimizer) -> bool:
+    """Return whether its step is only a part of an `Engine`'s update."""
+    return optimizer in _wrapped
+
+
 def indexed(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters in the order of the optimizer's own state_dict numbering."""
+    if is_wrapped(optimizer):
+        return _wrapped[optimizer]
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 

@@ -356,6 +356,8 @@ class Attempts:
         self._feeds.sampling = True
         for optimizer in runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
+        for engine in runtime.state.engines:
+            engine.before_update = self.vote
         add_exits(runtime.state, self._failures)
         for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):

@@ -13,7 +13,6 @@ from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.step.undo import Buffers
-from gridagent.train.unsupported import unsupported
 
 _log = logging.getLogger("gridagent.train")
 #: How long to wait for the other ranks at the first attempt before logging a warning.
@@ -65,8 +64,6 @@ def ineligible_reason(runtime: Runtime) -> str:
         return "GRIDAGENT_RECOVERY is 0"
     if runtime.world_size < 2:
         return "there is only one rank"
-    if library := unsupported_library(runtime.state):
-        return library
     if sharded := _cannot_reset(runtime.state):
         return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
     if hidden := wrapper_optimizer(runtime.state):
@@ -91,12 +88,6 @@ def wrapper_optimizer(state: RankState) -> str:
         ),
         "",
     )
-
-
-def unsupported_library(state: RankState) -> str:
-    """Return why a library in use rules a handover out; "" if none does."""
-    parts = (part for module in state.modules.values() for part in module.modules())
-    return unsupported([*parts, *state.optimizers.values(), *state.trees.values()])
 
 
 def _cannot_reset(state: RankState) -> str:

@@ -69,6 +69,8 @@ def make_eval_reset(state: RankState) -> Callable[[], None]:
     modules = list(fully_sharded(state))
 
     def end() -> None:
+        for engine in state.engines:
+            engine.release()
         for module in modules:
             fsdp = module._get_fsdp_state()
             if fsdp._is_root and fsdp._comm_ctx.post_forward_order:
@@ -79,6 +81,8 @@ def make_eval_reset(state: RankState) -> Callable[[], None]:
 
 def forget_step(state: RankState) -> None:
     """Drop gathered parameters, which may be zeros that no peer sent, gradients and micro-batches."""
+    for engine in state.engines:
+        engine.release()
     schedules = instances("torch.distributed.pipelining.schedules", "_PipelineSchedule")
     stages = [
         stage for schedule in schedules for stage in getattr(schedule, "_stages", None) or [schedule._stage]

@@ -375,6 +375,8 @@ class Window:
     def restore(self, *, variables: bool = True) -> None:
         """Restore what `begin` saved, which is neither parameters nor the optimizers' moments."""
         state = self._state
+        for engine in state.engines:
+            engine.drop_gradients()
         for optimizer in state.optimizers.values():
             for key in SCALER_ATTRIBUTES:
                 vars(optimizer).pop(key, None)

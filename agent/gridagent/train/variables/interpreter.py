@@ -63,6 +63,30 @@ def set_variables(frame: FrameType, values: Mapping[str, Any]) -> None:
     _forget(frame, shared)
 
 
+def call_from_line(function: Any, line: int, values: Mapping[str, Any], *args: Any) -> Any:
+    """Call a function so that it begins at `line` with these variables, as a debugger's `jump` does.
+
+    The line must not be within a `for` or a `with`.
+    """
+    code, earlier = function.__code__, sys.gettrace()
+
+    def jump(frame: FrameType, event: str, _argument: Any) -> Any:
+        if frame.f_code is not code or event == "call":
+            return jump if frame.f_code is code else None
+        sys.settrace(earlier)
+        set_variables(frame, {**dict.fromkeys(code.co_varnames), **values})  # Python 3.12 warns of unset ones
+        frame.f_lineno = line  # type: ignore[misc]
+        frame.f_trace = None
+        return None
+
+    sys.settrace(jump)
+    try:
+        return function(*args)
+    finally:
+        if sys.gettrace() is jump:
+            sys.settrace(earlier)
+
+
 def _forget(frame: FrameType, shared: Any) -> None:
     """Before Python 3.13 a frame keeps the copy that `f_locals` made, and with it a step's tensors."""
     if type(shared) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED:

@@ -1,0 +1,42 @@
+"""A library's own update around a torch optimizer, such as DeepSpeed's. `engines/` has the subclasses."""
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+from torch import Tensor
+
+from gridagent.train.variables.scopes import SCALARS
+
+
+class Engine:
+    """What a session must know besides the modules and torch optimizers that are registered in its place."""
+
+    package = ""
+
+    def __init__(self) -> None:
+        self.roots: dict[str, Any] = {}  #: of the walk, which moves their numbers and flags
+        self.own_attributes: list[tuple[Any, Collection[str]]] = []
+        self.blocker = ""  #: why it cannot move
+        self.has_stepped = False  #: since the session's last step
+        self.loss: Any = None  #: the last that it has seen
+        self.before_update: Callable[[], None] = lambda: None  #: the vote: the update has collectives
+        self.is_rehearsing: Callable[[], bool] = lambda: False  #: a spare warms up, and needs no update
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the state that is in no module or optimizer, such as weights in full precision."""
+        return {}
+
+    def release(self) -> None:
+        """Drop the parameters that an evaluation or an aborted step has left gathered."""
+
+    def drop_gradients(self) -> None:
+        """Forget the gradients of an aborted step. It calls no collective."""
+
+    def restored(self) -> None:
+        """Follow a state that was just loaded."""
+
+    def leave_machinery(self, owner: Any, moved: Collection[str]) -> None:
+        """Let only the numbers and flags of `owner` move, and `moved`: the rest are buckets and timers."""
+        plain = SCALARS - {type(None)}
+        names = {name for name, value in vars(owner).items() if type(value) not in plain}
+        self.own_attributes.append((owner, names - {"_modules", *moved}))

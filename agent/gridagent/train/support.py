@@ -1,0 +1,74 @@
+"""Print whether a script supports handover, and check that a framework has what its adapter uses."""
+
+import os
+import sys
+from collections.abc import Iterable
+from importlib import metadata
+from typing import Any
+
+from gridagent.environment import ATTEMPT
+from gridagent.train.exit import print_notice
+
+#: The rows of docs/frameworks.md. Any other release is trusted once a proof has passed.
+TESTED = {
+    "transformers": ("4.57", "5.0", "5.27"),
+    "accelerate": ("1.0", "1.16"),
+    "lightning": ("2.2", "2.5", "2.6"),
+    "pytorch_lightning": ("2.2", "2.5", "2.6"),
+    "torchtitan": ("0.2.2",),  # its patch releases rearrange the trainer too
+    "deepspeed": ("0.20",),
+    "megatron.core": ("0.16",),
+}
+
+
+class Notices:
+    """Prints the notice of a process, and records that it was given."""
+
+    def __init__(self) -> None:
+        self.given = False
+
+    def show(self, text: str) -> None:
+        """Print the line."""
+        self.given = True
+        print_notice(text)
+
+    def enabled(self, package: str, more: str, rank: int, job: str, untested: str) -> None:
+        """Say that the rank can move."""
+        doubt = f". {untested} is not tested with this gridagent: run `gridctl prove {job}`" * bool(untested)
+        self.show(
+            f"handover enabled for {package} {version_of(package)}{more}: rank {rank} of {job} can"
+            f" move{doubt}"
+        )
+
+    def warn_no_handover(self, why: str) -> None:
+        """Warn that the script runs without handover."""
+        restarts = (
+            ". gridctl still restarts it" if ATTEMPT in os.environ else ". --max-restarts adds restarts"
+        )
+        restarts *= "GRIDAGENT_SOCKET" in os.environ
+        self.show(f"WARNING: training continues without handover: {why}{restarts}")
+
+
+def version_of(package: str) -> str:
+    """Return the version of an imported package."""
+    return str(getattr(sys.modules.get(package), "__version__", "") or metadata.version(package))
+
+
+def untested(*packages: str) -> str:
+    """Return the first of these packages, with its version, that is not among the tested ones; or ""."""
+    for package in packages:
+        version = version_of(package)
+        if not any(f"{version}.".startswith(f"{tested}.") for tested in TESTED[package]):
+            return f"{package} {version}"
+    return ""
+
+
+def missing(package: str, needs: Iterable[tuple[Any, str]]) -> str:
+    """Return why an adapter must stay disabled, or "". `needs`: objects, and names that they must have."""
+    for owner, names in needs:
+        if absent := [name for name in names.split() if not hasattr(owner, name)]:
+            return f"{package} {version_of(package)} has no {absent[0]}, which gridagent uses"
+    return ""
+
+
+NOTICES = Notices()

@@ -1,0 +1,132 @@
+"""DeepSpeed, Megatron-Core and older releases of the trainers, each from a folder of its own."""
+
+import json
+import os
+import sys
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from gridagent.wire import Cadence
+from support.fleets.forkserver import JOBS, TRAINING
+from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+from support.marks import in_full
+
+TRAINER = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2")
+MEGATRON = ("megatron.core.models.gpt", "megatron.core.optimizer")
+
+
+@dataclass(frozen=True)
+class Row:
+    """`folder` is a target of the Makefile. `is_sharded`: no other rank has a dead one's state."""
+
+    folder: str
+    modules: tuple[str, ...]
+    script: Script
+    is_sharded: bool = True
+    lines: int = 0
+
+
+def older(release, modules, example, **more):
+    which = Script(EXAMPLES / example, **more)
+    return Row(f"releases/{release}", modules, which, is_sharded=False, lines=which.lines_changed())
+
+
+def deepspeed(*args):
+    which = Script(EXAMPLES / "train_deepspeed.py", args)
+    return Row("deepspeed", ("deepspeed",), which, lines=which.lines_changed())
+
+
+def under(framework, modules, *args):
+    which = Script(JOBS / "configured.py", (framework, *args), auto=framework != "accelerate")
+    lines = Script(EXAMPLES / f"train_{framework}.py").lines_changed()
+    return Row("deepspeed", ("deepspeed", *modules), which, lines=lines)
+
+
+def megatron(*args):
+    lines = Script(EXAMPLES / "train_megatron.py").lines_changed()
+    return Row(
+        "releases/megatron", MEGATRON, Script(JOBS / "megatron_on_cpus.py", args, world=2), lines=lines
+    )
+
+
+IN_CI = "DeepSpeed 0.20, ZeRO 3, bf16"
+ROWS = {
+    "transformers.Trainer 4.57": older("transformers-4.57", TRAINER, "train_trainer.py", auto=True),
+    "transformers.Trainer 5.0": older("transformers-5.0", TRAINER, "train_trainer.py", auto=True),
+    "Lightning 2.2": older("lightning-2.2", ("lightning",), "train_lightning.py", auto=True),
+    "Lightning 2.5": older("lightning-2.5", ("lightning",), "train_lightning.py", auto=True),
+    "Accelerate 1.0": older("accelerate-1.0", ("accelerate",), "train_accelerate.py"),
+    "DeepSpeed 0.20, ZeRO 1": deepspeed("1"),
+    "DeepSpeed 0.20, ZeRO 2, fp16": deepspeed("2", "fp16"),
+    "DeepSpeed 0.20, ZeRO 2, bf16, offload with CPUAdam": deepspeed("2", "bf16", "offload", "cpu_adam"),
+    IN_CI: deepspeed("3", "bf16"),
+    "DeepSpeed 0.20, ZeRO 3, offload": deepspeed("3", "offload"),
+    "Trainer + ZeRO 3": under("trainer", TRAINER, "zero3"),
+    "Accelerate + ZeRO 2": under("accelerate", ("accelerate",), "zero2"),
+    "Lightning + ZeRO 2": under("lightning", ("lightning",), "zero2"),
+    "Megatron-Core 0.16, data parallel": megatron(),
+    "Megatron-Core 0.16, distributed optimizer, overlap, bf16": megatron("distributed", "overlap", "bf16"),
+    "Megatron-Core 0.16, tensor parallel": megatron("tensor"),
+    "Megatron-Core 0.16, pipeline parallel": megatron("pipeline"),
+}
+
+
+@pytest.fixture(scope="module", params=[IN_CI, *in_full(*(name for name in ROWS if name != IN_CI))])
+def name(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def fleet(name):
+    row = ROWS[name]
+    if not (folder := Path(sys.prefix) / row.folder).exists() and not os.environ.get("CI"):
+        pytest.skip(f"make .venv/{row.folder}")
+    with closing(ScriptFleet((*TRAINING, *row.modules), [folder])) as made:
+        yield made
+
+
+@pytest.fixture
+def job(fleet, name, record_property):
+    """Start the row's script. It claims cells of the docs' table, which count if the test passes."""
+
+    @contextmanager
+    def start(**notes):
+        for column, note in notes.items():
+            cell = {"row": name, "column": column, "lines": ROWS[name].lines, "note": note}
+            record_property("support", json.dumps(cell))
+        with script(fleet, ROWS[name].script) as it:
+            yield it
+
+    return start
+
+
+def test_rank_0_is_swapped_and_another_is_killed(job, name):
+    is_sharded = ROWS[name].is_sharded
+    with job(swap="", kill="from a snapshot" * is_sharded) as it:
+        it.swap(rank=0, phase=3)
+        if is_sharded:
+            it.spare(4)
+            it.do(runbook="replicate", cadence=Cadence(4))
+            it.strike(1, phase=0)
+            it.wait_stalled()
+            assert it.do(runbook="recover-rank").bit_identical
+        else:
+            it.recover(rank=1, phase=0, node=4)
+        it.assert_identical(repeats=is_sharded)
+
+
+@pytest.mark.matrix
+def test_a_standby_takes_over(job):
+    with job(standby="") as it:
+        it.fail_over(rank=0, phase=0)
+        it.assert_identical()
+
+
+@pytest.mark.matrix
+def test_the_job_resumes_from_a_checkpoint(job):
+    with job(checkpoint="") as it:
+        it.restore()
+        it.assert_continued()

@@ -1,0 +1,59 @@
+"""Run one of docs/examples unchanged, with its framework set up for DeepSpeed or FSDP1 on CPUs.
+
+usage: configured.py FOLDER trainer|accelerate|lightning zero1|zero2|zero3|fsdp1 [bf16]
+"""
+
+import functools
+import os
+import runpy
+import sys
+from pathlib import Path
+
+import torch
+
+framework, sharding, *options = sys.argv[2:]
+del sys.argv[2:]
+if sharding != "fsdp1":
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    zero = {"stage": int(sharding[-1]), "reduce_bucket_size": 1000, "stage3_param_persistence_threshold": 100}
+    config = {"zero_optimization": zero, "bf16": {"enabled": "bf16" in options}, "gradient_clipping": 1.0}
+    automatic = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto")
+
+
+def with_arguments(kind, **more):
+    init = kind.__init__
+    kind.__init__ = functools.wraps(init)(lambda self, *args, **kwargs: init(self, *args, **kwargs | more))
+
+
+if framework == "trainer":
+    import transformers
+
+    with_arguments(
+        transformers.TrainingArguments, use_cpu=False, deepspeed=config | automatic, optim="adamw_torch"
+    )
+elif framework == "accelerate":
+    import accelerate
+
+    os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
+    plugin = accelerate.DeepSpeedPlugin(hf_ds_config=config | automatic, zero3_init_flag=False)
+    with_arguments(accelerate.Accelerator, cpu=False, deepspeed_plugin=plugin)
+else:
+    import lightning
+    from lightning.pytorch import strategies
+
+    class DeepSpeedOnCpus(strategies.DeepSpeedStrategy):
+        setup_environment = strategies.DDPStrategy.setup_environment  # its own insists on a GPU
+
+    class FsdpOnCpus(strategies.FSDPStrategy):
+        def _setup_model(self, model):
+            wrapped = torch.distributed.fsdp.FullyShardedDataParallel
+            return wrapped(model, device_id=torch.device("cpu"), use_orig_params=True)
+
+    if sharding == "fsdp1":
+        strategy = FsdpOnCpus(state_dict_type="sharded")
+    else:
+        strategy = DeepSpeedOnCpus(config=config | {"train_micro_batch_size_per_gpu": 8})
+    with_arguments(lightning.Trainer, strategy=strategy, accelerator="cpu")
+runpy.run_path(str(Path(__file__).parents[3] / f"docs/examples/train_{framework}.py"), run_name="__main__")
