@@ -51,7 +51,7 @@ def _parser() -> argparse.ArgumentParser:
     def add(name: str, command: Callable[[argparse.Namespace], int], text: str) -> argparse.ArgumentParser:
         sub = commands.add_parser(name, help=text, description=text)
         sub.set_defaults(command=command)
-        if name != "version":
+        if name not in ("version", "outcome"):
             home = os.environ.get("GRIDAGENT_HOME", DEFAULT_HOME)
             sub.add_argument("--home", default=home, help=f"the agent's folder (default: {home})")
         return sub
@@ -112,9 +112,22 @@ def _parser() -> argparse.ArgumentParser:
     )
     hook.add_argument("moment", choices=("prolog", "epilog", "health", "preempt"))
     hook.add_argument("--in", dest="left", metavar="DURATION", help="preempt: the time left (default: 30s)")
+    outcome = add(
+        "outcome", _outcome, "After srun: exit with 0 if only lost nodes made it fail, else as it did."
+    )
+    outcome.add_argument("status", type=int, help="srun's, which is $?")
     add("status", _status, "Print the status of the local agent.")
     add("version", _version, "Print the version.")
     return parser
+
+
+def _outcome(arguments: argparse.Namespace) -> int:
+    from pathlib import Path
+
+    from gridagent.launcher.slot import has_completed
+
+    is_lost_task = arguments.status == 128 + 9  # how srun counts those of a node that is down
+    return 0 if is_lost_task and has_completed(Path()) else int(arguments.status)
 
 
 def _serve(arguments: argparse.Namespace) -> int:

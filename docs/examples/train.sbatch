@@ -6,3 +6,4 @@
 
 export MASTER_ADDR=$(scontrol show hostnames | head -1) MASTER_PORT=29500
 srun --no-kill --wait=0 gridagent exec --auto-resume --spares "$SLURM_NTASKS_PER_NODE" -- python "$@"
+gridagent outcome $?  # srun fails if a node was lost, even though training has completed

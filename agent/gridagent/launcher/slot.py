@@ -28,6 +28,7 @@ from gridagent.launcher.agent_client import query_agent
 from gridagent.launcher.requeue import is_preempted, requeue_if_due
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
 from gridagent.plural import plural
+from gridagent.users.untrusted import read_start
 
 POLL_S, BEAT_S = 1.0, 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
@@ -55,6 +56,16 @@ def leave_out_spares(spares: int) -> bool:
         nodes = int(os.environ.get("SLURM_NNODES", "1"))
         os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
     return rank < tasks - spares
+
+
+def _slurm_start() -> str:
+    return f"{os.environ.get('SLURM_JOB_ID', '')}.{os.environ.get('SLURM_RESTART_COUNT', '0')}"
+
+
+def has_completed(folder: Path) -> bool:
+    """Return whether training with --spares has ended well in this start of this Slurm job."""
+    texts = (read_start(path, None, 64) for path in folder.glob(".gridagent-*"))
+    return any(text.startswith(f"ended 0 {_slurm_start()} ".encode()) for text in texts)
 
 
 class Heartbeat:
@@ -88,7 +99,7 @@ class Heartbeat:
 
     def end(self, status: int) -> None:
         self.status = status
-        self._write(f"ended {status}")
+        self._write(f"ended {status} {_slurm_start()}")
 
     def _write(self, state: str) -> None:
         with contextlib.suppress(OSError):

@@ -96,8 +96,6 @@ class Session:
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
         _bind_device(state := state_of({**dict(zip(["model"], args, strict=False)), **objects}))
-        if state.engines:
-            refuse(state.engines[0].package, "use DistributedDataParallel")
         return QuorumSession(state)
 
     def __init__(self, model: Any = None, /, **objects: Any) -> None:

@@ -11,6 +11,7 @@ import yaml
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.incidents import describe_record
+from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, state_of
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
@@ -279,8 +280,10 @@ def test_a_persons_cordon_outlasts_ours_and_their_vacated_node_may_be_switched_o
     def spec() -> dict[str, Any]:
         return site.api.call("GET", "/api/v1/nodes/d1")["spec"]
 
-    def verdict() -> str:
-        return next(node.verdict for node in site.client.view("judged-nodes", Node) if node.name == "d1")
+    def is_down() -> bool:
+        return any(
+            found.kind == "peer_unreachable" for found in site.client.get("findings", "d1", list[Finding])
+        )
 
     site.begin(spares=2, policy="auto = true")
     gridctl(site.root, "cordon", "d1", *YES)
@@ -293,10 +296,10 @@ def test_a_persons_cordon_outlasts_ours_and_their_vacated_node_may_be_switched_o
 
     agent, address = site.agents["d1"], site.agents["d1"].url.removeprefix("https://")
     agent.process.kill()
-    wait_for("it is known to be down", lambda: verdict() == "faulty")
+    wait_for("it is known to be down", is_down)
     config = agent.home / "agent.toml"
     config.write_text(config.read_text().replace(f"{agent.address}:0", address))
     agent.start()
     site.api.kubectl("uncordon", "d1")
-    wait_for("it is back", lambda: verdict() != "faulty")
+    wait_for("it is back", lambda: not is_down())
     assert site.client.view("open-incidents", Incident) == []

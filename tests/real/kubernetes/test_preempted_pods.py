@@ -86,7 +86,12 @@ def test_a_job_that_is_deleted_while_it_moves_leaves_nothing_behind(cluster, mem
             else:
                 subprocess.run([*cluster.on(rank.node), "kill", "-9", str(rank.pid)], check=True)
             wait_for("a spare warms up", is_moving)
-        wait_for("nothing is left", lambda: is_quiet(client) and not client.view("open-incidents", Incident))
+        try:
+            wait_for(
+                "nothing is left", lambda: is_quiet(client) and not client.view("open-incidents", Incident)
+            )
+        finally:
+            print(client.view("runs", Run), client.view("incidents", Incident))
         assert set(map(state_of, client.view("nodes", Node))) == {"ready"}
         cluster.kubectl("uncordon", rank.node)
         wait_for("no taint is left", cluster.all_ready)

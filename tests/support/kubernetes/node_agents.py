@@ -27,6 +27,7 @@ def node_agents(cluster: Cluster, memory: Path, policy: str = "") -> Iterator[Cl
     with swap_fleet() as fleet:
         for name, address in cluster.nodes.items():
             cluster.kubectl("uncordon", name)
+            cluster.kubectl("patch", "node", name, "-p", '{"spec": {"taints": null}}')  # an earlier fleet's
             config = f'serial = "{name}"\nsources = []\nsnapshot_memory = "{memory / name}"\n'
             agent = fleet.agents[name] = Agent(fleet, name, address, config)
             (memory / name).mkdir()

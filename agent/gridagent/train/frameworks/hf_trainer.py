@@ -160,22 +160,23 @@ class _Position:
 
 
 class _NoBatches:
-    """What Trainer's loop has for a loader. When an epoch begins, it passes `set_epoch` and the like on."""
+    """What Trainer's loop has for a loader. It passes `set_epoch` and the like on to `target`."""
 
-    def __init__(self, loader: _Loader, opened: Callable[[], None]) -> None:
-        self.is_opening, self._loader, self._opened = False, loader, opened
+    def __init__(self, loader: Any, opened: Callable[[], None]) -> None:
+        self._loader, self._opened = loader, opened
+        self.target = loader  #: None while an epoch that is under way is entered again
 
     def __len__(self) -> int:
-        return len(self._loader.whole)
+        return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        if self.is_opening:
+        if self.target is not None:
             self._opened()
-        self.is_opening = False
+        self.target = self._loader
         return iter(())
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader.wrapped if self.is_opening else None, name)
+        return getattr(self.target, name)
 
 
 class _TrainerRun(Run):
@@ -185,7 +186,7 @@ class _TrainerRun(Run):
         resumer = (trainer, "get_resumed_dataloader")
         resumer = resumer if hasattr(*resumer) else (module, "skip_first_batches")
         self._loader = _Loader(trainer.callback_handler.train_dataloader, getattr(*resumer))
-        self._no_batches = _NoBatches(self._loader, self._open_epoch)
+        self._no_batches = _NoBatches(self._loader.whole, self._open_epoch)
         self._variables: dict[str, Any] = {}  #: of the loop, as its first epoch began
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
@@ -259,7 +260,7 @@ class _TrainerRun(Run):
                 return enter(self._variables | self._place(), self._trainer)
             self._reentered = self._has_epoch_begun = True
             self._in_step = self._has_epoch_ended = False
-            restored = self.was_restored()
+            self._no_batches.target, restored = None, self.was_restored()
 
     def _place(self) -> dict[str, Any]:
         """Return the variables with which the loop continues where the rank is. A spare's never ends."""
@@ -289,12 +290,13 @@ class _TrainerRun(Run):
         if self._feed is not None:
             self.session.feeds.close(self._feed)
         self._loader.leave_out(0)
-        self._feed, self._no_batches.is_opening = None, True
+        self._feed = None
         return control
 
     def _skip_batches(self, _skip: Callable[..., Any], loader: Any, batches: int) -> Any:
         if not self._reentered:
             self._loader.leave_out(batches)
+            self._no_batches.target = self._loader.wrapped
             self._position.updates = batches // self._trainer.args.gradient_accumulation_steps
         return loader
 

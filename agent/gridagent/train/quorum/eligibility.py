@@ -10,7 +10,6 @@ from gridagent.train.errors import SessionError
 from gridagent.train.state.instances import instances
 from gridagent.train.state.inventory import RankState, is_sharded
 from gridagent.train.state.optimizers import partitioned
-from gridagent.train.step.eligibility import unsupported_library
 
 #: A replica's gradient is one msgpack value, which must stay below 4 GiB.
 _GRADIENT_BYTES_MAX = 4_000_000_000
@@ -24,8 +23,8 @@ def refuse(what: str, advice: str = "") -> NoReturn:
 
 def check(state: RankState) -> None:
     """Raise `SessionError` if the replicas could not be kept equal."""
-    if library := unsupported_library(state):
-        raise SessionError(library)
+    if state.engines:
+        refuse(state.engines[0].package, "use DistributedDataParallel")
     for code, text, _ in state.blockers(aborted=True):
         if code in ("unregistered-model", "unregistered-optimizer"):
             raise SessionError(text)
