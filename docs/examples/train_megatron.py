@@ -51,6 +51,7 @@ config.no_sync_func = model.no_sync if overlaps else None
 optimizer = get_megatron_optimizer(
     OptimizerConfig(
         lr=0.01,
+        min_lr=0.0,
         bf16=bf16,
         params_dtype=dtype,
         use_distributed_optimizer=is_sharded,

@@ -4,14 +4,14 @@ import json
 import os
 import sys
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
 from gridagent.wire import Cadence
 from support.fleets.forkserver import JOBS, TRAINING
-from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
 from support.marks import in_full
 
 TRAINER = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2")
@@ -40,7 +40,7 @@ def deepspeed(*args):
 
 
 def under(framework, modules, *args):
-    which = Script(JOBS / "configured.py", (framework, *args), auto=framework != "accelerate")
+    which = Script(JOBS / "configured.py", (framework, *args), auto=framework in ("trainer", "lightning"))
     lines = Script(EXAMPLES / f"train_{framework}.py").lines_changed()
     return Row("deepspeed", ("deepspeed", *modules), which, lines=lines)
 
@@ -60,7 +60,7 @@ ROWS = {
     "Lightning 2.5": older("lightning-2.5", ("lightning",), "train_lightning.py", auto=True),
     "Accelerate 1.0": older("accelerate-1.0", ("accelerate",), "train_accelerate.py"),
     "DeepSpeed 0.20, ZeRO 1": deepspeed("1"),
-    "DeepSpeed 0.20, ZeRO 2, fp16": deepspeed("2", "fp16"),
+    "DeepSpeed 0.20, ZeRO 2, fp16": under("deepspeed", (), "2", "fp16"),
     "DeepSpeed 0.20, ZeRO 2, bf16, offload with CPUAdam": deepspeed("2", "bf16", "offload", "cpu_adam"),
     IN_CI: deepspeed("3", "bf16"),
     "DeepSpeed 0.20, ZeRO 3, offload": deepspeed("3", "offload"),
@@ -93,11 +93,11 @@ def job(fleet, name, record_property):
     """Start the row's script. It claims cells of the docs' table, which count if the test passes."""
 
     @contextmanager
-    def start(**notes):
+    def start(policy="", options=(), **notes):
         for column, note in notes.items():
             cell = {"row": name, "column": column, "lines": ROWS[name].lines, "note": note}
             record_property("support", json.dumps(cell))
-        with script(fleet, ROWS[name].script) as it:
+        with script(fleet, replace(ROWS[name].script, options=options), policy) as it:
             yield it
 
     return start
@@ -110,6 +110,7 @@ def test_rank_0_is_swapped_and_another_is_killed(job, name):
         if is_sharded:
             it.spare(4)
             it.do(runbook="replicate", cadence=Cadence(4))
+            it.reach(it.reach() + 5)
             it.strike(1, phase=0)
             it.wait_stalled()
             assert it.do(runbook="recover-rank").bit_identical
@@ -130,3 +131,9 @@ def test_the_job_resumes_from_a_checkpoint(job):
     with job(checkpoint="") as it:
         it.restore()
         it.assert_continued()
+
+
+@pytest.mark.matrix
+def test_the_job_is_restarted_in_place(job):
+    with job(UNATTENDED, RESTARTS, restart="") as it:
+        it.restart()

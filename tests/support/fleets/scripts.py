@@ -7,10 +7,11 @@ with script(fleet, Script(EXAMPLES / "train_trainer.py", auto=True)) as it:
 
 import json
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
@@ -29,6 +30,7 @@ EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 FRAMEWORKS = (*TRAINING, "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "lightning")
 #: Scripts have so many steps in an epoch.
 EPOCH_STEPS = 7
+UNATTENDED, RESTARTS = 'auto = "unattended"', ("--max-restarts=3", "--keep-warm=no")
 YES = ("--yes", "--reason", "a drill")
 
 
@@ -41,6 +43,7 @@ class Script:
     auto: bool = False
     world: int = 3
     env: tuple[tuple[str, str], ...] = ()
+    options: tuple[str, ...] = field(default=(), compare=False)  #: of `gridagent exec`
     release: Path | None = None  #: the tree of an earlier gridagent, which runs its first start
 
     def __str__(self):
@@ -106,7 +109,7 @@ def written(run: Run) -> dict[str, list[str]]:
 class ScriptDrill(Drill):
     def __init__(self, fleet: ScriptFleet, script: Script, policy: str = "") -> None:
         self.fleet, self.script, self.dead = fleet, script, []
-        options = ("--auto",) * script.auto
+        options = ("--auto",) * script.auto + script.options
         self.job = Job(
             "script", script.args, script.world, env=script.env, script="steered.py", options=options
         )
@@ -175,8 +178,25 @@ class ScriptDrill(Drill):
         self.strike(rank, moment, phase)
         assert [source.name for source in self.wait_recovered().sources if source.chosen] == ["standby"]
 
-    def restore(self) -> None:
-        """Take a checkpoint, verify it, kill all ranks, and go on from it in a new folder."""
+    def restart(self) -> None:
+        """With `UNATTENDED` and `RESTARTS`: kill all ranks after a checkpoint.
+
+        The job must go on by itself.
+        """
+        self._checkpoint()
+        before = {rank.pid for rank in self.job_view().ranks}
+        for pid in before:
+            os.kill(pid, signal.SIGKILL)
+        end(self.run)
+        ours, control = written(self.run), self.fleet.control(self.script)
+        for name in (f"losses-{rank}.txt" for rank in range(self.job.world)):
+            assert set(ours[name]) <= set(control[name])
+            assert ours[name][-40:] == control[name][-40:]
+        assert [
+            trial["state"] for trial in data(self.home.state, "audit", "show", "--what", "checkpoint-restore")
+        ] == ["begun", "committed"]
+
+    def _checkpoint(self) -> None:
         self.reach()
         self.run.wait_sessions()
         name, home = self.run.name, self.home.state
@@ -190,6 +210,11 @@ class ScriptDrill(Drill):
             "it is whole",
             lambda: [c for c in data(home, "checkpoint", "ls", name) if "disk" in json.dumps(c)],
         )
+
+    def restore(self) -> None:
+        """Take a checkpoint, verify it, kill all ranks, and go on from it in a new folder."""
+        self._checkpoint()
+        name, home = self.run.name, self.home.state
         assert [trial["outcome"] for trial in data(home, "checkpoint", "verify", name)] == ["verified"]
         self.kill(*list(self.run.ranks))
         wait_for(

@@ -1,6 +1,7 @@
 """Run one of docs/examples unchanged, with its framework set up for DeepSpeed or FSDP1 on CPUs.
 
 usage: configured.py FOLDER trainer|accelerate|lightning zero1|zero2|zero3|fsdp1 [bf16]
+       configured.py FOLDER deepspeed ARGS: also with fp16, which DeepSpeed refuses on most CPUs
 """
 
 import functools
@@ -12,7 +13,7 @@ from pathlib import Path
 import torch
 
 framework, sharding, *options = sys.argv[2:]
-del sys.argv[2:]
+sys.argv[2:] = [sharding, *options] if framework == "deepspeed" else []
 if sharding != "fsdp1":
     import deepspeed
 
@@ -27,21 +28,27 @@ def with_arguments(kind, **more):
     kind.__init__ = functools.wraps(init)(lambda self, *args, **kwargs: init(self, *args, **kwargs | more))
 
 
-if framework == "trainer":
+if framework in ("trainer", "accelerate"):
+    import accelerate
+
+    accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
+if framework == "deepspeed":
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True
+elif framework == "trainer":
     import transformers
 
     with_arguments(
         transformers.TrainingArguments, use_cpu=False, deepspeed=config | automatic, optim="adamw_torch"
     )
 elif framework == "accelerate":
-    import accelerate
-
     os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
     plugin = accelerate.DeepSpeedPlugin(hf_ds_config=config | automatic, zero3_init_flag=False)
     with_arguments(accelerate.Accelerator, cpu=False, deepspeed_plugin=plugin)
 else:
     import lightning
     from lightning.pytorch import strategies
+
+    strategies.deepspeed._validate_device_index_selection = lambda _: None
 
     class DeepSpeedOnCpus(strategies.DeepSpeedStrategy):
         setup_environment = strategies.DDPStrategy.setup_environment  # its own insists on a GPU

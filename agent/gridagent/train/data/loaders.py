@@ -359,7 +359,8 @@ class PreparedLoader(ReplayedLoader):
 
     def close(self) -> None:
         if self._iterator is not None and hasattr(self.wrapped, "base_dataloader"):
-            self.wrapped.end()
+            with contextlib.suppress(ValueError):  # Accelerate 1.0, if it has ended by itself
+                self.wrapped.end()
         super().close()
 
 

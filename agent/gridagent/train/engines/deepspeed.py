@@ -5,6 +5,7 @@ Its optimizer holds a torch optimizer, whose parameters are this rank's flat par
 
 import contextlib
 import math
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -88,6 +89,11 @@ class _DeepSpeed(Engine):
             self.roots[f"{name}.zero"] = self._zero
             self.leave_machinery(self._zero, _MOVED)
         if self._gathered:
+            # It pads what it sends with whatever is in memory, which shadow steps would take for a
+            # difference.
+            vars(sys.modules.get("deepspeed.runtime.comm.coalesced_collectives", self))["torch"] = (
+                _ZeroFilling()
+            )
             objects[f"{self._name}.trace"] = _Trace(self._zero.parameter_offload.param_coordinator, engine)
         wrap(engine, "step", self._step)
         wrap(engine, "backward", self._backward)
@@ -160,6 +166,13 @@ class _DeepSpeed(Engine):
         self.release()
         if hasattr(self._inner, "ds_opt_adam"):
             _count_up(self._inner)
+
+
+class _ZeroFilling:
+    """torch, except that `empty` gives zeros."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(torch, "zeros" if name == "empty" else name)
 
 
 def _status(parameter: Any) -> str:

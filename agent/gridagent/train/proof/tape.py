@@ -31,7 +31,11 @@ SPARE_BYTES_MIN = 1 << 30
 _OWN, _TORCH = os.path.dirname(gridagent.__file__) + os.sep, os.path.dirname(torch.__file__) + os.sep
 #: A spare saves no distributed checkpoint.
 _NOT_RECORDED = (_TORCH + "distributed/checkpoint/",)
-_OWN_PLUMBING = tuple(_OWN + part for part in ("train/collectives/", "train/proof/", "train/frameworks/"))
+_OWN_PLUMBING = tuple(
+    f"{_OWN}train/{part}" for part in ("collectives/", "proof/", "frameworks/", "engines/", "wrapping.py")
+)
+#: Wrappers that only pass a call on.
+_PASSING = ("typing_extensions.py", "deepspeed/comm/torch.py", "deepspeed/comm/comm.py")
 _FIGURES_MAX = 64
 
 
@@ -99,7 +103,8 @@ def describe(
         return None
     callers = [(code, line) for code, line in codes if not code.co_filename.startswith(_OWN_PLUMBING)]
     outside = [(code, line) for code, line in callers if not code.co_filename.startswith(_TORCH)]
-    where = "".join(f" at {os.path.basename(code.co_filename)}:{line}" for code, line in outside[:1])
+    named = [(code, line) for code, line in outside if not code.co_filename.endswith(_PASSING)]
+    where = "".join(f" at {os.path.basename(code.co_filename)}:{line}" for code, line in named[:1])
     first, inputs = list(tensors_in(args[:1])), list(tensors_in(args[1:2]))
     is_root = (
         method == "broadcast" and getattr(args[1], "rootRank", args[1]) == group.rank() if args[1:] else False
