@@ -22,32 +22,42 @@ PUBLIC := trl==1.20.0 peft==0.22.0 sentence-transformers==6.3.0 timm==1.0.32 dif
 	pandas pyarrow scikit-learn pillow dill multiprocess joblib narwhals threadpoolctl xxhash cloudpickle
 # The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
+# Other releases for `make matrix`, each with what it needs in place of the installed packages.
+RELEASES := transformers-4.57 transformers-5.0 lightning-2.2 lightning-2.5 accelerate-1.0 megatron
+transformers-4.57 := transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2
+transformers-5.0 := transformers==5.0.0 huggingface_hub==1.3.7 tokenizers==0.22.2 typer-slim==0.24.0
+lightning-2.2 := lightning==2.2.5 setuptools==79.0.1
+lightning-2.5 := lightning==2.5.6
+accelerate-1.0 := accelerate==1.0.1
+megatron := megatron-core==0.16.1
 # The framework that ARGS names, as `--framework NAME` or `--framework=NAME`.
-FRAMEWORK := $(filter $(FRAMEWORKS),$(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS))))))
+NAMED := $(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS)))))
+FRAMEWORK := $(filter $(FRAMEWORKS),$(NAMED))
+APART := $(addprefix .venv/,$(filter deepspeed,$(NAMED)))
 INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 comma := ,
 # The test tools are installed uncompiled, because few of their modules are ever imported; those are cached on first use.
 unexport PYTHONDONTWRITEBYTECODE
 
 # Without a terminal the swap cannot be confirmed interactively. --yes is safe: it only affects the demo's own fleet.
-demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
-	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
+demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%) $(APART)
+	@$(if $(APART),export PYTHONPATH="$(CURDIR)/$(APART)";) if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
 # Of the tests with real processes, only those marked `quick` run; `make test WHOLE=1`, as in CI, runs them all.
-test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes
+test: .venv/ready .venv/test-packages .venv/duckdb-1 .venv/kubernetes .venv/deepspeed
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
-matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed .venv/public
+matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .venv/deepspeed .venv/public $(RELEASES:%=.venv/releases/%)
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
 # The table of docs/frameworks.md.
-support: .venv/with-torchtitan
+support: .venv/with-torchtitan .venv/deepspeed $(RELEASES:%=.venv/releases/%)
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
-		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_parallelisms.py
+		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_releases.py tests/real/train/test_parallelisms.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
 
 bench: .venv/ready
@@ -104,13 +114,16 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	$(INSTALL) -e '.[torchtitan]'
 	@touch $@
 
-# Only its launcher is tested. It is kept apart, since Trainer and Accelerate behave differently once they can import it.
-.venv/deepspeed: .venv/ready
+# Kept apart, since Trainer and Accelerate behave differently once they can import it.
+.venv/deepspeed: | .venv/with-demo
 	DS_ACCELERATOR=cpu DS_BUILD_OPS=0 $(INSTALL) --no-deps --upgrade --target $@ $(DEEPSPEED)
 
 # Kept apart for the same reason.
 .venv/public: .venv/ready
 	$(INSTALL) --no-deps --upgrade --target $@ $(PUBLIC)
+
+.venv/releases/%: | .venv/ready
+	$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ $($*)
 
 # The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready

@@ -12,7 +12,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 PAGE = Path(__file__).with_name("frameworks.md")
-COLUMNS = ("swap", "kill", "standby", "checkpoint")
+COLUMNS = ("swap", "kill", "standby", "checkpoint", "restart")
 
 
 def claims(results: Path) -> Iterator[tuple[dict[str, Any], bool]]:
@@ -25,7 +25,7 @@ def claims(results: Path) -> Iterator[tuple[dict[str, Any], bool]]:
 
 def table(found: list[tuple[dict[str, Any], bool]]) -> str:
     """Return the Markdown table, with its rows in the order of the tests."""
-    lines = ["| Script | Swap | Kill | Standby | Checkpoint | Lines changed |", "|---" * 6 + "|"]
+    lines = ["| Script | Swap | Kill | Standby | Checkpoint | Restart | Lines changed |", "|---" * 7 + "|"]
     for row in dict.fromkeys(cell["row"] for cell, _ in found):
         own = [(cell, passed) for cell, passed in found if cell["row"] == row]
         texts = [_text([claim for claim in own if claim[0]["column"] == column]) for column in COLUMNS]

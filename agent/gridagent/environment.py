@@ -24,7 +24,7 @@ _HOLD_S = 600.0
 #: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
 LAUNCHER_VARIABLES = (
     *("LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"),
-    *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+    *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "CROSS_RANK", "CROSS_SIZE", "LOCAL_SIZE"),
     *(f"TORCHELASTIC_{name}" for name in ("RUN_ID", "RESTART_COUNT", "MAX_RESTARTS", "USE_AGENT_STORE")),
     *(f"SLURM_{name}" for name in ("PROCID", "LOCALID", "NODEID", "NTASKS", "NPROCS", "STEP_NUM_TASKS")),
     *(f"SLURM_{name}" for name in ("NNODES", "JOB_NUM_NODES", "NTASKS_PER_NODE", "TASKS_PER_NODE")),

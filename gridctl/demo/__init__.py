@@ -43,7 +43,7 @@ class Options:
     ranks_per_node: int = 1
     evacuate: str = ""  #: "gpu:1": evacuate only this device of the faulty node
     sabotage: str = ""  #: bit, moment, rng, buffer, nan: corrupts the transfer
-    framework: str = ""  #: trainer, lightning or accelerate; "": a plain loop
+    framework: str = ""  #: trainer, lightning, accelerate or deepspeed; "": a plain loop
 
 
 #: Applies a plan, interactively or not, and returns the id of its run.

@@ -23,7 +23,9 @@ _LAUNCHERS: dict[tuple[str, ...], str] = {
     ("accelerate-launch",): "accelerate",
     ("accelerate.commands.launch",): "accelerate",
     ("accelerate.commands.accelerate_cli", "launch"): "accelerate",
-    **{(name,): "" for name in ("torch.distributed.launch", "srun", "mpirun", "mpiexec", "deepspeed")},
+    ("deepspeed",): "deepspeed",
+    ("deepspeed.launcher.runner",): "deepspeed",
+    **{(name,): "" for name in ("torch.distributed.launch", "srun", "mpirun", "mpiexec")},
 }
 
 
@@ -89,6 +91,8 @@ def rewrite_launcher_command(argv: list[str], exec_args: list[str]) -> list[str]
     at -= argv[at] != options.training_script  # argparse has dropped a -- after the script
     before = argv[: at - (argv[at - 1] == "--")]
     as_module = [sys.executable, "-m"] if options.no_python else [] if options.module else ["-m"]
+    if hasattr(options, "user_script"):  # DeepSpeed puts --local_rank directly after the program
+        before, as_module = [word for word in before if word not in ("--no_python", "--module")], ["--module"]
     return [*before, *as_module, "gridagent", *exec_args, "--", *worker_command(argv)]
 
 
@@ -103,6 +107,10 @@ def _parse(launcher: str, words: list[str]) -> argparse.Namespace | None:
             parser = importlib.import_module("accelerate.commands.launch").launch_command_parser()
             options: argparse.Namespace = parser.parse_args(words)
             return options
+        if launcher == "deepspeed":
+            options = importlib.import_module("deepspeed.launcher.runner").parse_args(words)
+            named = {"training_script": options.user_script, "training_script_args": options.user_args}
+            return argparse.Namespace(**vars(options), **named, nnodes="")  # one launcher starts all nodes
     except ImportError:
         pass
     return None

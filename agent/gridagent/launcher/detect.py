@@ -25,13 +25,15 @@ class Store(NamedTuple):
 
 
 def launcher_name(environ: Mapping[str, str]) -> str:
-    """Return "torchrun" (also inside `accelerate launch`), "srun", "accelerate", or "" for none."""
+    """Return "torchrun" (also inside `accelerate launch`), "srun", "deepspeed", "accelerate", or ""."""
     if "TORCHELASTIC_RUN_ID" in environ:
         return "torchrun"
     # A shell inside a step (srun --pty) has the variables too, but its task is not the rank.
     task = environ.get("SLURM_PROCID"), environ.get("SLURM_STEP_NUM_TASKS")
     if None not in task and task == (environ.get("RANK"), environ.get("WORLD_SIZE")):
         return "srun"
+    if {"CROSS_RANK", "CROSS_SIZE", "LOCAL_SIZE"} <= environ.keys():
+        return "deepspeed"
     return "accelerate" if {"ACCELERATE_USE_CPU", "ACCELERATE_DYNAMO_MODE"} <= environ.keys() else ""
 
 

@@ -9,6 +9,7 @@ import gc
 import importlib
 import os
 import queue
+import re
 import shutil
 import sys
 import threading
@@ -192,7 +193,8 @@ def _run(launch: wire.LaunchSpec) -> None:
     """Run `python [-m] script args` in this process, as `__main__`."""
     if not (words := script_args(launch.argv)):
         raise LinkError(f"a spare can run `python SCRIPT ...` or `python -m MODULE ...`, not {launch.argv!r}")
-    run_script(words)
+    own = os.environ.get("LOCAL_RANK", "0")  # DeepSpeed's launcher passes it as an argument too
+    run_script([re.sub(r"^(--local[-_]rank=)[0-9]+$", rf"\g<1>{own}", word) for word in words])
 
 
 def _buckets(text: str) -> list[list[int]] | None:

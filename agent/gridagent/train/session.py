@@ -117,7 +117,7 @@ class Session:
         self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
         self._warming_up = CONTEXT.spare is not None
         self._starting_up = CONTEXT.spare is None
-        runtime.untested = untested(*(engine.package for engine in self.state.engines))
+        runtime.untested = untested(*(engine.package for engine in self.state.engines if engine.package))
         for engine in self.state.engines:
             engine.is_rehearsing = lambda steps=self._warmup_left: (
                 self._warming_up and self._warmup_left < steps

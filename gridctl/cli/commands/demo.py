@@ -41,12 +41,14 @@ class Framework(enum.StrEnum):
     trainer = "trainer"
     lightning = "lightning"
     accelerate = "accelerate"
+    deepspeed = "deepspeed"
 
 
 _PACKAGES = {
     Framework.trainer: ("transformers", "accelerate"),
     Framework.lightning: ("lightning",),
     Framework.accelerate: ("accelerate",),
+    Framework.deepspeed: ("deepspeed",),
 }
 RANKS = (
     Column("rank", lambda r: r["rank"]),

@@ -198,8 +198,10 @@ def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
-def test_the_demo_is_bit_identical_with_a_framework(folder: Path, framework: str) -> None:
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate", "deepspeed"])
+def test_the_demo_is_bit_identical_with_a_framework(folder: Path, framework: str, monkeypatch) -> None:
+    if framework == "deepspeed":
+        monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
     child = demo(folder, "--framework", framework, "--yes", "--reason", "a test", "-o", "json")
     output, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.OK, narration

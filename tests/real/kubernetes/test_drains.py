@@ -1,5 +1,6 @@
 """Real evictions under a real job. The API server and its disruption controller run, but no kubelet."""
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -296,7 +297,11 @@ def test_a_persons_cordon_outlasts_ours_and_their_vacated_node_may_be_switched_o
 
     agent, address = site.agents["d1"], site.agents["d1"].url.removeprefix("https://")
     agent.process.kill()
-    wait_for("it is known to be down", is_down)
+    agent.process.wait()
+    place = agent.address, int(address.rpartition(":")[2])
+    # A refusal would show that the machine is up. A full backlog answers nothing.
+    with socket.create_server(place, backlog=0), socket.create_connection(place):
+        wait_for("it is known to be down", is_down)
     config = agent.home / "agent.toml"
     config.write_text(config.read_text().replace(f"{agent.address}:0", address))
     agent.start()

@@ -1,22 +1,26 @@
 """The scripts of docs/examples lose a rank in every way, and write what they write without gridctl."""
 
 import json
+import os
+import signal
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from gridagent.wire import Cadence
 from gridctl.model.plans import Plan
 from support.fleets.forkserver import JOBS
-from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
+from support.fleets.swap_fleet import wait_for
 from support.marks import in_full
 
 PLAIN = "Plain loop, stock DataLoader"  # test_plain_loops.py has more of these
 ROWS = {
     PLAIN: Script(EXAMPLES / "train_plain.py"),
-    "transformers.Trainer": Script(EXAMPLES / "train_trainer.py", auto=True),
-    "Lightning": Script(EXAMPLES / "train_lightning.py", auto=True),
-    "Accelerate": Script(EXAMPLES / "train_accelerate.py"),
+    "transformers.Trainer 5.27": Script(EXAMPLES / "train_trainer.py", auto=True),
+    "Lightning 2.6": Script(EXAMPLES / "train_lightning.py", auto=True),
+    "Accelerate 1.16": Script(EXAMPLES / "train_accelerate.py"),
 }
 rows = pytest.mark.parametrize("row", ROWS)
 
@@ -76,6 +80,14 @@ def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
         it.assert_continued()
 
 
+@rows
+@pytest.mark.matrix
+def test_the_job_is_restarted_in_place(fleet, row, supports):
+    supports("restart")
+    with script(fleet, replace(ROWS[row], options=RESTARTS), UNATTENDED) as it:
+        it.restart()
+
+
 @pytest.mark.parametrize("row", [row for row in ROWS if "Plain" not in row])
 @pytest.mark.parametrize("moment", ["collective", "ended"])
 @pytest.mark.matrix
@@ -123,6 +135,35 @@ def test_the_job_rolls_back_to_a_snapshot(fleet, row):
         it.wait_stalled()
         assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
         it.assert_identical(repeats=True)
+
+
+@pytest.mark.matrix
+def test_an_unknown_release_is_trusted_once_it_is_proved(fleet):
+    which = Script(JOBS / "other_release.py", ("number",), auto=True)
+    with script(fleet, which, "[proofs]\nbefore_moves = false") as it:
+        it.spare()
+        assert "transformers 5.999.0 is not tested with this gridagent: run `gridctl prove" in it.run.logs()
+        (doubt,) = it.plan(node=it.node_of(0)).unverified
+        assert doubt.startswith("transformers 5.999.0 is not tested")
+        it.do(runbook="prove", job=it.run.name, rank=0)
+        it.recover(rank=0, node=4)
+        it.assert_identical()
+
+
+@pytest.mark.matrix
+def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
+    which = Script(JOBS / "other_release.py", ("method",), auto=True, world=2, options=RESTARTS)
+    with closing(ScriptFleet(modules=())) as fleet, script(fleet, which, UNATTENDED) as it:
+        out = it.run.folder / "out"
+        wait_for("a checkpoint", (out / "checkpoints/checkpoint-14/trainer_state.json").exists)
+        os.kill(it.job_view().ranks[1].pid, signal.SIGKILL)
+        it.assert_identical(repeats=True, but_last=1)  # its summary is of the last start
+        warning = (
+            "WARNING: training continues without handover: transformers 5.27.1 has no"
+            " _maybe_log_save_evaluate,"
+            " which gridagent uses. gridctl still restarts it"
+        )
+        assert (it.run.folder / "rank-1.log").read_text().count(warning) == 2
 
 
 @pytest.mark.matrix

@@ -1,11 +1,14 @@
 """The examples, each under the launcher that its users have, through a swap and a kill."""
 
+import os
+import sys
 from contextlib import closing
 
 import pytest
 
 from support.fleets.agents import DEADLINE_S
 from support.fleets.drill import supervised
+from support.fleets.forkserver import TRAINING
 from support.fleets.launched import LaunchedFleet, accelerate, c10d, static
 from support.fleets.scripts import EXAMPLES, FRAMEWORKS, Script, ScriptDrill, ScriptFleet
 
@@ -35,5 +38,26 @@ def test_a_swap_and_a_kill(name: str) -> None:
             launchers = [holder.process for holder in it.run.ranks.values()]
             it.swap(rank=1)
             it.recover(rank=0, node=4)
+            it.assert_identical()
+            assert [launcher.wait(DEADLINE_S) for launcher in launchers] == [0, 0, 0]
+
+
+@pytest.mark.matrix
+def test_deepspeeds_own_launcher(monkeypatch, tmp_path) -> None:
+    def line(node, ranks, port):
+        (hosts := tmp_path / "hosts").write_text("".join(f"n{at} slots=1\n" for at in range(len(ranks))))
+        options = [f"--hostfile={hosts}", "--no_ssh", f"--node_rank={node}", "--master_addr=127.0.0.1"]
+        return [sys.executable, "-m", "deepspeed.launcher.runner", *options, f"--master_port={port}"]
+
+    monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
+    with closing(Fleet()) as fleet:
+        fleet.line, fleet.form, fleet.modules = line, "inverted", (*TRAINING, "deepspeed")
+        with supervised(LaunchedDrill(fleet, Script(EXAMPLES / "train_deepspeed.py", ("2",)))) as it:
+            launchers = [holder.process for holder in it.run.ranks.values()]
+            it.swap(rank=1)
+            it.spare(4)
+            it.do(runbook="standby-add", rank=0)
+            it.strike(0)
+            it.wait_recovered(epoch=2)
             it.assert_identical()
             assert [launcher.wait(DEADLINE_S) for launcher in launchers] == [0, 0, 0]

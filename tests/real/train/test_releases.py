@@ -1,4 +1,4 @@
-"""DeepSpeed, Megatron-Core and older releases of the trainers, each from a folder of its own."""
+"""The rest of the support table. DeepSpeed, Megatron and older releases are in folders of their own."""
 
 import json
 import os
@@ -52,6 +52,11 @@ def megatron(*args):
     )
 
 
+def own_loop(*args):
+    which = Script(JOBS / "wrapped_loop.py", args)
+    return Row("", (), which, is_sharded=args[0] != "ddp", lines=which.lines_changed())
+
+
 IN_CI = "DeepSpeed 0.20, ZeRO 3, bf16"
 ROWS = {
     "transformers.Trainer 4.57": older("transformers-4.57", TRAINER, "train_trainer.py", auto=True),
@@ -59,6 +64,14 @@ ROWS = {
     "Lightning 2.2": older("lightning-2.2", ("lightning",), "train_lightning.py", auto=True),
     "Lightning 2.5": older("lightning-2.5", ("lightning",), "train_lightning.py", auto=True),
     "Accelerate 1.0": older("accelerate-1.0", ("accelerate",), "train_accelerate.py"),
+    "Trainer, a stream that rank 0 dispatches": Row(
+        "", TRAINER, Script(JOBS / "busy_trainer.py", ("stream", "dispatch"), auto=True), is_sharded=False
+    ),
+    "Lightning Fabric 2.6": Row("", ("lightning",), Script(EXAMPLES / "train_fabric.py"), False, 4),
+    "FSDP1": own_loop("fsdp1"),
+    "FSDP1, use_orig_params": own_loop("fsdp1-orig"),
+    "DDP + torch.compile": own_loop("ddp", "compile"),
+    "FSDP2 + torch.compile": own_loop("fsdp2", "compile"),
     "DeepSpeed 0.20, ZeRO 1": deepspeed("1"),
     "DeepSpeed 0.20, ZeRO 2, fp16": under("deepspeed", (), "2", "fp16"),
     "DeepSpeed 0.20, ZeRO 2, bf16, offload with CPUAdam": deepspeed("2", "bf16", "offload", "cpu_adam"),
@@ -84,7 +97,7 @@ def fleet(name):
     row = ROWS[name]
     if not (folder := Path(sys.prefix) / row.folder).exists() and not os.environ.get("CI"):
         pytest.skip(f"make .venv/{row.folder}")
-    with closing(ScriptFleet((*TRAINING, *row.modules), [folder])) as made:
+    with closing(ScriptFleet((*TRAINING, *row.modules), [folder] * bool(row.folder))) as made:
         yield made
 
 

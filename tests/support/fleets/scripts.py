@@ -228,10 +228,12 @@ class ScriptDrill(Drill):
         notes = [note for note in trial["notes"] if not note.startswith(expected)]
         assert (trial["outcome"], notes) == ("restored", []), trial
 
-    def assert_identical(self, *, repeats: bool = False) -> None:
+    def assert_identical(self, *, repeats: bool = False, but_last: int = 0) -> None:
         """`repeats`: a rank died between two steps, so what it had written there may come twice."""
         end(self.run)
         ours, control = written(self.run), self.fleet.control(self.script)
+        if but_last:
+            ours, control = ({n: ls[:-but_last] for n, ls in one.items()} for one in (ours, control))
         if repeats:
             ours, control = ({n: list(dict.fromkeys(ls)) for n, ls in one.items()} for one in (ours, control))
         assert sum(map(len, control.values())) > 50

@@ -1,4 +1,4 @@
-"""An unchanged Trainer script with much going on. usage: busy_trainer.py FOLDER [stream|unmoved]"""
+"""An unchanged Trainer script that does much. usage: busy_trainer.py FOLDER [stream [dispatch]|unmoved]"""
 
 import itertools
 import os
@@ -118,7 +118,10 @@ arguments = transformers.TrainingArguments(
     save_total_limit=2,
     metric_for_best_model="loss",
     disable_tqdm=True,
-    accelerator_config={"dispatch_batches": False, "use_seedable_sampler": False},
+    accelerator_config={
+        "dispatch_batches": None if "dispatch" in kind else False,
+        "use_seedable_sampler": False,
+    },
 )
 Counting(
     transformers.GPT2LMHeadModel(config),

@@ -1,6 +1,6 @@
-"""Run one of docs/examples unchanged, with its framework set up for DeepSpeed or FSDP1 on CPUs.
+"""Run one of docs/examples unchanged, with its framework set up for DeepSpeed on CPUs.
 
-usage: configured.py FOLDER trainer|accelerate|lightning zero1|zero2|zero3|fsdp1 [bf16]
+usage: configured.py FOLDER trainer|accelerate|lightning zero1|zero2|zero3 [bf16]
        configured.py FOLDER deepspeed ARGS: also with fp16, which DeepSpeed refuses on most CPUs
 """
 
@@ -10,17 +10,15 @@ import runpy
 import sys
 from pathlib import Path
 
+import deepspeed
 import torch
 
 framework, sharding, *options = sys.argv[2:]
 sys.argv[2:] = [sharding, *options] if framework == "deepspeed" else []
-if sharding != "fsdp1":
-    import deepspeed
-
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    zero = {"stage": int(sharding[-1]), "reduce_bucket_size": 1000, "stage3_param_persistence_threshold": 100}
-    config = {"zero_optimization": zero, "bf16": {"enabled": "bf16" in options}, "gradient_clipping": 1.0}
-    automatic = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto")
+deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+zero = {"stage": int(sharding[-1]), "reduce_bucket_size": 1000, "stage3_param_persistence_threshold": 100}
+config = {"zero_optimization": zero, "bf16": {"enabled": "bf16" in options}, "gradient_clipping": 1.0}
+automatic = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto")
 
 
 def with_arguments(kind, **more):
@@ -52,15 +50,8 @@ else:
 
     class DeepSpeedOnCpus(strategies.DeepSpeedStrategy):
         setup_environment = strategies.DDPStrategy.setup_environment  # its own insists on a GPU
+        root_device = torch.device("cpu", 0)
 
-    class FsdpOnCpus(strategies.FSDPStrategy):
-        def _setup_model(self, model):
-            wrapped = torch.distributed.fsdp.FullyShardedDataParallel
-            return wrapped(model, device_id=torch.device("cpu"), use_orig_params=True)
-
-    if sharding == "fsdp1":
-        strategy = FsdpOnCpus(state_dict_type="sharded")
-    else:
-        strategy = DeepSpeedOnCpus(config=config | {"train_micro_batch_size_per_gpu": 8})
+    strategy = DeepSpeedOnCpus(config=config | {"train_micro_batch_size_per_gpu": 8})
     with_arguments(lightning.Trainer, strategy=strategy, accelerator="cpu")
 runpy.run_path(str(Path(__file__).parents[3] / f"docs/examples/train_{framework}.py"), run_name="__main__")

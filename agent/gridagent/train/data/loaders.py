@@ -18,8 +18,10 @@ from gridagent.train.data.batch import Sample
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
-PARTS = ("base_dataloader", "batch_sampler", "sampler", "data_sampler", "dataset")
+PARTS = ("base_dataloader", "_dataloader", "batch_sampler", "sampler", "data_sampler", "dataset")
 EPOCH_NAMES = ("epoch", "_epoch", "iteration")
+#: Fabric's loader counts its passes, and gives its sampler that as the epoch.
+_PASSES = "_num_iter_calls"
 _DEPTH_MAX = 6
 #: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
@@ -72,7 +74,9 @@ def _epochs(roots: Iterable[Any]) -> dict[str, int]:
     """Return what `set_epoch` was last called with, for each part that keeps it under a usual name."""
     found = {}
     for path, part in parts_of(roots):
-        if hasattr(type(part), "set_epoch"):
+        if _PASSES in getattr(part, "__dict__", ()):
+            found[path] = vars(part)[_PASSES]
+        elif hasattr(type(part), "set_epoch"):
             values = (getattr(part, name, None) for name in EPOCH_NAMES)
             if (epoch := next((value for value in values if isinstance(value, int)), None)) is not None:
                 found[path] = epoch
@@ -81,7 +85,9 @@ def _epochs(roots: Iterable[Any]) -> dict[str, int]:
 
 def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
     for path, part in parts_of(roots):
-        if path in epochs:
+        if path in epochs and _PASSES in getattr(part, "__dict__", ()):
+            vars(part)[_PASSES] = epochs[path]
+        elif path in epochs:
             part.set_epoch(epochs[path])
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gridagent.train.data.dispatch import DispatchedLoader, dispatches
 from gridagent.train.data.loaders import LoaderSettings
 from gridagent.train.errors import SessionError
 from gridagent.train.session import Session
@@ -67,8 +68,10 @@ class AccelerateSession(Session):
     def batches(self, loader: Any) -> Iterator[Any]:
         final = None
         for batch in super().batches(loader):
-            # A step's batches may be repeated, and only the last of them ends the epoch.
-            if loader is self._loader and hasattr(loader, "end_of_dataloader"):
+            if loader is self._loader and dispatches(loader):
+                batch = self.state.loaders["loader"].deliver(batch)
+            elif loader is self._loader and hasattr(loader, "end_of_dataloader"):
+                # A step's batches may be repeated, and only the last of them ends the epoch.
                 final = self.state.loaders["loader"].last if loader.end_of_dataloader else final
                 loader.end_of_dataloader = batch is final
             yield batch
@@ -111,7 +114,7 @@ def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
         "scheduler": [getattr(one, "scheduler", one) for one in accelerator._schedulers],
         "custom": accelerator._custom_objects,
         "scaler": [accelerator.scaler],
-        "loader": [loader],
+        "loader": [DispatchedLoader(loader) if dispatches(loader) else loader],
         "accelerator": [_Accumulation(accelerator)],
         "other_loaders": [
             LoaderSettings([other for other in accelerator._dataloaders if other is not loader])

@@ -20,8 +20,8 @@ from typing import Any
 from torch import Tensor
 
 from gridagent.train.collectives.failures import StepAborted
+from gridagent.train.data.dispatch import DispatchedLoader
 from gridagent.train.data.feeds import Feed
-from gridagent.train.data.loaders import PreparedLoader
 from gridagent.train.frameworks.run import (
     Counters,
     Restart,
@@ -128,7 +128,7 @@ def _unsupported(trainer: Any) -> str:
     return ""
 
 
-class _Loader(PreparedLoader):
+class _Loader(DispatchedLoader):
     """The training loader. In the epoch in which the script resumed, Trainer reads a shortened copy."""
 
     def __init__(self, loader: Any, shorten: Callable[[Any, int], Any]) -> None:
@@ -327,7 +327,7 @@ class _TrainerRun(Run):
             self.unmute()
             self._attempt.enter_context(self.session.attempt())
             self._loss, self._in_step = 0.0, True
-        return collect(itertools.chain(first, batches), count, *args)
+        return collect(map(self._loader.deliver, itertools.chain(first, batches)), count, *args)
 
     def _batches_left(self, wanted: int) -> int:
         """Before release 5.2, a loop that resumes counts the steps of a whole epoch."""

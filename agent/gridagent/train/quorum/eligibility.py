@@ -24,7 +24,7 @@ def refuse(what: str, advice: str = "") -> NoReturn:
 def check(state: RankState) -> None:
     """Raise `SessionError` if the replicas could not be kept equal."""
     if state.engines:
-        refuse(state.engines[0].package, "use DistributedDataParallel")
+        refuse(state.engines[0].package or "FSDP", "use DistributedDataParallel")
     for code, text, _ in state.blockers(aborted=True):
         if code in ("unregistered-model", "unregistered-optimizer"):
             raise SessionError(text)

@@ -66,8 +66,8 @@ def donor_blocker(runtime: Runtime, attempts: Attempts) -> str:
     """Return why this blocked rank cannot be its peer's donor replica, as far as known now; "" if it can."""
     buddy = attempts.buddy_exchange.store
     peer = buddy.peer_states.get(runtime.step) if buddy is not None else None
-    if buddy is None or peer is None:
-        return ""  # it will not be asked to
+    if buddy is None or peer is None or len(peer.buddy_state.extra) != len(buddy.buffers.extra):
+        return ""  # it will not be asked to; nor will another stage of a pipeline
     if why := attempts.repeat_blocker() or attempts.window.boundary_blocker():
         return why
     try:

@@ -11,7 +11,7 @@ from gridagent.train.variables.scopes import SCALARS
 class Engine:
     """What a session must know besides the modules and torch optimizers that are registered in its place."""
 
-    package = ""
+    package = ""  #: "": it is part of torch
 
     def __init__(self) -> None:
         self.roots: dict[str, Any] = {}  #: of the walk, which moves their numbers and flags

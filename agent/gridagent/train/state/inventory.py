@@ -172,7 +172,10 @@ class RankState:
             registered.add_tree(found, tree)
         for name, tensor in self.engine_tensors().items():
             found.add(name, tensor)
-        found.skipped |= {id(owner): names for owner, names in self.own_attributes}
+        own: dict[int, set[str]] = {}
+        for owner, names in self.own_attributes:
+            own.setdefault(id(owner), set()).update(names)
+        found.skipped |= own
         return found
 
     def engine_tensors(self) -> dict[str, Tensor]:

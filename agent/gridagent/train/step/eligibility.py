@@ -65,7 +65,7 @@ def ineligible_reason(runtime: Runtime) -> str:
     if runtime.world_size < 2:
         return "there is only one rank"
     if sharded := _cannot_reset(runtime.state):
-        return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
+        return f"{sharded} is sharded by the FSDP2 of a torch before 2.13"
     if hidden := wrapper_optimizer(runtime.state):
         return f"{hidden} is a wrapper around another optimizer: register the inner one"
     try:
@@ -94,7 +94,6 @@ def _cannot_reset(state: RankState) -> str:
     """Return the name of a sharded module that cannot be reset after an aborted step, or ""."""
     for name, module in state.modules.items():
         for child in module.modules():
-            old = hasattr(child, "_get_fsdp_state") and not hasattr(child, "reset_iter_state")
-            if old or type(child).__name__ == "FullyShardedDataParallel":
+            if hasattr(child, "_get_fsdp_state") and not hasattr(child, "reset_iter_state"):
                 return name
     return ""

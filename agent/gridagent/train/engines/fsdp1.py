@@ -1,0 +1,49 @@
+"""torch's first FullyShardedDataParallel, whose parameters are this rank's shards between steps."""
+
+from typing import Any
+
+from torch import nn
+
+from gridagent.train.state.engine import Engine
+
+
+def find(objects: dict[str, Any]) -> list[Engine]:
+    """Return an engine for the modules among the objects that FSDP1 has wrapped."""
+    modules = (part for one in objects.values() if isinstance(one, nn.Module) for part in one.modules())
+    names = ((part, {kind.__name__ for kind in type(part).__mro__}) for part in modules)
+    wrappers = [part for part, kinds in names if "FullyShardedDataParallel" in kinds]
+    return [_Fsdp1(wrappers)] if wrappers else []
+
+
+class _Fsdp1(Engine):
+    def __init__(self, wrappers: list[Any]) -> None:
+        super().__init__()
+        self._wrappers = wrappers
+        for wrapper in wrappers:
+            self.own_attributes.append((wrapper, vars(wrapper).keys() - {"_modules", "training"}))
+            for info in wrapper._handle.flat_param._param_infos if wrapper._handle else ():
+                self.own_attributes.append((info.module, (info.param_name,)))  # a view of gathered memory
+
+    def release(self) -> None:
+        from torch.distributed.fsdp._runtime_utils import _reshard
+
+        for wrapper in self._wrappers:
+            handle = wrapper._handle
+            if handle and handle.uses_sharded_strategy and not handle.is_sharded(handle.flat_param):
+                _reshard(wrapper, handle, True)
+
+    def drop_gradients(self) -> None:
+        """Also end a pass that was left before its backward half, as FSDP1 does after that."""
+        self.release()
+        for wrapper in self._wrappers:
+            wrapper.training_state = type(wrapper.training_state).IDLE
+            if wrapper._is_root:
+                wrapper._exec_order_data.next_iter()
+                wrapper._post_backward_callback_queued = False
+            if handle := wrapper._handle:
+                handle._training_state = type(handle._training_state).IDLE
+                handle._ran_pre_backward_hook = handle._needs_pre_backward_unshard = handle._prefetched = (
+                    False
+                )
+                handle.flat_param.grad = None
+                vars(handle.flat_param).pop("_saved_grad_shard", None)
