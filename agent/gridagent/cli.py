@@ -155,7 +155,7 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     from gridagent.environment import resumes_by_itself
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.requeue import requeue_if_due
-    from gridagent.launcher.resuming import NoAnswer, has_checkpoint
+    from gridagent.launcher.resuming import NoAnswer, Terminated, has_checkpoint
     from gridagent.launcher.spec import LaunchError, place_in_job, session_environment
 
     if arguments.resume or not resumes_by_itself():
@@ -165,7 +165,8 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
         return has_checkpoint(home, job, rank)
     except NoAnswer as error:
         print(f"gridagent: {error}", file=sys.stderr)
-        requeue_if_due(EXIT_REQUEUE, int)
+        signals = int(isinstance(error, Terminated))
+        requeue_if_due(EXIT_REQUEUE, lambda: signals)
         sys.exit(EXIT_REQUEUE)
     except LaunchError as error:
         if REPORT_TO not in os.environ:  # so that somebody is told

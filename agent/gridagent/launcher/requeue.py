@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable
 
 from gridagent import squeue
-from gridagent.environment import EXIT_REQUEUE, resumes_by_itself
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, resumes_by_itself
+from gridagent.exits.notes import Note
 
 #: For any other reason than preemption or the time limit. Without --auto-resume each start may be the same.
 REQUEUES_MAX, REQUEUES_MAX_RESUMING = 5, 100
@@ -42,6 +43,15 @@ def is_preempted() -> bool:
     """Return whether this task's Slurm job runs on in its grace time."""
     job = _own_job()
     return job is not None and bool(job.preempted_unix_s)
+
+
+def status_after(stop: Note | None, status: int) -> int:
+    """Return a rank's status for its launcher. With --auto-resume, one that was told to stop is not done.
+
+    It may not have had a `Session` yet, and a script's own handler may exit with 0.
+    """
+    is_stopped = stop is not None and time.time() - stop.t_unix_s < hold_s()
+    return EXIT_REQUEUE if is_stopped and resumes_by_itself() and status != EXIT_LEFT else status
 
 
 def requeue_if_due(status: int, signals: Callable[[], int]) -> None:

@@ -1,6 +1,7 @@
 """`--auto-resume`: learn from the controller, before the script starts, whether the job has a checkpoint."""
 
 import secrets
+import signal
 import sys
 import time
 
@@ -21,8 +22,24 @@ class NoAnswer(LaunchError):
     """Nobody has said whether the job has a checkpoint. A later start may have more luck."""
 
 
+class Terminated(NoAnswer):
+    """The scheduler has ended this start."""
+
+
 def has_checkpoint(home: Home, job: str, rank: int) -> bool:
     """Wait until that is certain. Raises `NoAnswer`, or `LaunchError` if the controller cannot tell."""
+    before = signal.signal(signal.SIGTERM, _give_up)
+    try:
+        return _ask(home, job, rank)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _give_up(*_: object) -> None:
+    raise Terminated("it has received SIGTERM before it could start")
+
+
+def _ask(home: Home, job: str, rank: int) -> bool:
     token, began_s = secrets.token_hex(8), time.monotonic()
     remind_s = began_s + _QUIET_S
     while True:
@@ -30,6 +47,8 @@ def has_checkpoint(home: Home, job: str, rank: int) -> bool:
         try:
             said = ask_agent(home.socket, "start", {"job": job, "token": token})
             answer = msgspec.convert(said, StartAnswer | None)
+        except Terminated:
+            raise
         except (OSError, WireError, AgentError) as error:
             why = f"no current agent runs in {home.root} ({error})"
         if answer and answer.how != "wait":

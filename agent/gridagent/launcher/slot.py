@@ -25,7 +25,7 @@ from gridagent.errors import AgentError
 from gridagent.exits import notes
 from gridagent.home import Home
 from gridagent.launcher.agent_client import query_agent
-from gridagent.launcher.requeue import is_preempted, requeue_if_due
+from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
 from gridagent.plural import plural
 from gridagent.users.untrusted import read_start
@@ -178,16 +178,18 @@ class Slot:
             elif not is_rank and self._heartbeat.has_ended() and _state(node, "spares", child.pid):
                 child.kill()
         notes.write_child(notes.folder_of(self._home.socket), child.pid, child.returncode, self._stop)
-        if child.returncode == 0 and is_rank:
-            self._heartbeat.end(0)
-        elif is_rank and child.returncode != EXIT_LEFT:
-            self._failed = _exit_status(child.returncode)
-            if not (known or agent_silent):  # it died before it had a session, so no spare can take over
-                self._heartbeat.end(self._failed)
-            elif child.returncode == EXIT_REQUEUE:
-                self._heartbeat.leave()
         # srun may kill the ranks for a task that fails, though it only had a spare.
-        return 0 if child.returncode == EXIT_LEFT or (self._signal and not is_rank) else child.returncode
+        if child.returncode == EXIT_LEFT or not is_rank:
+            return 0 if child.returncode == EXIT_LEFT or self._signal else child.returncode
+        if (status := status_after(self._stop, child.returncode)) == 0:
+            self._heartbeat.end(0)
+            return 0
+        self._failed = _exit_status(status)
+        if not (known or agent_silent):  # it died before it had a session, so no spare can take over
+            self._heartbeat.end(self._failed)
+        elif status == EXIT_REQUEUE:
+            self._heartbeat.leave()
+        return status
 
     def _forward_signal(self, number: int, _frame: object) -> None:
         self._signal, self._stop = number, self._stop or notes.stop_note(number)

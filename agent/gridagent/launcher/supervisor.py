@@ -29,7 +29,7 @@ from gridagent.launcher.detect import SUPERVISED, find_store
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
-from gridagent.launcher.requeue import is_preempted, requeue_if_due
+from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
 from gridagent.launcher.spec import LaunchError
 
 _POLL_S, _PROBE_S = 0.05, 1.0
@@ -110,7 +110,7 @@ class Supervisor:
                 signals, has_moved = self._signals, last is None or last[0] == EXIT_LEFT
                 if not (has_moved and is_preempted()):  # else its rank is about to write a checkpoint
                     # Perhaps only this node is shutting down and the job continues, so notify nobody.
-                    return 0 if last is None or has_moved else last[0]
+                    return 0 if last is None or has_moved else status_after(self._stop, last[0])
             if status is not None:
                 with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
                     pool.map(send, self._peers[:_NOTIFIED_MAX], [Ended(status)] * _NOTIFIED_MAX)

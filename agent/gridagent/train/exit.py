@@ -98,7 +98,9 @@ def end_soon(runtime: Runtime, reason: str) -> None:
 
 def requeue(runtime: Runtime, why: str) -> None:
     """Print the reason and exit with `EXIT_REQUEUE`."""
+    unless = ", unless it was cancelled" * bool(runtime.leaving)
     print_notice(
-        f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the job"
+        f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the"
+        f" job{unless}"
     )
     end_process(runtime, "failed", EXIT_REQUEUE, why)

@@ -26,6 +26,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
+from gridagent.environment import resumes_by_itself
 from gridagent.launcher.pod.reports import Report, keep_reporting
 from gridagent.names import job_name_error
 from gridagent.plural import plural
@@ -158,6 +159,8 @@ class Session:
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread calls into the session
         self._connect(unsupported_reason)
+        if resumes_by_itself():
+            self._preemptions.watch()
         close_at_exit(self.close)
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)

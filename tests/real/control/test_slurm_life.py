@@ -208,6 +208,17 @@ def test_torchrun_with_a_spare_node_keeps_its_size_and_follows_slurms_signal(mor
 
 
 @pytest.mark.matrix
+@pytest.mark.parametrize("line", ["", LINE, LINE.replace("--auto-resume", "--auto-resume --max-restarts 2")])
+def test_a_job_that_is_preempted_while_it_starts_is_requeued(line: str) -> None:
+    with slurm_site(nodes=3) as site:
+        job = BatchJob(site, TWO, "-N2" if line else "-N3", line=line)
+        wait_for("it starts", lambda: "starts fresh" in job.log)
+        site.cluster("sbatch", "-purgent", "--exclusive", "-N3", "--wrap", "sleep 1")
+        is_requeued(job, "0")
+        job.finish()
+
+
+@pytest.mark.matrix
 def test_slurms_own_warning_signal_stops_the_job_for_a_requeue() -> None:
     with slurm_site(nodes=2) as site:
         job = BatchJob(site, Job("ddp", ("torchdata", "workers"), world=2), "-N2", line=LINE)

@@ -5,6 +5,7 @@ import os
 import signal
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -145,7 +146,7 @@ def test_an_unknown_release_is_trusted_once_it_is_proved(fleet):
         assert "transformers 5.999.0 is not tested with this gridagent: run `gridctl prove" in it.run.logs()
         (doubt,) = it.plan(node=it.node_of(0)).unverified
         assert doubt.startswith("transformers 5.999.0 is not tested")
-        it.do(runbook="prove", job=it.run.name, rank=0)
+        it.do(runbook="prove", rank=0)
         it.recover(rank=0, node=4)
         it.assert_identical()
 
@@ -156,7 +157,8 @@ def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
     with closing(ScriptFleet(modules=())) as fleet, script(fleet, which, UNATTENDED) as it:
         out = it.run.folder / "out"
         wait_for("a checkpoint", (out / "checkpoints/checkpoint-14/trainer_state.json").exists)
-        os.kill(it.job_view().ranks[1].pid, signal.SIGKILL)
+        runner = it.run.ranks[1].process.pid
+        os.kill(int(Path(f"/proc/{runner}/task/{runner}/children").read_text().split()[0]), signal.SIGKILL)
         it.assert_identical(repeats=True, but_last=1)  # its summary is of the last start
         warning = (
             "WARNING: training continues without handover: transformers 5.27.1 has no"

@@ -50,6 +50,7 @@ def test_deepspeeds_own_launcher(monkeypatch, tmp_path) -> None:
         return [sys.executable, "-m", "deepspeed.launcher.runner", *options, f"--master_port={port}"]
 
     monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     with closing(Fleet()) as fleet:
         fleet.line, fleet.form, fleet.modules = line, "inverted", (*TRAINING, "deepspeed")
         with supervised(LaunchedDrill(fleet, Script(EXAMPLES / "train_deepspeed.py", ("2",)))) as it:

@@ -77,6 +77,23 @@ def test_sigterm_loses_no_step_and_the_same_line_resumes_on_other_nodes(crashing
 
 
 @pytest.mark.matrix
+def test_a_job_that_is_stopped_again_while_it_resumes_is_not_done(crashing) -> None:
+    with drill(crashing, Job("handled", ("exits",), world=2, options=RESUMES), spares=0) as it:
+        protected(it)
+        for start in range(2):
+            for holder in it.run.ranks.values():
+                holder.process.send_signal(signal.SIGTERM)
+            assert ends(it) == [75, 75]
+            if not start:
+                done = start_again(it)
+                it.run.pace(5)  # the warm-up
+                wait_for("it resumes", lambda: (job := it.job_view()) and job.state == "resuming")
+        assert not list(it.run.folder.glob("handled-*"))
+        it.run = it.fleet.start(it.run.job, hold=0, name=it.run.name)
+        is_identical(it, done)
+
+
+@pytest.mark.matrix
 def test_without_auto_resume_a_script_with_a_handler_decides_after_the_checkpoint(crashing) -> None:
     with drill(crashing, Job("handled", ("stays",), world=2), spares=0) as it:
         do(it, "start", "--every", "100000", *YES)

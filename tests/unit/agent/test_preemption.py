@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent import node_notice, squeue
-from gridagent.launcher.requeue import why_not_requeue
+from gridagent.exits.notes import Note
+from gridagent.launcher.requeue import status_after, why_not_requeue
 from gridagent.launcher.spare_nodes import split_tasks
 from gridagent.launcher.spec import LaunchError
 from gridagent.surroundings import for_a_spare
@@ -90,6 +91,14 @@ def test_a_notice_from_before_the_boot_or_long_past_is_none(tmp_path) -> None:
     path.write_text("2999-01-01T00:00:00Z")
     os.utime(path, (1000, 1000))
     assert node_notice.read_notice(path) is None
+
+
+def test_only_a_rank_that_resumes_by_itself_and_was_just_stopped_is_not_done(monkeypatch) -> None:
+    now, long_ago = Note("stop", time.time()), Note("stop", time.time() - 3600)
+    assert status_after(now, 0) == 0
+    monkeypatch.setenv("GRIDAGENT_AUTO_RESUME", "1")
+    assert [status_after(now, status) for status in (0, -15, 76)] == [75, 75, 76]
+    assert [status_after(stop, 0) for stop in (None, long_ago)] == [0, 0]
 
 
 def tasks_of(count, task, nodes="2"):

@@ -32,7 +32,7 @@ from gridagent.launcher.detect import find_store, launcher_name
 from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.pod.reports import REPORT_TO
 from gridagent.launcher.registry import announce
-from gridagent.launcher.requeue import requeue_if_due
+from gridagent.launcher.requeue import requeue_if_due, status_after
 from gridagent.launcher.runner import failure, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
@@ -188,6 +188,7 @@ class Runner:
             notes.write_child(notes.folder_of(self._home.socket), os.getpid(), status, self._stop_note)
         Path(entry.name).unlink(missing_ok=True)
         if not self._status.borrowed:
+            status = status_after(self._stop_note, status) if self._status.rank >= 0 else status
             requeue_if_due(status, lambda: self._signals)
         return _for_shell(status)
 

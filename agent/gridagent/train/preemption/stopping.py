@@ -53,9 +53,11 @@ class Preemptions:
 
     def watch(self) -> None:
         """Hold the signals for as long as that may be of use. Call it at each boundary."""
-        if self._runtime.link is None:
+        runtime = self._runtime
+        if runtime.link is None:
             return
-        if self._runtime.is_owner and (CONTEXT.seat.home or self._takes_checkpoints()):
+        resumes = resumes_by_itself() and (runtime.is_owner or runtime.resuming)
+        if resumes or (runtime.is_owner and (CONTEXT.seat.home or self._takes_checkpoints())):
             self._signals.hold()
         else:
             self._signals.let_through()
@@ -174,6 +176,8 @@ class Preemptions:
                 saved = checkpoint.write(lambda: not self._is_closed and time.monotonic() < until_s)
                 self._is_saved, self._verdict = True, f"checkpoint {saved.checkpoint} is written"
                 self._verdict += f", but {saved.trouble}" * bool(saved.trouble)
+            elif resumes_by_itself():
+                self._verdict = "no checkpoint is written, since the controller has not set them up yet"
         except CheckpointError as error:
             self._verdict = f"no checkpoint could be written: {error}"
             if checkpoint.is_outdated or runtime.frozen:
@@ -191,7 +195,8 @@ class Preemptions:
         why = "; ".join(filter(None, (runtime.preemption.why, self._verdict)))
         is_common, is_handled = runtime.preemption.stopping, self._signals.is_handled(number)
         is_stuck = runtime.aborted or runtime.resuming  # no handler would run in time
-        if is_common and (resumes_by_itself() or (not is_handled and (self._is_saved or self._is_ordered))):
+        is_ours = not is_handled and (self._is_saved or self._is_ordered)
+        if (is_common and is_ours) or (resumes_by_itself() and (is_common or runtime.resuming)):
             runtime.leaving = why
         if runtime.leaving and (is_stuck or not is_handled):
             self._exit_if_leaving()
