@@ -85,7 +85,7 @@ def test_the_job_resumes_from_a_checkpoint(fleet, row, supports):
 @pytest.mark.matrix
 def test_the_job_is_restarted_in_place(fleet, row, supports):
     supports("restart")
-    with script(fleet, replace(ROWS[row], options=RESTARTS), UNATTENDED) as it:
+    with script(fleet, replace(ROWS[row], options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()
 
 

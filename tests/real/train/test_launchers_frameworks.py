@@ -51,6 +51,7 @@ def test_deepspeeds_own_launcher(monkeypatch, tmp_path) -> None:
 
     monkeypatch.setenv("PYTHONPATH", f"{sys.prefix}/deepspeed", prepend=os.pathsep)
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")  # for the spare: the launcher sets it, even without a GPU
     with closing(Fleet()) as fleet:
         fleet.line, fleet.form, fleet.modules = line, "inverted", (*TRAINING, "deepspeed")
         with supervised(LaunchedDrill(fleet, Script(EXAMPLES / "train_deepspeed.py", ("2",)))) as it:

@@ -106,11 +106,11 @@ def job(fleet, name, record_property):
     """Start the row's script. It claims cells of the docs' table, which count if the test passes."""
 
     @contextmanager
-    def start(policy="", options=(), **notes):
+    def start(policy="", changes=None, **notes):
         for column, note in notes.items():
             cell = {"row": name, "column": column, "lines": ROWS[name].lines, "note": note}
             record_property("support", json.dumps(cell))
-        with script(fleet, replace(ROWS[name].script, options=options), policy) as it:
+        with script(fleet, replace(ROWS[name].script, **changes or {}), policy) as it:
             yield it
 
     return start
@@ -148,5 +148,5 @@ def test_the_job_resumes_from_a_checkpoint(job):
 
 @pytest.mark.matrix
 def test_the_job_is_restarted_in_place(job):
-    with job(UNATTENDED, RESTARTS, restart="") as it:
+    with job(UNATTENDED, {"options": RESTARTS, "world": 2}, restart="") as it:
         it.restart()
