@@ -1,6 +1,7 @@
 """Write the table of docs/frameworks.md from test results: python docs/support_table.py JUNIT.xml ...
 
 A test claims a cell by a property named "support". The cell says yes if all tests that claim it have passed.
+Cells that no test claims stay as they are, so that a part of the tests can be run again.
 """
 
 import json
@@ -13,6 +14,7 @@ from xml.etree import ElementTree
 
 PAGE = Path(__file__).with_name("frameworks.md")
 COLUMNS = ("swap", "kill", "standby", "checkpoint", "restart")
+LINES = "lines changed"
 
 
 def claims(results: Path) -> Iterator[tuple[dict[str, Any], bool]]:
@@ -23,25 +25,26 @@ def claims(results: Path) -> Iterator[tuple[dict[str, Any], bool]]:
             yield json.loads(claim.attrib["value"]), passed
 
 
-def table(found: list[tuple[dict[str, Any], bool]]) -> str:
-    """Return the Markdown table, with its rows in the order of the tests."""
-    lines = ["| Script | Swap | Kill | Standby | Checkpoint | Restart | Lines changed |", "|---" * 7 + "|"]
-    for row in dict.fromkeys(cell["row"] for cell, _ in found):
-        own = [(cell, passed) for cell, passed in found if cell["row"] == row]
-        texts = [_text([claim for claim in own if claim[0]["column"] == column]) for column in COLUMNS]
-        lines.append(f"| {' | '.join([row, *texts])} | {max(cell['lines'] for cell, _ in own)} |")
-    return "\n".join(lines)
+def table(found: list[tuple[dict[str, Any], bool]], before: str) -> str:
+    """Return the Markdown table. New rows follow the old ones, in the order of the tests."""
+    head, _, *lines = ([part.strip() for part in line.split("|")[1:-1]] for line in before.splitlines())
+    rows = {line[0]: dict(zip(map(str.lower, head), line, strict=True)) for line in lines}
+    for cell, _ in found:
+        own = [claim for claim in found if all(claim[0][key] == cell[key] for key in ("row", "column"))]
+        rows.setdefault(cell["row"], {}).update({cell["column"]: _text(own), LINES: str(cell["lines"])})
+    columns = (*COLUMNS, LINES)
+    cells = [["Script", *map(str.capitalize, columns)], ["---"] * (1 + len(columns))]
+    cells += [[name, *(row.get(column, "not tested") for column in columns)] for name, row in rows.items()]
+    return "\n".join(f"| {' | '.join(line)} |" for line in cells)
 
 
 def _text(claimed: list[tuple[dict[str, Any], bool]]) -> str:
-    if not claimed:
-        return "not tested"
     if not all(passed for _, passed in claimed):
         return "FAILS"
     return ", ".join(["yes", *dict.fromkeys(cell["note"] for cell, _ in claimed if cell["note"])])
 
 
 if __name__ == "__main__":
-    text = table([claim for name in sys.argv[1:] for claim in claims(Path(name))])
+    found = [claim for name in sys.argv[1:] for claim in claims(Path(name))]
     between = re.compile(r"(?<=<!-- support -->\n).*(?=<!-- /support -->)", re.DOTALL)
-    PAGE.write_text(between.sub(lambda _: f"{text}\n", PAGE.read_text()))
+    PAGE.write_text(between.sub(lambda old: f"{table(found, old[0])}\n", PAGE.read_text()))

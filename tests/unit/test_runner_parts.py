@@ -15,6 +15,7 @@ from gridagent.launcher.runner import failure, options, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.site.gridagent_warm import leading_imports
 from gridagent.launcher.runner.tree import Tree
 from gridctl.demo.fleet import free_port
@@ -195,3 +196,15 @@ def test_a_checkpoint_just_before_a_death_is_noticed(tmp_path):
     monitor.forget_child()
     wait_for("the checkpoint", lambda: monitor.activity.checkpoint_unix_s)
     monitor.looks = False
+
+
+@given(st.integers(0, 10**9), st.floats(), st.binary(max_size=30), st.sampled_from(["\n", "\r\n"]))
+def test_the_last_whole_iteration_line_gives_step_and_loss(step, loss, before, end):
+    line = (
+        f" iteration {step:8d}/  500000 | consumed samples: 64 | lm loss: {loss:.6E} | loss scale: 1.0 |{end}"
+    )
+    cut_off = " iteration       99/  500000 | lm loss: 1"
+    wanted = float(f"{loss:.6E}")
+    found = last_iteration(before + f"\n{line}saving{end}{cut_off}".encode())
+    assert found == (step, wanted if abs(wanted) < float("inf") else None)
+    assert last_iteration(b" validation loss at iteration 10 | lm loss value: 2.0 |\n") is None

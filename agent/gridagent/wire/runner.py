@@ -52,6 +52,8 @@ class Activity(Message):
     saving: bool = False  #: it has a checkpoint's file open
     checkpoint_unix_s: float = 0.0  #: when the job last wrote what looks like a checkpoint
     checkpoint_every_s: float = 0.0  #: the time between its last two
+    step: int = 0  #: by its output, if that is Megatron-LM's
+    loss: float | None = None
 
 
 class RunnerStatus(Message):

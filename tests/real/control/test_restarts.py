@@ -255,6 +255,23 @@ def test_a_node_is_left_after_the_next_checkpoint(words, options, save_steps):
 
 
 @matrix
+def test_megatron_lms_own_flags_lose_no_iteration_to_a_swap():
+    command = [sys.executable, str(Path(__file__).parents[2] / "support/jobs/like_pretrain.py")]
+    with restart_fleet("", spares=1) as fleet:
+        fleet.run_one_by_one(RESTARTS, "--checkpoint-signal=TERM", command=command)
+        fleet.until(fleet.parked, "the spare")
+        fleet.do("swap", "n2")
+        fleet.until(lambda: fleet.nodes_of_ranks() == ["n1", "n4", "n3"], "rank 1 to move")
+        fleet.until(lambda: fleet.data("jobs")[0]["step"] > 12, "its iteration")
+        last = fleet.data("jobs")[0]["ranks"][2]
+        assert last["loss"] == pytest.approx(1 / last["step"], rel=1e-5)
+        fleet.finish()
+        assert fleet.ended() == [0, 0, 0]
+        steps = [row[0] for row in read_log(fleet.folder, 1)]
+        assert steps == list(range(len(steps)))
+
+
+@matrix
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nftables")
 def test_a_rank_that_is_cut_off_writes_nothing_once_its_successor_runs():
     path = os.pathsep.join(filter(None, (str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH"))))

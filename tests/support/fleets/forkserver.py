@@ -164,6 +164,13 @@ def shared(modules: tuple[str, ...] = TRAINING, **env: str) -> ForkServer:
         return _servers[key]
 
 
+def close_shared(modules: tuple[str, ...], **env: str) -> None:
+    """End a server that no later test needs."""
+    if server := _servers.pop((*modules, *env.values()), None):
+        atexit.unregister(server.close)
+        server.close()
+
+
 def run(argv: list[str], env: dict[str, str], types: str) -> subprocess.CompletedProcess[str]:
     """`gridctl ARGV` to its end, as `subprocess.run` would; `types` is all of its stdin."""
     source, sink = os.pipe()

@@ -23,7 +23,7 @@ from support.fleets.command_line import data
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, supervised
 from support.fleets.fleet import Holder, Job, Run
-from support.fleets.forkserver import TRAINING, shared
+from support.fleets.forkserver import TRAINING, close_shared, shared
 from support.fleets.swap_fleet import controller_of, wait_for
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -72,6 +72,11 @@ class ScriptFleet(CrashFleet):
                 argv, environment | self._env, run.folder / f"{what}.log"
             )
         return self._execute(run, what, argv, environment | self._env)
+
+    def close(self):
+        super().close()
+        if self._env:
+            close_shared(self.modules, **self._env)
 
     def _argv(self, run):
         if run.job.script == "steered.py":

@@ -5,6 +5,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from gridagent.launcher.runner import tree
 from gridagent.launcher.runner.checkpoints import CheckpointWatch
 from gridagent.launcher.runner.child import Child
@@ -42,7 +44,10 @@ class Monitor:
         """Return the activity, without what was seen of an earlier process."""
         seen, activity = self._latest
         kept = ("longest_quiet_s", "checkpoint_unix_s", "checkpoint_every_s")
-        return activity if seen is child else Activity(**{name: getattr(activity, name) for name in kept})
+        if seen is not child:
+            return Activity(**{name: getattr(activity, name) for name in kept})
+        step, loss = child.iteration if child else (0, None)
+        return replace(activity, step=step, loss=loss)
 
     @property
     def activity(self) -> Activity:

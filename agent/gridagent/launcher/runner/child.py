@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, Report
+from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.place import is_read_late
 from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
@@ -46,6 +47,7 @@ class Child:
         self._orders: int | None = None  #: the pipe on which a warm Python waits
         self._counts: dict[int, Collectives] = {}
         self._tail, self._tail_s, self._oom_kills = b"", 0.0, oom_kills()
+        self._iteration: tuple[int, float | None] = (0, None)
         self._relays = [
             threading.Thread(target=self._relay, args=(pipe, target), daemon=True)
             for target, pipe in enumerate(pipes, 1)
@@ -138,6 +140,12 @@ class Child:
         """How many it has begun (-1: unknown), and whether one is incomplete."""
         known = [counts for counts in list(self._counts.values()) if counts.begun >= 0]
         return sum(c.begun for c in known) if known else -1, any(c.pending for c in known)
+
+    @property
+    def iteration(self) -> tuple[int, float | None]:
+        """The step and the loss that it has last printed, as far as they can be read."""
+        self._iteration = last_iteration(self._tail) or self._iteration
+        return self._iteration
 
     @property
     def was_oom_killed(self) -> bool:
