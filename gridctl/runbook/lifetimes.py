@@ -53,8 +53,9 @@ def home_of(job: Job) -> Seat | None:
 
 
 def allocation_of(job: Job, allocations: Mapping[str, Allocation]) -> Allocation | None:
-    """Return the job's allocation, if a scheduler has reported it."""
-    return allocations.get(seat.home) if (seat := home_of(job)) else None
+    """Return the job's allocation, if a scheduler has reported it since the job's last start."""
+    found = allocations.get(seat.home) if (seat := home_of(job)) else None
+    return found if seat and found and found.requeues >= seat.requeues else None
 
 
 def is_disturbed(job: Job) -> bool:
@@ -69,7 +70,7 @@ def end_of(
     seat, found = home_of(job), allocation_of(job, allocations)
     if job.state == "finished":
         return None
-    if seat is None or found is None or found.requeues < seat.requeues:
+    if seat is None or found is None:
         return _launcher_end(job, nodes)
     if found.requeues > seat.requeues:
         return End(f"{found.title} was requeued", False)

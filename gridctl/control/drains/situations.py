@@ -7,7 +7,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.model.fleet import Job, JobIndex, jobs, jobs_on
 from gridctl.model.scheduler import KUBERNETES, SLURM
 from gridctl.runbook.drains.course import Situation, concerns, draining, has_reported, holds_rank
-from gridctl.runbook.lifetimes import home_of, live
+from gridctl.runbook.lifetimes import allocation_of, live
 
 
 def situations(fleet: FleetState, guarded: Collection[str]) -> dict[str, Situation]:
@@ -50,7 +50,8 @@ def batch_jobs(fleet: FleetState, name: str) -> list[Job]:
         one.id for one in fleet.allocations.values() if one.batch_host == name and one.state == "running"
     }
     found = jobs(fleet.nodes.values()) if homes else []
-    return [job for job in found if live(job) and (seat := home_of(job)) and seat.home in homes]
+    hosted = ((job, allocation_of(job, fleet.allocations)) for job in found if live(job))
+    return [job for job, home in hosted if home and home.id in homes]
 
 
 def jobs_by_node(fleet: FleetState, names: Collection[str]) -> dict[str, list[Job]]:

@@ -157,7 +157,7 @@ class BatchJob:
         run.write("stop", str(last := run.steps(0) + 8))
         run.let_run()
         wait_for("it ends", lambda: self.field("State") not in ("RUNNING", "COMPLETING"))
-        assert self.field("State") == "COMPLETED", self.log
+        assert self.field("State") == "COMPLETED", self.cluster("scontrol", "show", "job", self.id) + self.log
         found, wanted = run.trace(), self.site.fleet.start_alone(run.job, stop=last).finish()
         assert found.digests == wanted.digests
         for rank, lines in wanted.losses.items():

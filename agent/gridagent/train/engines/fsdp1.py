@@ -25,25 +25,23 @@ class _Fsdp1(Engine):
                 self.own_attributes.append((info.module, (info.param_name,)))  # a view of gathered memory
 
     def release(self) -> None:
+        """End a forward pass that had no backward pass. Its order would decide what the next prefetches."""
         from torch.distributed.fsdp._runtime_utils import _reshard
 
         for wrapper in self._wrappers:
-            handle = wrapper._handle
-            if handle and handle.uses_sharded_strategy and not handle.is_sharded(handle.flat_param):
-                _reshard(wrapper, handle, True)
-
-    def drop_gradients(self) -> None:
-        """Also end a pass that was left before its backward half, as FSDP1 does after that."""
-        self.release()
-        for wrapper in self._wrappers:
             wrapper.training_state = type(wrapper.training_state).IDLE
-            if wrapper._is_root:
-                wrapper._exec_order_data.next_iter()
-                wrapper._post_backward_callback_queued = False
+            wrapper._exec_order_data.handles_post_forward_order.clear()
             if handle := wrapper._handle:
-                handle._training_state = type(handle._training_state).IDLE
+                if handle.uses_sharded_strategy and not handle.is_sharded(handle.flat_param):
+                    _reshard(wrapper, handle, True)
+                handle._training_state, handle._post_forward_index = type(handle._training_state).IDLE, None
                 handle._ran_pre_backward_hook = handle._needs_pre_backward_unshard = handle._prefetched = (
                     False
                 )
+
+    def drop_gradients(self) -> None:
+        self.release()
+        for wrapper in self._wrappers:
+            if handle := wrapper._handle:
                 handle.flat_param.grad = None
                 vars(handle.flat_param).pop("_saved_grad_shard", None)
