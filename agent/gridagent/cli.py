@@ -126,8 +126,7 @@ def _outcome(arguments: argparse.Namespace) -> int:
 
     from gridagent.launcher.slot import has_completed
 
-    is_lost_task = arguments.status == 128 + 9  # how srun counts those of a node that is down
-    return 0 if is_lost_task and has_completed(Path()) else int(arguments.status)
+    return 0 if has_completed(Path()) else int(arguments.status)
 
 
 def _serve(arguments: argparse.Namespace) -> int:

@@ -1,7 +1,7 @@
 """Have Slurm requeue a job whose ranks exit with status 75.
 
-Slurm does that by itself only with RequeueExit in slurm.conf. It does not even requeue a preempted job that
-ends within its grace time.
+Slurm does that by itself only with RequeueExit in slurm.conf. Before 24.05 it does not even requeue a
+preempted job that ends within its grace time.
 """
 
 import contextlib
@@ -78,6 +78,11 @@ def _requeue(*, was_terminated: bool) -> bool:
         return False
     why = why_not_requeue(job, time.time(), resumes=resumes_by_itself(), was_terminated=was_terminated)
     if not why and job.preempted_unix_s:
+        release = re.search(r"(?m)^SLURM_VERSION\s*= ([0-9]+)", _run("scontrol", "show", "config")[1])
+        if (
+            release and int(release[1]) >= 24
+        ):  # after a requeue of ours, it would do so again at the job's end
+            return False
         mode = re.search(
             r"\bPreemptMode=(\S+)", _run("scontrol", "-o", "show", "partition", job.partition)[1]
         )

@@ -32,12 +32,15 @@ class _Fsdp1(Engine):
             wrapper.training_state = type(wrapper.training_state).IDLE
             wrapper._exec_order_data.handles_post_forward_order.clear()
             if handle := wrapper._handle:
-                if handle.uses_sharded_strategy and not handle.is_sharded(handle.flat_param):
+                if hasattr(handle.flat_param, "_full_param_padded") and not handle.needs_unshard():
                     _reshard(wrapper, handle, True)
                 handle._training_state, handle._post_forward_index = type(handle._training_state).IDLE, None
                 handle._ran_pre_backward_hook = handle._needs_pre_backward_unshard = handle._prefetched = (
                     False
                 )
+
+    def restored(self) -> None:
+        self.release()
 
     def drop_gradients(self) -> None:
         self.release()
