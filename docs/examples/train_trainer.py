@@ -35,7 +35,7 @@ class WriteLogs(transformers.TrainerCallback):
 arguments = transformers.TrainingArguments(
     output_dir=str(folder / "checkpoints"),
     use_cpu=not torch.cuda.is_available(),
-    max_steps=70,
+    max_steps=119 if name else 70,
     per_device_train_batch_size=2,
     gradient_accumulation_steps=2,
     logging_steps=1,

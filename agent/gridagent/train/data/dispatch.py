@@ -37,7 +37,7 @@ class DispatchedLoader(PreparedLoader):
 
     def _read(self) -> Iterator[Any]:
         loader, module = self.wrapped, importlib.import_module("accelerate.data_loader")
-        own, batches = loader.slice_fn, self._iterate(loader)
+        own, batches, is_first = loader.slice_fn, self._iterate(loader), True
 
         def all_ranks(batch: Any, part: slice, **more: Any) -> Any:
             # The first call takes the samples with which a last batch is filled up.
@@ -45,7 +45,6 @@ class DispatchedLoader(PreparedLoader):
             was_first, is_first = is_first and not getattr(loader, "_drop_last", False), False
             return own(batch, part, **more) if was_first else batch
 
-        is_first = True
         while True:
             with (
                 replaced(module, "broadcast", lambda batch, **_: batch),

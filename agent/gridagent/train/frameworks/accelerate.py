@@ -100,7 +100,7 @@ class AccelerateSession(Session):
 
 def _unsupported(accelerator: Any) -> str:
     is_megatron = accelerator.distributed_type.value == "MEGATRON_LM"
-    return "Accelerate's plugin for Megatron-LM is not supported" * is_megatron
+    return "Accelerate's plugin for Megatron-LM is not supported" if is_megatron else ""
 
 
 def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:

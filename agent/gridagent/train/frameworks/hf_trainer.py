@@ -214,7 +214,7 @@ class _TrainerRun(Run):
         self._reporting = [one for one in callbacks if _only_reports(one) or uses_tracker(one)]
         self.hold_back(one for one in self._reporting if not _only_reports(one))
         state.earlier_entries |= self._earlier_entries(model)
-        self.wrap(*resumer, self._skip_batches)
+        self.wrap(resumer[0], resumer[1], self._skip_batches)
         self._wrap_loop()
 
     def _earlier_entries(self, model: Any) -> dict[str, Callable[[Any], None]]:
@@ -335,7 +335,7 @@ class _TrainerRun(Run):
         if trainer.control.should_epoch_stop or trainer.control.should_training_stop:
             return 0
         with contextlib.suppress(TypeError):  # a stream
-            taken = self._position.updates * trainer.args.gradient_accumulation_steps
+            taken: int = self._position.updates * trainer.args.gradient_accumulation_steps
             return min(wanted, len(self._loader.whole) - taken)
         return wanted
 
