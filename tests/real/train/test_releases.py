@@ -67,6 +67,9 @@ ROWS = {
     "Trainer, a stream that rank 0 dispatches": Row(
         "", TRAINER, Script(JOBS / "busy_trainer.py", ("stream", "dispatch"), auto=True), is_sharded=False
     ),
+    "Accelerate, batches that rank 0 dispatches": Row(
+        "", ("accelerate",), Script(JOBS / "dispatched.py"), is_sharded=False, lines=4
+    ),
     "Lightning Fabric 2.6": Row("", ("lightning",), Script(EXAMPLES / "train_fabric.py"), False, 4),
     "FSDP1": own_loop("fsdp1"),
     "FSDP1, use_orig_params": own_loop("fsdp1-orig"),

@@ -257,7 +257,7 @@ class _TrainerRun(Run):
             with contextlib.suppress(Restart, StepAborted), self._attempt:
                 if restored:
                     self._after_restore()
-                return enter(self._variables | self._place(), self._trainer)
+                return enter(self._variables | self._place())
             self._reentered = self._has_epoch_begun = True
             self._in_step = self._has_epoch_ended = False
             self._no_batches.target, restored = None, self.was_restored()

@@ -63,7 +63,7 @@ def set_variables(frame: FrameType, values: Mapping[str, Any]) -> None:
     _forget(frame, shared)
 
 
-def call_from_line(function: Any, line: int, values: Mapping[str, Any], *args: Any) -> Any:
+def call_from_line(function: Any, line: int, values: Mapping[str, Any]) -> Any:
     """Call a function so that it begins at `line` with these variables, as a debugger's `jump` does.
 
     The line must not be within a `for` or a `with`.
@@ -81,7 +81,7 @@ def call_from_line(function: Any, line: int, values: Mapping[str, Any], *args: A
 
     sys.settrace(jump)
     try:
-        return function(*args)
+        return function(**dict.fromkeys(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]))
     finally:
         if sys.gettrace() is jump:
             sys.settrace(earlier)
