@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from gridagent.wire import Cadence
+from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS, TRAINING
-from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, script
+from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, end, script
 from support.marks import in_full
 
 TRAINER = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2")
@@ -153,3 +154,16 @@ def test_the_job_resumes_from_a_checkpoint(job):
 def test_the_job_is_restarted_in_place(job):
     with job(UNATTENDED, {"options": RESTARTS, "world": 2}, restart="") as it:
         it.restart()
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("folders", [(), ("releases/transformers-4.57",)], ids=["installed", "4.57"])
+def test_a_trainer_that_has_resumed_by_itself_moves(folders):
+    with closing(ScriptFleet((*TRAINING, *TRAINER), [Path(sys.prefix) / one for one in folders])) as fleet:
+        first = fleet.start_alone(Job("control", (), 3, script=str(JOBS / "resumed_trainer.py")))
+        end(first)
+        saved = first.folder / "out/checkpoints/checkpoint-10"
+        with script(fleet, Script(JOBS / "resumed_trainer.py", (str(saved),), auto=True)) as it:
+            it.recover(rank=0, phase=6, node=4)  # still in the epoch that Trainer has shortened
+            it.swap(rank=1)
+            it.assert_identical()
