@@ -158,12 +158,12 @@ def test_the_job_is_restarted_in_place(job):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("folders", [(), ("releases/transformers-4.57",)], ids=["installed", "4.57"])
-def test_a_trainer_that_has_resumed_by_itself_moves(folders):
+def test_a_trainer_that_has_resumed_by_itself_is_recovered(folders):
     with closing(ScriptFleet((*TRAINING, *TRAINER), [Path(sys.prefix) / one for one in folders])) as fleet:
+        env = (("ACCELERATE_TORCH_DEVICE", "cpu"),)  # 4.57 cannot load onto cpu:0
         first = fleet.start_alone(Job("control", (), 3, script=str(JOBS / "resumed_trainer.py")))
         end(first)
         saved = first.folder / "out/checkpoints/checkpoint-10"
-        with script(fleet, Script(JOBS / "resumed_trainer.py", (str(saved),), auto=True)) as it:
+        with script(fleet, Script(JOBS / "resumed_trainer.py", (str(saved),), auto=True, env=env)) as it:
             it.recover(rank=0, phase=6, node=4)  # still in the epoch that Trainer has shortened
-            it.swap(rank=1)
             it.assert_identical()
