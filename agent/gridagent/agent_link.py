@@ -45,7 +45,7 @@ class Link:
         self._flush_lock = threading.Lock()
         self._pending_requests: dict[int, tuple[threading.Event, list[wire.Answer]]] = {}
         self._next_id = 0
-        self._closed = False
+        self.is_closed = False
         self._refusal = ""
         #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
         self._steps: deque[tuple[int, wire.StepEntry]] = deque(
@@ -119,7 +119,7 @@ class Link:
         """Flush, send `farewell` and stop the thread."""
         self.flush()
         self.send(farewell)
-        self._closed = True
+        self.is_closed = True
         with self._send_lock:
             if self._sock is not None:
                 self._sock.close()
@@ -129,7 +129,7 @@ class Link:
 
     def _run(self) -> None:
         wait_s = 0.05
-        while not self._closed:
+        while not self.is_closed:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             LIVENESS_SOCKETS.add(sock)
             try:
@@ -170,7 +170,7 @@ class Link:
         incoming = select.poll()
         incoming.register(sock, select.POLLIN)
         flushed_s = time.monotonic()
-        while not self._closed:
+        while not self.is_closed:
             try:
                 if incoming.poll(_FLUSH_S * 1e3):
                     data = sock.recv(1 << 16)
@@ -179,7 +179,7 @@ class Link:
                     for message in unframer.feed(data):
                         self._dispatch(message)
             except (OSError, framing.WireError) as error:
-                if not self._closed:
+                if not self.is_closed:
                     _log.warning("lost the connection to the agent: %s", error)
                 return
             if time.monotonic() - flushed_s >= _FLUSH_S:

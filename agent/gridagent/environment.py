@@ -106,6 +106,7 @@ NOT_COMPARED = (
     # device selection (a spare has its own; the GPU model is compared separately), network interfaces
     *("*_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "NVIDIA_DRIVER_CAPABILITIES"),
     *("NVIDIA_REQUIRE_*", "*_SOCKET_IFNAME", "NCCL_IB_HCA", "ZE_AFFINITY_MASK"),
+    "PYTORCH_NVML_BASED_CUDA_CHECK",
     # host, login, shell and terminal; LANG and LC_* too, the language of messages
     *(
         "HOSTNAME",

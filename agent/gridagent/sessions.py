@@ -314,7 +314,9 @@ class Sessions:
                             checked = _checked(message, account.uid)
                             session = self._admit(session, checked, pid, owner, writer)
                             hello_timeout.reschedule(None)
-                            self._handle_message(session, checked)
+                            # The script's next run may have said hello on another connection already.
+                            if session.writer is writer or not isinstance(checked, Farewell):
+                                self._handle_message(session, checked)
                     if session is None:
                         await writer.drain()
         finally:

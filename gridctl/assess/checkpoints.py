@@ -5,10 +5,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from gridagent.wire.preemption import StartAnswer
 from msgspec.structs import replace
 
 from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
+from gridagent.wire.preemption import StartAnswer
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.fleet import join_names

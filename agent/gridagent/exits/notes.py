@@ -106,6 +106,12 @@ def remove(folder: Path, name: str) -> None:
             (folder / f"{name}.{suffix}").unlink()
 
 
+def retract(folder: Path, session: str) -> None:
+    """Delete what a process has noted, since it trains again after it had finished."""
+    with contextlib.suppress(OSError):
+        (folder / f"{session}.notes").unlink()
+
+
 def read_file(path: Path, uid: int | None = None) -> bytes:
     """Return the start of a file; nothing if it cannot be read. A FIFO at the path does not block."""
     return read_start(path, uid, _FILE_BYTES_MAX)

@@ -98,6 +98,8 @@ class Exits:
             followed = self._followed[rank.session] = _Followed(stored, process.open_pidfd(rank.pid))
         followed.stored.exit, followed.stored.frozen = seen, rank.state == "frozen"
         followed.connected = rank.connected
+        if rank.state == "training":  # perhaps again, in the script's next run
+            followed.notes = [note for note in followed.notes if note.what != "finished"]
 
     def note(self, session: str, note: Note) -> None:
         """Record what a session has said, or what the agent does to it."""

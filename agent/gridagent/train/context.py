@@ -30,6 +30,8 @@ class Context:
     warm: threading.Event = field(default_factory=threading.Event)
     failed: str = ""  #: why a spare's script ended before it was warm
     session: Any = None  #: the one `Session` of the process
+    last_run: Any = None  #: the `Runtime` of the last training run that this process ended as its rank
+    is_catching_up: bool = False  #: it has skipped a run, and not reached the job's present one yet
     script: str = ""  #: digest of the script; "" before there is a session
     #: Digests of the script's environment variables, see `gridagent.environment`.
     environment: dict[str, str] | None = field(
@@ -38,6 +40,16 @@ class Context:
     seat: wire.Seat = field(
         default_factory=lambda: replace(seat_from_environment(os.environ), keyed_store=True)
     )
+
+    @property
+    def warms_up_for(self) -> wire.Specialise | None:
+        """`spare`, unless the process has had its rank since an earlier run."""
+        return None if self.last_run else self.spare
+
+    @property
+    def waits_for_checkpoint(self) -> bool:
+        """Whether a session that begins now does."""
+        return os.environ.get("GRIDAGENT_RESUME") == "1" and not (self.spare or self.last_run)
 
     def say_hello(self) -> wire.Hello:
         """Return the first frame of every connection to the agent."""
@@ -59,8 +71,9 @@ class Context:
         self.seat = replace(self.seat, gpu=gpu)
 
     def read_script(self) -> None:
-        """Compute the digest of the script and its imports from the files as they are now."""
-        self.script = script_digest(self.spare.launch.cwd if self.spare else "")
+        """Compute the digest of the script and its imports from the files as they are at its first run."""
+        if not self.registry.recording.run:
+            self.script = script_digest(self.spare.launch.cwd if self.spare else "")
 
     def take_over(self, launch: Mapping[str, str]) -> None:
         """Update the environment digests with the rank's variables, which the script will also see."""
@@ -76,10 +89,11 @@ class Context:
 
     def facts(self) -> dict[str, str]:
         """Return what a spare must share with the rank it takes over: code digests and numeric settings."""
+        run = self.registry.recording.run
         return {
             **numeric_facts(self.seat.gpu.index if self.seat.gpu else None),
             "agent_code": AGENT_CODE,
-            **({"script": self.script} if self.script else {}),
+            **({"script": self.script + f"/run-{run + 1}" * bool(run)} if self.script else {}),
         }
 
     def connect(self) -> Link | None:

@@ -2,12 +2,12 @@
 
 import atexit
 import contextlib
+import functools
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 from gridagent import wire
@@ -51,10 +51,18 @@ def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> No
     os._exit(status or release_exit_status())
 
 
-def close_at_exit(close: Callable[[], object]) -> None:
-    """Call `close` when the script ends without an error, and note the error or the signal if it does not."""
+def close_at_exit() -> None:
+    """Close the session when the script ends without an error, and note the error or the signal if not."""
     if CONTEXT.link is None:
         return
+    if socket := os.environ.get("GRIDAGENT_SOCKET"):
+        notes.retract(notes.folder_of(socket), CONTEXT.session_id)
+        notes.watch_stop_signals(notes.folder_of(socket), CONTEXT.session_id)
+    _watch_exit()
+
+
+@functools.cache
+def _watch_exit() -> None:
     real_exit, real_excepthook, pid = sys.exit, sys.excepthook, os.getpid()
     failures: list[Any] = []  # atexit is not given the status
 
@@ -73,15 +81,17 @@ def close_at_exit(close: Callable[[], object]) -> None:
             return
         if not any(failures):
             if CONTEXT.session and CONTEXT.session.is_owner:
-                close()
+                CONTEXT.session.close()
+            elif CONTEXT.is_catching_up and CONTEXT.waits_for_checkpoint:
+                print_notice("the script has ended before the training run of its checkpoint")
+                note_end("raised", "the script has fewer training runs than its checkpoint", 1)
+                os._exit(1)
             CONTEXT.registry.leave()
         elif failures and failures[-1] and not isinstance(failures[-1], tuple):
             note_end("raised", status=failures[-1] % 256 if isinstance(failures[-1], int) else 1)
 
     sys.exit, sys.excepthook = exit_hook, except_hook
     atexit.register(close_if_clean)
-    if socket := os.environ.get("GRIDAGENT_SOCKET"):
-        notes.watch_stop_signals(notes.folder_of(socket), CONTEXT.session_id)
 
 
 def _note_exception(error: BaseException) -> None:

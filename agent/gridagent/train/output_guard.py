@@ -5,6 +5,7 @@ warm-up steps would add lines and checkpoints of their own. So what the script o
 memory, and files that are still open when the process takes the rank over continue at their real ends.
 """
 
+import atexit
 import builtins
 import contextlib
 import enum
@@ -27,6 +28,7 @@ from gridagent.memfd import memfd_create
 #: These write on behalf of their caller. Other libraries write caches, which they read back.
 _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 _NAME_CHARS_MIN = 4
+_WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -46,6 +48,7 @@ class Protected(enum.Enum):
 
     NONE = enum.auto()  #: the start-up of a job that resumes from a checkpoint
     EXISTING = enum.auto()  #: a spare's start-up
+    FROM_LIBRARIES = enum.auto()  #: existing ones, whoever writes: after a training run that was skipped
     ALL = enum.auto()  #: warm-up steps
 
 
@@ -59,6 +62,7 @@ class Outputs:
         self._files: list[tuple[Callable[[], Any], str]] = []  #: diverted
         self._real: list[tuple[Callable[[], Any], str]] = []  #: opened at start-up, and not diverted yet
         self._created: set[str] = set()
+        self._own: set[str] = set()  #: made while `FROM_LIBRARIES`
         self._began_unix_s = time.time()
 
     def hold(self, protected: Protected) -> None:
@@ -73,8 +77,12 @@ class Outputs:
         for (module, name), real in _REAL.items():
             # A partial does not become a method where a class keeps it.
             setattr(module, name, functools.partial(guards.get(name, self._remove), real))
+        if protected is Protected.FROM_LIBRARIES:
+            self._guard_safetensors()
+            atexit.register(self._remove_own_weights)
         if protected is Protected.ALL:
             self._guard_safetensors()
+            self._remove_own_weights()
             real, self._real = self._real, []
             self._files += real
             self._created.update(path for _, path in real)
@@ -83,9 +91,16 @@ class Outputs:
     def _guard_safetensors(self) -> None:
         """It writes from native code, as in `save_pretrained`."""
         if (module := sys.modules.get("safetensors.torch")) and (real := vars(module).get("serialize_file")):
-            vars(module)["serialize_file"] = lambda *args, **kwargs: (
-                None if self.held else real(*args, **kwargs)
+            vars(module)["serialize_file"] = lambda tensors, filename, *args, **kwargs: (
+                None if self.held and self._diverts(filename) else real(tensors, filename, *args, **kwargs)
             )
+
+    def _remove_own_weights(self) -> None:
+        """The script may read them back, but they are untrained, and must not be taken for the job's."""
+        own, self._own = self._own, set()
+        for path in (path for path in own if path.endswith(_WEIGHTS) and self.held):
+            with contextlib.suppress(OSError):
+                _REAL[os, "remove"](path)
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -130,9 +145,18 @@ class Outputs:
         """Return whether the script is about to write to a regular file."""
         if not self.held or not isinstance(file, str | bytes | os.PathLike):
             return False
-        return (os.path.isfile(file) or not os.path.exists(file)) and _called_by_script(sys._getframe(2))
+        is_regular = os.path.isfile(file) or not os.path.exists(file)
+        return is_regular and (self._from_libraries or _called_by_script(sys._getframe(2)))
+
+    @property
+    def _from_libraries(self) -> bool:
+        return self.held and self._protected is Protected.FROM_LIBRARIES
 
     def _diverts(self, file: Any) -> bool:
+        if self._from_libraries:  # a temporary file is made empty, and then opened by its name
+            if not (os.path.exists(file) and os.path.getsize(file)):
+                self._own.add(_path(file))
+            return _path(file) not in self._own
         return self._protected is Protected.ALL or (
             self._protected is Protected.EXISTING and os.path.exists(file)
         )
@@ -143,21 +167,25 @@ class Outputs:
         if diverted := self._diverts(file):
             kwargs["opener"] = lambda *_: memfd_create("held")
         opened = real(file, mode, *args, **kwargs)
-        (self._files if diverted else self._real).append(
-            (weakref.ref(opened), os.path.abspath(os.fsdecode(file)))
-        )
+        (self._files if diverted else self._real).append((weakref.ref(opened), _path(file)))
         return opened
 
     def _save(self, real: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         is_path = isinstance(f, str | os.PathLike)
         if (self._is_script_write(f) or (self.is_strict and is_path)) and self._diverts(f):
-            self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))
+            self._files.append((lambda: None, _path(f)))
         else:
             real(obj, f, *args, **kwargs)
 
     def _move(self, real: Callable[..., Any], source: Any, *args: Any, **kwargs: Any) -> None:
+        if self._from_libraries:
+            target = args[0] if args else kwargs["dst"]
+            if _path(source) in self._own and self._diverts(target):
+                _REAL[os, "remove"](source)
+            elif _path(source) in self._own:
+                real(source, *args, **kwargs)
         # The temporary file of an atomic write was diverted to memory.
-        if not (self.held and os.path.abspath(os.fsdecode(source)) in (path for _, path in self._files)):
+        elif not (self.held and _path(source) in (path for _, path in self._files)):
             real(source, *args, **kwargs)
 
     def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
@@ -165,9 +193,13 @@ class Outputs:
         if not (
             self.held
             and self._protected is not Protected.NONE
-            and (self.is_strict or _called_by_script(sys._getframe(1)))
+            and (self.is_strict or self._from_libraries or _called_by_script(sys._getframe(1)))
         ):
             real(*args, **kwargs)
+
+
+def _path(file: Any) -> str:
+    return os.path.abspath(os.fsdecode(file))
 
 
 def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str], int]) -> None:

@@ -41,11 +41,12 @@ class Runtime:
         self.job = os.environ.get("GRIDAGENT_JOB", "job")
         self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         self.link: Link | None = None
-        spare = CONTEXT.spare
-        self.resuming = os.environ.get("GRIDAGENT_RESUME") == "1" and not spare  #: it waits for a checkpoint
-        self.first_epoch = 0  #: the generation in which all processes of the job started together
-        self.epoch = spare.epoch if spare else 0
-        self.step = spare.step if spare else 0
+        spare, earlier = CONTEXT.warms_up_for, CONTEXT.last_run
+        self.resuming = CONTEXT.waits_for_checkpoint
+        #: The generation in which all processes of the job started this run together.
+        self.first_epoch: int = earlier.epoch if earlier else 0
+        self.epoch = spare.epoch if spare else self.first_epoch
+        self.step: int = spare.step if spare else earlier.step if earlier else 0
         self.micro = 0
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
@@ -58,7 +59,9 @@ class Runtime:
         self.untested = ""  #: a library and its release, of which only a proof can tell that it moves
         self.leaving = ""  #: why all ranks have stopped to be started again, however the script ends
         self.boundary_s = time.perf_counter()  #: when the running step began
-        self.stores: list[Any] = []  #: the live generation's store, and its server if we host it
+        self.stores: list[Any] = earlier.stores if earlier else []  #: the live one, and its server if ours
+        #: Once the run has ended: the checkpoints' settings and history, for the next one.
+        self.checkpoints: tuple[wire.Saving | None, list[tuple[int, str]]] = None, []
         # The training thread's mailbox. `end_step` checks only `attention`.
         self.attention = False
         self.stop_at = -1
@@ -129,6 +132,12 @@ class Runtime:
         self.takeovers += 1
         self._restored()
         self.boundary_s = time.perf_counter()
+
+    def let_go(self) -> None:
+        """Drop all that leads to the script's objects. Threads and exit handlers keep a runtime for good."""
+        hello, self.link = self.hello(), None
+        self.state, self.hello = RankState(), lambda: hello
+        self.enter_generation, self._restored = lambda _: None, lambda: None
 
     def send_hello(self) -> None:
         """Send the agent the current `hello`. May be called from any thread."""

@@ -13,6 +13,7 @@ it is repeated once that rank has a new process (see `gridagent.train.step.attem
 With nothing to do `end_step` costs a few microseconds. Without an agent everything runs as before.
 """
 
+import functools
 import logging
 import os
 import sys
@@ -115,9 +116,9 @@ class Session:
             runtime.job,
             runtime.tenant,
         )
-        self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
-        self._warming_up = CONTEXT.spare is not None
-        self._starting_up = CONTEXT.spare is None
+        self._warmup_left = spare.warmup_steps if (spare := CONTEXT.warms_up_for) else 0
+        self._warming_up = spare is not None
+        self._starting_up = CONTEXT.spare is None and not CONTEXT.registry.recording.run
         runtime.untested = untested(*(engine.package for engine in self.state.engines if engine.package))
         for engine in self.state.engines:
             engine.is_rehearsing = lambda steps=self._warmup_left: (
@@ -139,7 +140,8 @@ class Session:
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
         self.proofs = Proofs(runtime, self.feeds, self.attempts, self.standbys.check_loaders)
         self._groups_made, self._first_groups = 0, list[str]()
-        self._mismatch_watch: MismatchWatch | None = None
+        if CONTEXT.last_run:
+            self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._preemptions = Preemptions(runtime, self.saver)
         self._parts = Parts(
@@ -158,10 +160,11 @@ class Session:
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread calls into the session
+        CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
         if resumes_by_itself():
             self._preemptions.watch()
-        close_at_exit(self.close)
+        close_at_exit()
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
 
@@ -179,6 +182,7 @@ class Session:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
             self.state.variables.follow_script(installed_too=not self.is_adapted)
+            self.state.variables.has_trained_before = bool(CONTEXT.registry.recording.run)
             self.runtime.link.handlers |= {
                 "describe": lambda _args: wire.plain(self.runtime.at_boundary(self._describe)),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
@@ -198,20 +202,11 @@ class Session:
                     "probe": resuming.probe,
                     "resume": resuming.resume,
                 }
-            if CONTEXT.spare is None:
+            if CONTEXT.warms_up_for is None:
                 self.runtime.link.send(self.hello())
-            REPORTER.start(
+            _report_to_launchers(
                 self.runtime, lambda: self.ranks, lambda: self.attempts.enabled and CONTEXT.session is self
             )
-            keep_reporting(self._pod_report)
-
-    def _pod_report(self) -> Report:
-        runtime = self.runtime
-        has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
-        recoverable = self.attempts.enabled and CONTEXT.session is self
-        ranks = [runtime.rank, *runtime.absent] if has_rank else []
-        about = (ranks, runtime.epoch, recoverable, CONTEXT.session_id, runtime.aborted)
-        return Report(*about, leaving=runtime.leaving)
 
     # ----------------------------------------------------------------------- what a script calls
 
@@ -236,7 +231,7 @@ class Session:
 
     @property
     def first_epoch(self) -> int:
-        """The generation in which all processes of the job started together."""
+        """The generation in which all processes of the job started this run together."""
         return self.runtime.first_epoch
 
     @property
@@ -471,6 +466,20 @@ class Session:
         CONTEXT.session, self._final_digests = None, final_digests
         return final_digests
 
+    def end_run(self) -> None:
+        """After `close`, or in place of it if the run is skipped: let the next run have a session."""
+        runtime, ranks = self.runtime, self.ranks
+        if runtime.is_owner:
+            status = self.saver.status
+            runtime.checkpoints = status and wire.Saving(status.order), self.saver.taken
+            if runtime.link is not None:
+                runtime.link.handlers.clear()
+            CONTEXT.link, CONTEXT.last_run = None, runtime
+        self.attempts.let_go()
+        _report_to_launchers(runtime, lambda: ranks, bool)
+        CONTEXT.session = None
+        runtime.let_go()
+
     # ----------------------------------------------------------------------- the step boundary
 
     def _at_boundary(self) -> None:
@@ -534,12 +543,8 @@ class Session:
     def _enter_generation(self, epoch: int) -> None:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.epoch = epoch
-        if self._mismatch_watch is None and epoch > self.runtime.first_epoch:
-            self._mismatch_watch = MismatchWatch(
-                CONTEXT.registry,
-                lambda: (self.runtime.epoch, self.runtime.step, self.attempts.is_voting),
-                lambda text: requeue(self.runtime, text),
-            )
+        if epoch > self.runtime.first_epoch:
+            _watch_for_mismatches()
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.standbys.follower = True, None
             self.runtime.send_hello()
@@ -597,6 +602,35 @@ class Session:
             "epoch": self.runtime.epoch,
             "digests": digests(self.state.inventory()),
         }
+
+
+def _report_to_launchers(
+    runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
+) -> None:
+    def pod_report() -> Report:
+        has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
+        held = [runtime.rank, *runtime.absent] if has_rank else []
+        about = (held, runtime.epoch, recoverable(), CONTEXT.session_id, runtime.aborted)
+        return Report(*about, leaving=runtime.leaving)
+
+    REPORTER.start(runtime, ranks, recoverable)
+    keep_reporting(pod_report)
+
+
+@functools.cache
+def _watch_for_mismatches() -> None:
+    """Start the process's one watch."""
+
+    def position() -> tuple[int, int, bool]:
+        if (session := CONTEXT.session) is None:
+            raise LookupError("training has ended")
+        return session.epoch, session.step, session.attempts.is_voting
+
+    def found(text: str) -> None:
+        if (session := CONTEXT.session) is not None:
+            requeue(session.runtime, text)
+
+    MismatchWatch(CONTEXT.registry, position, found)
 
 
 def _check_group() -> None:

@@ -49,8 +49,9 @@ class Reporter:
         supervised = SUPERVISED if CONTEXT.spare else CONTACT
         if supervised not in os.environ:
             return
+        is_first = self._runtime is None
         self._runtime, self._ranks, self._recoverable = runtime, ranks, recoverable
-        if CONTEXT.spare is None:
+        if CONTEXT.spare is None and is_first:
             store = distributed_c10d._get_default_store()
             store.set(f"{_KEY}/{runtime.rank}", os.environ[CONTACT])
             store.add(_COUNT, 1)

@@ -3,9 +3,8 @@
 import asyncio
 from collections.abc import Iterable
 
-from gridagent.wire.preemption import Preempt
-
 from gridagent.wire import plain
+from gridagent.wire.preemption import Preempt
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
 from gridctl.errors import Refused

@@ -3,10 +3,10 @@
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
-from gridagent.wire.preemption import POOL_JOB
 from msgspec.structs import replace
 
 from gridagent import squeue
+from gridagent.wire.preemption import POOL_JOB
 from gridctl.model.fleet import Node
 from gridctl.model.scheduler import SLURM, Allocation, Workload
 from gridctl.model.slurm import SlurmJob

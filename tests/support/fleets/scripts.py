@@ -229,7 +229,12 @@ class ScriptDrill(Drill):
         wait_for("they wait", lambda: self.run.alive() and self.job_view().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
         changed = "changed since the checkpoint was taken: " + "arguments" * (not self.script.release)
-        expected = (changed, "no loss was probed", "the probe's loss is")  # a batch has four samples
+        expected = (
+            changed,
+            "with another command",
+            "no loss was probed",
+            "the probe's loss is",
+        )  # a batch has four samples
         notes = [note for note in trial["notes"] if not note.startswith(expected)]
         assert (trial["outcome"], notes) == ("restored", []), trial
 

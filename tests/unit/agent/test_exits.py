@@ -102,6 +102,20 @@ def test_a_zombie_tells_its_signal(tmp_path: Path, child: "subprocess.Popen[byte
     assert [path.name for path in tmp_path.iterdir()] == ["s.json"]
 
 
+def test_a_death_in_the_next_training_run_is_no_finish(
+    tmp_path: Path, child: "subprocess.Popen[bytes]"
+) -> None:
+    exits = following(tmp_path, child.pid)
+    notes.write(tmp_path, "s", Note("finished", time.time()))
+    exits.note("s", Note("finished", time.time()))
+    notes.retract(tmp_path, "s")
+    about = {"job": "lm", "rank": 0, "world_size": 1, "session": "s", "epoch": 0, "step": 9}
+    exits.see(RankStatus(**about, pid=child.pid, connected=True, state="training"))
+    child.kill()
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    assert told(exits) == [("failed", "SIGKILL", 9)]
+
+
 def test_a_parent_tells_what_an_older_kernel_does_not(
     tmp_path: Path, child: "subprocess.Popen[bytes]", monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,4 +30,4 @@ def test_a_message_sent_while_the_first_hello_is_built_follows_it() -> None:
         try:
             assert sent.result(60)
         finally:
-            link._closed = True
+            link.is_closed = True

@@ -17,6 +17,7 @@ _POLL_S = 0.1
 _REPORT_BYTES_MAX = 1 << 17
 _SENDER = struct.Struct("iII")  # pid, uid, gid
 _exit_status: list[int] = []
+_sources: list[Callable[[], "Report"]] = []
 _senders: list[Callable[[], None]] = []
 
 
@@ -65,8 +66,12 @@ def report_now() -> None:
 
 
 def keep_reporting(current: Callable[[], Report]) -> None:
-    """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`."""
-    if not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
+    """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`.
+
+    A later call replaces `current`.
+    """
+    _sources[:] = [current]
+    if _senders or not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
         return
     lock, pid, sent = threading.Lock(), os.getpid(), Report()
 
@@ -75,7 +80,9 @@ def keep_reporting(current: Callable[[], Report]) -> None:
         if os.getpid() != pid:  # a forked worker
             return
         with lock, contextlib.suppress(OSError):
-            if (report := msgspec.structs.replace(current(), status=next(iter(_exit_status), None))) != sent:
+            if (
+                report := msgspec.structs.replace(_sources[0](), status=next(iter(_exit_status), None))
+            ) != sent:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as launcher:
                     launcher.sendto(msgspec.json.encode(report), f"\0{name}")
                 sent = report

@@ -11,9 +11,10 @@ from gridagent.plural import plural
 from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
+from gridagent.train.runs import EARLIER_RUNS
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.inventory import Entry, RankState, entry_bytes
-from gridagent.train.state.packing import memory_of
+from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import DEVICE_RNG
 from gridagent.train.transport import partial
 from gridagent.wire import Item, Vitals
@@ -48,11 +49,14 @@ class LoadedState:
             own = {e.name: _copy(e) for e in partial.live_inventory(state) if self._is_rng_or_loader(e)}
             self.entries = {n: e for n, e in self.entries.items() if not self._is_rng_or_loader(e)} | own
 
-    def install(self, before_rng: Callable[[], None]) -> None:
-        """Set the state, then verify the live tensors by hash. May be called repeatedly."""
+    def install(self, before_rng: Callable[[], None], *, with_start: bool = False) -> None:
+        """Set the state, then verify the live tensors by hash. May be called repeatedly.
+
+        `with_start`: also the variables that have not changed since the first step.
+        """
         settled = partial.copy_into_live(self.entries, partial.residents(self._state))
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
-        partial.install(self._state, settled | adopted, before_rng, changes_only=True)
+        partial.install(self._state, settled | adopted, before_rng, changes_only=not with_start)
         for name, entry in partial.residents(self._state).items():
             if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")
@@ -92,6 +96,14 @@ class LoadedState:
                 f"{differing[0]} differs between ranks and is not a DTensor of a module or an optimizer:"
                 f" resume on {plural(len(reader.manifests), 'rank')}"
             )
+
+
+def outcomes_in(reader: CheckpointReader) -> list[bytes]:
+    """Return the outcomes of the training runs that had ended before the checkpoint's."""
+    for item in reader.manifests[0].items:
+        if item.name == EARLIER_RUNS:
+            return list(unpack(bytes(memory_of(reader.tensor(0, item))), [])["outcomes"])
+    return []
 
 
 def with_device_rng(

@@ -21,8 +21,11 @@ from gridagent.train.checkpoint.saving import Saver, provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import hold_s, requeue
+from gridagent.train.runs import SkipRun
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.ddp import bind_bucket_views
+from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
+from gridagent.train.variables.variables import describe
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import LoadedState
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 WARMUP_STEPS = 4
 #: Generous, because the requester has its own deadline.
 _COMMAND_S = 3600.0
+_SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
 
 
 class Resuming:
@@ -69,15 +73,17 @@ class Resuming:
 
     def load(self, args: dict[str, Any]) -> Any:
         """Load a checkpoint and return its `Vitals`. Another one may be loaded afterwards."""
-        from gridagent.train.checkpoint.loading import LoadedState, vitals
+        from gridagent.train.checkpoint.loading import LoadedState, outcomes_in, vitals
         from gridagent.train.checkpoint.reader import CheckpointReader
 
         runtime = self._runtime
 
-        def work() -> wire.Vitals:
+        def work() -> wire.Vitals | None:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
             with contextlib.closing(RpcConnection(args["vault"])) as connection:
                 reader = CheckpointReader(connection, args["offer"], args.get("tenant", runtime.tenant))
+                if self._is_of_later_run(outcomes_in(reader)):
+                    return None
                 loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._loop_finished and loaded.shard.step != before:
                 raise CheckpointError(
@@ -87,7 +93,23 @@ class Resuming:
             self._loaded = loaded
             return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
 
-        return wire.plain(self._run_at_boundary(work))
+        if (found := self._run_at_boundary(work)) is not None:
+            return wire.plain(found)
+        CONTEXT.warm.clear()
+        runtime.jobs.put(_skip_run)
+        if not CONTEXT.warm.wait(_COMMAND_S) or CONTEXT.session is None:
+            raise CheckpointError("the script has not reached the training run of the checkpoint")
+        return CONTEXT.session.resuming.load(args)
+
+    def _is_of_later_run(self, outcomes: list[bytes]) -> bool:
+        recording = CONTEXT.registry.recording
+        if len(outcomes) < recording.run:
+            raise CheckpointError("the script has skipped this checkpoint's training run: restart the job")
+        if len(outcomes) > recording.run:
+            if not CONTEXT.session.is_adapted:
+                raise CheckpointError("the checkpoint is of a later training run than this script has")
+            recording.outcomes = outcomes
+        return len(outcomes) > recording.run
 
     def probe(self, _args: dict[str, Any]) -> Any:
         """Run one step on the next batch and return its loss. All ranks get this command together."""
@@ -126,8 +148,15 @@ class Resuming:
 
     def _install(self, loaded: "LoadedState") -> None:
         self._runtime.state.poison()
-        loaded.install(self._feeds.reopen)
+        # What a later run starts with comes from the earlier ones, which this process has skipped.
+        is_later = bool(CONTEXT.registry.recording.run)
+        loaded.install(self._feeds.reopen, with_start=is_later and self._is_same_command(loaded.shard))
         self._runtime.take_over(loaded.shard.step)
+
+    def _is_same_command(self, shard: wire.Shard) -> bool:
+        facts = provenance()
+        is_same = all(facts.get(name) == shard.facts.get(name) for name in ("script", "arguments"))
+        return is_same and shard.world_size == self._runtime.world_size
 
     def _wait(self, loss: str) -> None:
         self._probed.put(loss)
@@ -144,9 +173,13 @@ class Resuming:
         """Return the reasons why later losses may differ from those of the checkpoint's run."""
         facts, size = provenance(), self._runtime.world_size
         caveats = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
+        missed = self._runtime.state.variables.missed
+        caveats += [describe(one) for one in missed if one.why == BUILT_DIFFERENTLY]
         notes = [f"NOT bit-identical: {text}" for text in caveats]
         if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
+        if CONTEXT.registry.recording.run and not self._is_same_command(shard):
+            notes.append(_SKIPPED)
         if size != shard.world_size:
             rest = (
                 "new ranks keep their own"
@@ -157,3 +190,7 @@ class Resuming:
                 f"world size {shard.world_size} -> {size}: each rank's loader and RNG are restored, {rest}"
             )
         return notes
+
+
+def _skip_run() -> None:
+    raise SkipRun

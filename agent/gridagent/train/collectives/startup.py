@@ -34,6 +34,7 @@ _CALL_BYTES_MAX = 16 << 20
 _FLOAT_BYTES_MAX = 64 << 10
 _CALLS_PER_SITE_MAX = 1024
 _OVERHEAD_BYTES = 64
+_OUTCOMES = "outcomes"
 
 _GRIDAGENT_DIR = os.path.dirname(gridagent.__file__) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -83,10 +84,26 @@ class Recording:
         self.phase = Phase.SETUP
         self.size_bytes = 0  #: only grows
         self.peers: dict[int, bytes] = {}  #: recordings of this buddy's peers; a former one may come back
+        self.run = 0  #: training runs that this process has ended or skipped
         self._results: dict[str, list[Result | None]] = {}
         self._replayed: Counter[str] = Counter()
         self._missed: list[tuple[str, set[StorageWeakRef]]] = []
         self._lock = threading.Lock()
+
+    @property
+    def outcomes(self) -> list[bytes]:
+        """Of the training runs that the job has ended: see `train/runs.py`."""
+        return [part for result in self._results.get(_OUTCOMES, ()) if result for part in result.parts]
+
+    @outcomes.setter
+    def outcomes(self, outcomes: list[bytes]) -> None:
+        with self._lock:
+            self._results[_OUTCOMES] = [Result(outcomes)]
+            self.size_bytes += len(outcomes[-1]) + _OVERHEAD_BYTES
+
+    def next_run(self) -> None:
+        """Treat what follows as the start-up of another run."""
+        self.run, self.phase = self.run + 1, Phase.SETUP
 
     def dump(self) -> bytes:
         """Return the recording for `load`; empty if it has nothing."""
@@ -195,6 +212,7 @@ def site_of(group: Any, method: str) -> Site | None:
     lines = [f"{os.path.basename(f.f_code.co_filename)}:{f.f_lineno}" for f in (caller, *frames)]
     # Without the rank, another rank's recording can serve where both a rank and its buddy have died.
     rank = "" if method.startswith(_SYMMETRIC) else group.rank()
+    lines += [f"run {group.registry.recording.run}"] * bool(group.registry.recording.run)
     key = hashlib.sha256(repr((group.ranks, rank, method, lines)).encode()).hexdigest()[:24]
     return Site(key, f"{method} at {lines[0]}", caller.f_code.co_filename.startswith(_TORCH))
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gridagent.train import runs
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.data.dispatch import DispatchedLoader
 from gridagent.train.data.feeds import Feed
@@ -49,6 +50,9 @@ _CONFIGS = ("config", "generation_config")
 _START_EVENTS = ("on_init_end", "on_train_begin", "on_epoch_begin")
 #: Set on the callback handler while it has only the callbacks that may run now.
 _SELECTED = "_gridagent_selected"
+_OWN_STATE = ("is_local_process_zero", "is_world_process_zero")
+#: A run's outcome has Trainer's state without these, and with so many of the last entries of its log.
+_NOT_OUTCOME, _LOGS = (*_OWN_STATE, "stateful_callbacks"), 256
 _TRACKERS = "transformers.integrations"
 
 
@@ -65,6 +69,8 @@ def install(module: ModuleType) -> None:
     enter = functools.partial(call_from_line, loop, line)
     wrap(module.Trainer, "_inner_training_loop", functools.partial(_train, module, enter))
     wrap(module.CallbackHandler, "call_event", _call_event)
+    for owner in (module.Trainer, module.PreTrainedModel):  # a spare's weights are not the job's
+        wrap(owner, "push_to_hub", lambda push, *a, **k: None if is_warming() else push(*a, **k))
 
 
 def _line_of_epochs(code: Any) -> int:
@@ -89,24 +95,41 @@ def _variables_beside(name: str) -> dict[str, Any]:
 def _train(
     module: ModuleType, enter: Callable[..., Any], loop: Any, trainer: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    runs: list[_TrainerRun] = []
+    begun: list[_TrainerRun] = []
+    variables: dict[str, Any] = {}
+    why, output = session_blocker() or _unsupported(trainer), None
 
     def begin(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not runs and (why := session_blocker() or _unsupported(trainer)):
+        if why:
             NOTICES.warn_no_handover(why)
-        elif not runs:
-            runs.append(_TrainerRun(trainer, module))
+        elif not (begun or runs.has_ended()):
+            begun.append(_TrainerRun(trainer, module))
         return call(*args, **kwargs)
 
-    try:
-        with wrapped(trainer.callback_handler, "on_train_begin", begin):
+    def leave(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if why or variables:
+            return call(*args, **kwargs)
+        variables.update(_variables_beside("num_train_epochs"))
+        raise Restart
+
+    def take(outcome: dict[str, Any]) -> None:
+        nonlocal output
+        vars(trainer.state).update(outcome["state"])
+        output = module.TrainOutput(*outcome["output"])
+
+    handler = trainer.callback_handler
+    with wrapped(handler, "on_train_begin", begin), wrapped(handler, "on_epoch_begin", leave):
+        with contextlib.suppress(Restart):
             output = loop(trainer, *args, **kwargs)
-    except Restart:  # at the first epoch
-        output = None
-    if output is None and runs:
-        output = runs[0].run(enter)
-    for run in runs:
-        run.close()
+        for run in begun:
+            with contextlib.suppress(runs.SkipRun):
+                output = output or run.run(enter, variables)
+            state = {key: value for key, value in vars(trainer.state).items() if key not in _NOT_OUTCOME}
+            state["log_history"] = state["log_history"][-_LOGS:]
+            run.end({"state": state, "output": [*(output or ())]})
+    if not why and runs.has_ended():
+        with runs.skipping(take):
+            output = output or enter(variables | {"num_train_epochs": 0})
     return output
 
 
@@ -199,7 +222,7 @@ class _TrainerRun(Run):
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
             "loader": self._loader,
-            "counters": Counters(counters, skip=("is_local_process_zero", "is_world_process_zero")),
+            "counters": Counters(counters, skip=_OWN_STATE),
             "trainer": trainer,
             "step": self._step,
         }
@@ -250,9 +273,10 @@ class _TrainerRun(Run):
 
     # The loop.
 
-    def run(self, enter: Callable[..., Any]) -> Any:
+    def run(self, enter: Callable[..., Any], variables: dict[str, Any]) -> Any:
         """Run the loop over epochs, and enter it again after each takeover or aborted step."""
-        restored = False
+        restored, self._variables = False, variables
+        self._keep(variables)
         while True:
             with contextlib.suppress(Restart, StepAborted), self._attempt:
                 if restored:
@@ -277,10 +301,6 @@ class _TrainerRun(Run):
         if self._starting is not None:
             return call(*args, **kwargs)
         variables = _variables_beside("num_train_epochs")
-        if not self._variables:
-            self._variables = variables
-            self._keep(variables)
-            raise Restart
         if self._has_epoch_begun:
             self._has_epoch_begun = False
             return self._trainer.control

@@ -15,8 +15,10 @@ from collections.abc import Callable, Iterator
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from gridagent.train import runs
+from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
-from gridagent.train.frameworks.lightning_state import Fetcher, Results
+from gridagent.train.frameworks.lightning_state import Fetcher, Outcome, Results
 from gridagent.train.frameworks.run import (
     Counters,
     Restart,
@@ -46,7 +48,7 @@ _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
 def install(package: ModuleType) -> None:
-    """Give the first `Trainer.fit()` of this process a session."""
+    """Give `Trainer.fit()` a session."""
     hooks = importlib.import_module(f"{package.__name__}.trainer.call")
     loops = importlib.import_module(f"{package.__name__}.loops")
     needs = [
@@ -74,7 +76,7 @@ class _Adapter:
         self._run: _FitRun | None = None
 
     def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
-        if is_warming() or os.environ.get("GRIDAGENT_RESUME") == "1":
+        if is_warming() or CONTEXT.waits_for_checkpoint:
             self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
         setup(trainer)
 
@@ -98,13 +100,19 @@ class _Adapter:
             NOTICES.warn_no_handover(why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
-        run = self._run = _FitRun(self, trainer)
-        try:
-            run_stage(trainer)
-        finally:
-            self._run = None
-            run.unwrap()
-        run.close()
+        outcome = Outcome(trainer, self.package.callbacks, Counters(_counters(trainer), _LOADER_ATTRIBUTES))
+        if not runs.has_ended():
+            run = self._run = _FitRun(self, trainer)
+            try:
+                with contextlib.suppress(runs.SkipRun):
+                    run_stage(trainer)
+            finally:
+                self._run = None
+                run.unwrap()
+            run.end(outcome.state_dict())
+        if runs.has_ended():
+            with runs.skipping(outcome.load_state_dict):
+                trainer.fit_loop.setup_data()  # the next fit of this trainer finds the loop as the rank does
         return None
 
     def _unsupported(self, trainer: Any) -> str:
@@ -147,7 +155,7 @@ class _FitRun(Run):
             **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": Counters(self._counters(), skip=_LOADER_ATTRIBUTES),
+            "counters": Counters(_counters(trainer), skip=_LOADER_ATTRIBUTES),
             "results": Results(adapter.package.__name__, trainer),
             "trainer": trainer,
             "step": self._step,
@@ -195,25 +203,6 @@ class _FitRun(Run):
                 state.variables.objects() | {"datamodule": trainer.datamodule}, changed
             ),
         }
-
-    def _counters(self) -> dict[str, Any]:
-        loop = self._loop
-        optimizer = loop.automatic_optimization.optim_progress.optimizer
-        progress = {
-            "epochs": self._trainer.fit_loop.epoch_progress,
-            "batches": loop.batch_progress,
-            "schedulers": loop.scheduler_progress,
-            "steps": optimizer.step,
-            "zero_grad": optimizer.zero_grad,
-            "manual_steps": loop.manual_optimization.optim_step_progress,
-            "validation": loop.val_loop.batch_progress,
-        }
-        trackers = {
-            f"{name}.{kind}": getattr(p, kind)
-            for name, p in progress.items()
-            for kind in ("total", "current")
-        }
-        return {**progress, **trackers, "fit": self._trainer.fit_loop, "epoch": loop, "val": loop.val_loop}
 
     def _wrap_loop(self) -> None:
         trainer, loop = self._trainer, self._loop
@@ -394,6 +383,24 @@ class _FitRun(Run):
                 if isinstance(logger, self._adapter.package.loggers.CSVLogger):
                     _continue_csv(logger)
         super().unmute()
+
+
+def _counters(trainer: Any) -> dict[str, Any]:
+    loop = trainer.fit_loop.epoch_loop
+    optimizer = loop.automatic_optimization.optim_progress.optimizer
+    progress = {
+        "epochs": trainer.fit_loop.epoch_progress,
+        "batches": loop.batch_progress,
+        "schedulers": loop.scheduler_progress,
+        "steps": optimizer.step,
+        "zero_grad": optimizer.zero_grad,
+        "manual_steps": loop.manual_optimization.optim_step_progress,
+        "validation": loop.val_loop.batch_progress,
+    }
+    trackers = {
+        f"{name}.{kind}": getattr(p, kind) for name, p in progress.items() for kind in ("total", "current")
+    }
+    return {**progress, **trackers, "fit": trainer.fit_loop, "epoch": loop, "val": loop.val_loop}
 
 
 def _continue_csv(logger: Any) -> None:

@@ -1,5 +1,6 @@
 """Lightning's data fetcher and its running `self.log` results, as registered objects."""
 
+import contextlib
 import importlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -9,7 +10,7 @@ import torch
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import ReplayedLoader
-from gridagent.train.wrapping import wrap
+from gridagent.train.wrapping import wrapped
 
 _META = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),
@@ -26,18 +27,19 @@ class Fetcher(ReplayedLoader):
 
     def __init__(self, fit_loop: Any, opened: Callable[[], None]) -> None:
         super().__init__(fit_loop)
-        self._loop, self._opening, self._attached = fit_loop, False, True
+        self._loop, self._opening = fit_loop, False
         self._loaded_epoch = -1
 
         def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
-            if not self._attached or self._opening or fetcher is not fit_loop._data_fetcher:
+            if self._opening or fetcher is not fit_loop._data_fetcher:
                 return original(fetcher)
             self._loaded_epoch = -1  # Lightning may have made new loaders
             opened()
             return fetcher
 
         fetchers = importlib.import_module(type(fit_loop).__module__.replace("fit_loop", "fetchers"))
-        wrap(fetchers._PrefetchDataFetcher, "__iter__", iterate)
+        self._attached = contextlib.ExitStack()
+        self._attached.enter_context(wrapped(fetchers._PrefetchDataFetcher, "__iter__", iterate))
 
     @property
     def fetcher(self) -> Any:
@@ -46,7 +48,7 @@ class Fetcher(ReplayedLoader):
 
     def detach(self) -> None:
         """Return control of the fetcher to Lightning."""
-        self._attached = False
+        self._attached.close()
 
     def roots(self) -> list[Any]:
         return list(getattr(self._loop._combined_loader, "flattened", ()))
@@ -128,3 +130,26 @@ def _describe(result: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     names = ("value", *_VALUES) if result.is_tensor else _VALUES  # else it is a metric of the module
     values = {name: attributes[name] for name in names if name in attributes}
     return (*fields, meta.sync.should, meta.sync.rank_zero_only), values
+
+
+class Outcome:
+    """What a script may read after a fit: the progress, the last metrics, and the best checkpoint's path."""
+
+    def __init__(self, trainer: Any, kinds: Any, counters: Any) -> None:
+        self._trainer, self._counters = trainer, counters
+        watching = (kinds.ModelCheckpoint, kinds.EarlyStopping)
+        self._callbacks = [one for one in trainer.callbacks if isinstance(one, watching)]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "counters": self._counters.state_dict(),
+            "callbacks": [one.state_dict() for one in self._callbacks],
+            "metrics": dict(self._trainer._logger_connector._callback_metrics),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._counters.load_state_dict(state["counters"])
+        for callback, saved in zip(self._callbacks, state["callbacks"], strict=False):
+            vars(callback).update({"dirpath": saved["dirpath"]} if "dirpath" in saved else {})
+            callback.load_state_dict(saved)
+        self._trainer._logger_connector._callback_metrics.update(state["metrics"])

@@ -5,12 +5,14 @@ import functools
 import inspect
 import logging
 import os
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
+from gridagent.train import runs
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
@@ -48,15 +50,21 @@ def warn_on_train(trainer_class: type, method: str, why: str) -> None:
 def is_warming() -> bool:
     """Return whether this process runs the script without holding a rank."""
     session = CONTEXT.session
-    return not session.is_owner if session else CONTEXT.registry.fake_group_factory is not None
+    if session is not None:
+        return not session.is_owner
+    return CONTEXT.is_catching_up or CONTEXT.registry.fake_group_factory is not None
 
 
 def session_blocker() -> str:
     """Return why this process cannot have a session now; "" if it can."""
+    if CONTEXT.session is not None and CONTEXT.session.is_adapted:
+        return "an earlier training run of the script has not come to its end"
     if CONTEXT.session is not None:
         return "the script has its own Session"
-    if Run.count:
-        return "only a script's first training run is supported, since a spare starts at the first line"
+    if CONTEXT.link is not None and CONTEXT.link.is_closed:
+        return "a spare could not skip the script's earlier training run"
+    if CONTEXT.last_run and CONTEXT.last_run.absent:
+        return "the job has shrunk in an earlier training run"
     if not dist.is_initialized():
         return "the training is not distributed, so there is no process group"
     if not isinstance(dist.group.WORLD, ForwardingGroup):
@@ -115,8 +123,6 @@ class _AdaptedSession(Session):
 class Run:
     """One training run of a framework. A subclass wraps the loop, and calls `end_step` and `close`."""
 
-    count = 0  #: runs of this process so far
-
     def __init__(self, package: str, model: nn.Module, objects: Mapping[str, Any], *, step: int) -> None:
         """Make the session.
 
@@ -124,11 +130,12 @@ class Run:
             package: the framework, for the notice.
             model: with its DDP wrapper.
             objects: what `Session` gets beside the model: optimizers, the loop's position, and the trainer.
-            step: steps done before this run.
+            step: steps done before this run, as the framework counts them.
         """
         if is_wanted(os.environ):
             refuse(package, "use Session in a loop of your own")
-        Run.count += 1
+        if outcomes := CONTEXT.registry.recording.outcomes:
+            objects = {**objects, runs.EARLIER_RUNS: {"outcomes": outcomes}}
         self.session = session = _AdaptedSession(model=model, **objects, start_hooks=start_hooks.OBSERVED)
         self.muted = not session.is_owner  #: suppress side effects that the rank has already had
         self._is_started = session.is_owner
@@ -142,7 +149,7 @@ class Run:
         self._wrapped = contextlib.ExitStack()
         doubt = session.runtime.untested = untested(package) or session.runtime.untested
         if session.is_owner:
-            session.step = step
+            session.step = max(step, session.step)
             NOTICES.enabled(package, f" on {dist.get_backend()}", session.rank, session.job, doubt)
 
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -160,6 +167,17 @@ class Run:
         """End the session, and give the framework its own methods back."""
         self._wrapped.close()
         self.session.close()
+
+    def end(self, outcome: Any = None) -> None:
+        """Like `close`, but another run may follow. A new process gets `outcome` in place of this one."""
+        self._wrapped.close()
+        if not runs.has_ended():
+            self.session.close()
+            if not self.session.is_owner:  # what follows in the script would save its untrained model
+                sys.exit("training has ended within this process's warm-up")
+        self.session.end_run()
+        if self.session.is_owner:
+            runs.note_outcome(outcome)
 
     @contextlib.contextmanager
     def without_effects(self) -> Iterator[None]:

@@ -33,14 +33,15 @@ class _Handler:
 
 
 class HeldSignals:
-    """`on_arrival` is called in another thread, even while the script waits in a collective.
+    """One per process.
 
     Args:
         despite_handler: those of the `NOTICES` that are held even if the script handles them.
     """
 
-    def __init__(self, on_arrival: Callable[[int], None], despite_handler: set[int]) -> None:
-        self._on_arrival, self._despite_handler = on_arrival, despite_handler
+    def __init__(self, despite_handler: set[int]) -> None:
+        self._despite_handler = despite_handler
+        self._on_arrival: Callable[[int], None] = lambda _: None
         self._numbers = [number for number in NOTICES if not has_native_handler(number)]
         self._held: set[int] = set()
         self._passed_s = float("-inf")
@@ -48,6 +49,10 @@ class HeldSignals:
         self._has_wakeup = False
         for number in NOTICES:
             NOT_HELD[number] = 1
+
+    def report_to(self, on_arrival: Callable[[int], None]) -> None:
+        """`on_arrival` is called in another thread, even while the script waits in a collective."""
+        self._on_arrival = on_arrival
 
     def hold(self) -> None:
         """Hold them from now on, also if the script has set a handler since the last call."""

@@ -6,6 +6,7 @@ checkpoint and the signal takes its course. A rank that stays alone with it can 
 
 import atexit
 import contextlib
+import functools
 import gc
 import io
 import os
@@ -39,7 +40,8 @@ class Preemptions:
 
     def __init__(self, runtime: Runtime, saver: Saver) -> None:
         self._runtime, self._saver = runtime, saver
-        self._signals = HeldSignals(self._on_signal, _held_despite_handler())
+        self._signals = _signals_of_process()
+        self._signals.report_to(self._on_signal)
         self._lock = threading.Lock()
         self._open: tuple[CommonCheckpoint, ...] = ()  #: replaced as a whole, for the training thread
         self._stop: CommonCheckpoint | None = None
@@ -216,6 +218,11 @@ class Preemptions:
         if self._runtime.leaving and os.getpid() == self._pid:
             _flush_files()
             requeue(self._runtime, self._runtime.leaving)
+
+
+@functools.cache
+def _signals_of_process() -> HeldSignals:
+    return HeldSignals(_held_despite_handler())
 
 
 def _held_despite_handler() -> set[int]:

@@ -137,7 +137,7 @@ class QuorumSession:
             runtime.send_hello()
         REPORTER.start_replica(self.rank, self._mesh.own.incarnation, supervisors)
         keep_reporting(lambda: Report([self.rank] * runtime.is_owner, 0, True, CONTEXT.session_id))
-        close_at_exit(self.close)
+        close_at_exit()
 
     def _close_if_clean(self, pid: int) -> None:
         """Slower replicas need the final state. Python sets `last_value` for an uncaught exception."""

@@ -7,6 +7,7 @@ decides: once per step, before anything is applied, each rank enters it when its
 The window begins with the first batch after `end_step`; a step may have several batches.
 """
 
+import contextlib
 import functools
 import logging
 import queue
@@ -61,6 +62,7 @@ class Attempts:
         self._runtime = runtime
         self._window: Window | None = None
         self._failures: FailureHandler | None = None
+        self._hooks = contextlib.ExitStack()
         self._inside = False
         self._open = False  #: a window is open, in which the script has begun its attempt
         self._voted = False
@@ -287,6 +289,12 @@ class Attempts:
             self._between.end()
             OUTPUTS.release()
 
+    def let_go(self) -> None:
+        """After `stop`: take all hooks off the script's objects, which its next run may train again."""
+        self._hooks.close()
+        if self._failures is not None:
+            self._failures.between = None
+
     def _close(self) -> None:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
         self._abandoned = self._repeats = False
@@ -354,15 +362,16 @@ class Attempts:
         self._window = Window(runtime.state)
         self._end_evaluation = make_eval_reset(runtime.state)
         self._feeds.sampling = True
-        for optimizer in runtime.state.optimizers.values():
-            optimizer.register_step_pre_hook(self._before_optimizer)
+        hooks = [o.register_step_pre_hook(self._before_optimizer) for o in runtime.state.optimizers.values()]
         for engine in runtime.state.engines:
             engine.before_update = self.vote
-        add_exits(runtime.state, self._failures)
+        for hook in (*hooks, *add_exits(runtime.state, self._failures)):
+            self._hooks.enter_context(hook)
         for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
                 # On an infinite gradient it skips the optimizer's step, and with it the vote.
                 vars(tree)["update"] = self._after_vote(tree.update)
+                self._hooks.callback(vars(tree).pop, "update", None)
         runtime.send_hello()
         return True
 

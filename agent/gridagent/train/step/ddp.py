@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from gridagent.train.collectives.failures import DDP_FILE, FailureHandler, StepAborted, called_by_script
 from gridagent.train.context import CONTEXT
@@ -25,19 +26,19 @@ from gridagent.train.step.fsdp import fully_sharded
 _EXITS = 16
 
 
-def add_exits(state: RankState, failures: FailureHandler) -> None:
+def add_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandle]:
     """Add hooks that raise `StepAborted` early in an aborted step, at points where `disarm` works."""
-    for replica in state.replicas:
-        replica.register_forward_hook(_at_forward)
+    hooks = [replica.register_forward_hook(_at_forward) for replica in state.replicas]
     if list(fully_sharded(state)):
-        return
+        return hooks
     failures.exit = _at_buffers
     leave = functools.partial(_after_gradient, failures, state.replicas)
     for replica in state.replicas:
-        replica.register_forward_pre_hook(_at_forward)
+        hooks.append(replica.register_forward_pre_hook(_at_forward))
         trained = [param for param in replica.parameters() if param.requires_grad]
         for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
-            parameter.register_post_accumulate_grad_hook(leave)
+            hooks.append(parameter.register_post_accumulate_grad_hook(leave))
+    return hooks
 
 
 def _at_forward(*_: Any) -> None:

@@ -12,7 +12,7 @@ from operator import attrgetter, is_, ne
 from typing import Any
 
 import msgspec
-from torch import Tensor
+from torch import Tensor, nn
 
 from gridagent.train.variables import arrays, encoding, kinds
 from gridagent.train.variables.chunks import Chunks
@@ -68,7 +68,7 @@ class Snapshot:
 class Baseline:
     """All methods but `start` need the script's stack to be entered."""
 
-    def __init__(self, root: Scope, around: Surroundings) -> None:
+    def __init__(self, root: Scope, around: Surroundings, sends_parameters: bool = False) -> None:
         self._around, self._chunks, self.index = around, Chunks(), Index()
         self._note_registered()
         encoder = Encoder(around, self.index, Chunks(), encoding.START, is_start=True)
@@ -78,6 +78,9 @@ class Baseline:
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
         self.index.taken = set(self.nodes)
+        for name, node in self.nodes.items() if sends_parameters else ():
+            if isinstance(node.value, nn.Parameter) and self.records[name][4][1] == encoding.DIGEST:
+                node.has_changed = True
         self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
         self._sort(())

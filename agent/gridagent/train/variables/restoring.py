@@ -26,6 +26,7 @@ from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import Records, Stuck, is_tagged, reachable, tagged_values
 from gridagent.train.variables.scopes import LOOP, SCALARS, Frame
 
+BUILT_DIFFERENTLY = "it is large, and the script built it differently in this process"
 #: What a value is decoded to if the process keeps its own.
 _KEEP: Any = object()
 _ERRORS = (LookupError, TypeError, ValueError, AttributeError, RuntimeError)
@@ -42,6 +43,7 @@ class Wanted:
     chunk_items: Mapping[str, list[Any]] = field(default_factory=dict)
     origin: Process | None = None  #: None: this process
     changes_only: bool = False  #: the process keeps its own start-up values
+    all_arrays: bool = False  #: despite `changes_only`
 
 
 class Restoring:
@@ -155,11 +157,11 @@ class Restoring:
         if node is not None and node.has_changed and node.items is not None:
             kinds.set_items(own, node.items)
         if self._compares_start and encoding.sample_digest(own) != digest:
-            raise ValueError("it is large, and the script built it differently in this process")
+            raise ValueError(BUILT_DIFFERENTLY)
 
     def _fill_array(self, name: str, own: Any, content: list[Any], *, is_new: bool) -> None:
         layout, how, payload = arrays.Layout(*content[0]), *content[1:]
-        if how == INLINE and (is_new or not self._wanted.changes_only):
+        if how == INLINE and (is_new or self._wanted.all_arrays or not self._wanted.changes_only):
             arrays.fill(own, layout, arrays.from_bytes(layout, payload))
         elif how == LARGE and name not in self._wanted.large:
             raise ValueError("it is too large for another rank to keep a copy")
@@ -168,7 +170,7 @@ class Restoring:
         elif how == DIGEST and self._compares_start:
             data = arrays.memory(own)
             if data is None or arrays.digest(data) != payload:
-                raise ValueError("it is large, and the script built it differently in this process")
+                raise ValueError(BUILT_DIFFERENTLY)
 
     @property
     def _compares_start(self) -> bool:

@@ -81,6 +81,8 @@ class Variables:
         self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
         self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
         self.renamed: dict[str, str] = {}  #: paths that loads have replaced by the rank's
+        #: The script has ended a training run, so a new process cannot build its parameters at start-up.
+        self.has_trained_before = False
         self._registered, self._around, self._root = registered, Surroundings(), _Roots(self.roots)
         self._follows_script = self._has_own_loop = False
         self._baseline: Baseline | None = None
@@ -135,7 +137,7 @@ class Variables:
         try:
             if self._baseline is None:
                 self._around.registered, self._around.parameters = self._registered(), {}
-                self._baseline = Baseline(self._root, self._around)
+                self._baseline = Baseline(self._root, self._around, self.has_trained_before)
                 self._hooks = self._read_hooks()
             yield self._baseline
         finally:
@@ -213,7 +215,8 @@ class Variables:
             return
         origin, start, blobs = _read_start(sent.blobs[sent.start])
         is_partial = changes_only or sent.changes_only
-        wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial)
+        all_arrays = self.has_trained_before and not sent.changes_only
+        wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         with self._entered() as baseline:
             self._around.registered = self._registered()
             known = matching.by_start(start, baseline, baseline.capture(encoding.EACH_STEP).changes)

@@ -85,6 +85,28 @@ def outputs():
     held.release()
 
 
+def test_after_a_skipped_run_no_library_changes_the_jobs_files_or_leaves_weights(outputs, tmp_path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    library = {"__name__": "library"}
+    code = "def write(path): path.write_text('spare')"
+    exec(compile(code, "site-packages/it.py", "exec"), library)
+    kept = ("config.json", "model.safetensors", "last.ckpt", "moved.txt")
+    for name in kept:
+        (tmp_path / name).write_text("rank")
+    outputs.hold(Protected.FROM_LIBRARIES)
+    for name in ("config.json", "cache.arrow", "draft", "new.ckpt"):
+        library["write"](tmp_path / name)
+    shutil.move(tmp_path / "draft", tmp_path / "last.ckpt")
+    (tmp_path / "moved.txt").rename(tmp_path / "elsewhere.txt")
+    for name in ("model.safetensors", "new.safetensors"):
+        safetensors.save_file({"weight": torch.ones(2)}, tmp_path / name)
+    assert safetensors.load_file(tmp_path / "new.safetensors")["weight"].tolist() == [1, 1]
+    outputs.hold(Protected.ALL)
+    outputs.release()
+    found = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert found == dict.fromkeys(kept, "rank") | {"cache.arrow": "spare"}
+
+
 def test_a_spare_neither_truncates_nor_adds_to_the_ranks_files(outputs, tmp_path):
     for name in ("log", "logged", "whole"):
         (tmp_path / name).write_text("rank\n")

@@ -1,0 +1,65 @@
+"""A script with several training runs, such as two calls of `Trainer.train()`.
+
+Each run has its own session, and the job's steps are counted on through all of them. A new process runs the
+script from its first line and skips the runs that have ended. In place of each it gets that run's outcome:
+the few values that scripts read afterwards, such as the path of the best checkpoint.
+"""
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+import torch
+
+from gridagent.train.collectives.startup import Phase
+from gridagent.train.context import CONTEXT
+from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.state.packing import PackError, pack, unpack_on_host
+from gridagent.train.variables.values import dtype_named
+
+#: The name under which the outcomes are part of a rank's state, and so of its checkpoints.
+EARLIER_RUNS = "earlier_runs"
+_log = logging.getLogger("gridagent.train")
+
+
+class SkipRun(BaseException):
+    """The checkpoint that this process is to load is of a later run: leave this one."""
+
+
+def has_ended() -> bool:
+    """Return whether the job has ended the run that this process is about to begin."""
+    recording = CONTEXT.registry.recording
+    return recording.run < len(recording.outcomes)
+
+
+@contextlib.contextmanager
+def skipping(take_outcome: Callable[[Any], None]) -> Iterator[None]:
+    """Enclose what a framework does around a run that `has_ended`."""
+    recording = CONTEXT.registry.recording
+    CONTEXT.read_script()
+    CONTEXT.is_catching_up, recording.phase = True, Phase.TRAINING
+    OUTPUTS.hold(Protected.FROM_LIBRARIES)
+    yield
+    if outcome := recording.outcomes[recording.run]:
+        packed, tensors = msgspec.msgpack.decode(outcome)
+        made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
+        take_outcome(unpack_on_host(packed, made))
+    recording.next_run()
+
+
+def note_outcome(outcome: Any) -> None:
+    """Note that a run has ended in this process, which holds its rank."""
+    tensors: list[torch.Tensor] = []
+    try:
+        packed = pack(outcome, tensors)
+        data = msgspec.msgpack.encode(
+            (packed, [(str(one.dtype).removeprefix("torch."), one.tolist()) for one in tensors])
+        )
+    except (PackError, TypeError):
+        _log.debug("cannot keep the outcome of the run", exc_info=True)
+        data = b""
+    recording = CONTEXT.registry.recording
+    recording.outcomes = [*recording.outcomes[: recording.run], data]
+    recording.next_run()
