@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,8 @@ import pytest
 from gridagent.wire import Cadence
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS, TRAINING
+from support.fleets.gpu_fleet import GpuScriptFleet, find_gpus
 from support.fleets.scripts import EXAMPLES, RESTARTS, UNATTENDED, Script, ScriptFleet, end, script
-from support.marks import in_full
 
 TRAINER = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2")
 MEGATRON = ("megatron.core.models.gpt", "megatron.core.optimizer")
@@ -28,6 +29,10 @@ class Row:
     script: Script
     is_sharded: bool = True
     lines: int = 0
+
+    @property
+    def has_gpus(self):
+        return self.script.path.name == "gpu_examples.py"
 
 
 def older(release, modules, example, **more):
@@ -46,11 +51,14 @@ def under(framework, modules, *args):
     return Row("deepspeed", ("deepspeed", *modules), which, lines=lines)
 
 
+def on_gpus(framework, folder, modules, *args):
+    which = Script(JOBS / "gpu_examples.py", (framework, *args), auto=framework == "trainer", world=2)
+    lines = Script(EXAMPLES / f"train_{framework}.py").lines_changed()
+    return Row(folder, modules, which, is_sharded=bool(folder), lines=lines)
+
+
 def megatron(*args):
-    lines = Script(EXAMPLES / "train_megatron.py").lines_changed()
-    return Row(
-        "releases/megatron", MEGATRON, Script(JOBS / "megatron_on_cpus.py", args, world=2), lines=lines
-    )
+    return on_gpus("megatron", "releases/megatron", MEGATRON, *args)
 
 
 def own_loop(*args):
@@ -84,6 +92,10 @@ ROWS = {
     "Trainer + ZeRO 3": under("trainer", TRAINER, "zero3"),
     "Accelerate + ZeRO 2": under("accelerate", ("accelerate",), "zero2"),
     "Lightning + ZeRO 2": under("lightning", ("lightning",), "zero2"),
+    "Trainer, simulated GPU": on_gpus("trainer", "", TRAINER),
+    "Accelerate, simulated GPU": on_gpus("accelerate", "", ("accelerate",)),
+    "ZeRO 2, simulated GPU": on_gpus("deepspeed", "deepspeed", ("deepspeed",), "2"),
+    "ZeRO 3, bf16, simulated GPU": on_gpus("deepspeed", "deepspeed", ("deepspeed",), "3", "bf16"),
     "Megatron-Core 0.16, data parallel": megatron(),
     "Megatron-Core 0.16, distributed optimizer, overlap, bf16": megatron("distributed", "overlap", "bf16"),
     "Megatron-Core 0.16, tensor parallel": megatron("tensor"),
@@ -91,17 +103,23 @@ ROWS = {
 }
 
 
-@pytest.fixture(scope="module", params=[IN_CI, *in_full(*(name for name in ROWS if name != IN_CI))])
+def case(name):
+    marks = [pytest.mark.matrix] * (name != IN_CI) + [pytest.mark.device] * ROWS[name].has_gpus
+    return pytest.param(name, marks=marks)
+
+
+@pytest.fixture(scope="module", params=[case(name) for name in ROWS])
 def name(request):
     return request.param
 
 
 @pytest.fixture(scope="module")
-def fleet(name):
+def fleet(name, request):
     row = ROWS[name]
     if not (folder := Path(sys.prefix) / row.folder).exists() and not os.environ.get("CI"):
         pytest.skip(f"make .venv/{row.folder}")
-    with closing(ScriptFleet((*TRAINING, *row.modules), [folder] * bool(row.folder))) as made:
+    kind = partial(GpuScriptFleet, find_gpus(request.config)) if row.has_gpus else ScriptFleet
+    with closing(kind((*TRAINING, *row.modules), [folder] * bool(row.folder))) as made:
         yield made
 
 

@@ -3,6 +3,7 @@
 import json
 import random
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from importlib.util import find_spec
 
 import pytest
@@ -13,7 +14,7 @@ from torch.utils._pytree import keystr, tree_leaves_with_path
 from gridagent.wire import Cadence
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS, TRAINING
-from support.fleets.scripts import Script, ScriptFleet, end, script, written
+from support.fleets.scripts import RESTARTS, UNATTENDED, Script, ScriptFleet, end, script, written
 
 pytestmark = [
     pytest.mark.matrix,
@@ -144,6 +145,12 @@ def test_the_job_resumes_from_a_checkpoint(fleet, titan, supports):
     with script(fleet, titan()) as it:
         it.restore()
         it.assert_continued()
+
+
+def test_the_job_is_restarted_in_place(fleet, titan, supports):
+    supports("restart")
+    with script(fleet, replace(titan("--checkpoint.interval 1000"), options=RESTARTS), UNATTENDED) as it:
+        it.restart()
 
 
 def test_the_entry_point_serves_a_stream_with_accumulation(fleet, titan):

@@ -4,14 +4,16 @@ All nodes share one machine's GPUs, so rank r uses GPU r, and spares use the fol
 """
 
 import os
+import shutil
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
+from support.accelerator import build
 from support.fleets.agents import DEADLINE_S, free_port
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.forkserver import JOBS, TRAINING, shared
+from support.fleets.forkserver import JOBS, TRAINING, close_shared, shared
 from support.fleets.scripts import ScriptFleet
 
 MODULES = (*TRAINING, "lightning", "pytest")
@@ -50,11 +52,26 @@ class Gpus:
                 rank.kill()
 
 
+def find_gpus(config):
+    """Return the GPUs of this run of pytest, or skip the test."""
+    if config.getoption("--cuda"):
+        import torch
+
+        if not torch.cuda.device_count():
+            pytest.skip(f"--cuda was given, but torch {torch.__version__} sees no GPU")
+        env = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "NCCL_PROTO": "Simple"}
+        # The fork server must not initialise the driver.
+        return Gpus(env | {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}, torch.cuda.device_count(), simulated=False)
+    if not shutil.which("g++") and not os.environ.get("CI"):
+        pytest.skip("the simulated accelerator is compiled on first use: apt-get install g++ python3-dev")
+    return Gpus(build.environment(), 8, simulated=True)
+
+
 class OnGpus:
     """A mixin for a fleet. `spare_env` is added to the next spares' variables."""
 
     gpus: Gpus
-    spare_env = None
+    spare_env, gpu_modules = None, MODULES
 
     def agent(self, name="n1", config=""):
         agent = super().agent(name, config)
@@ -77,7 +94,7 @@ class OnGpus:
             self.gpus.need(own + 1)
             env |= self.placement(own, env)
         env |= {**self.gpus.env, **({} if "RANK" in env else self.spare_env or {})}
-        return shared(MODULES, **self.gpus.env).start(argv, env, run.folder / f"{what}.log")
+        return shared(self.gpu_modules, **self.gpus.env).start(argv, env, run.folder / f"{what}.log")
 
 
 class GpuFleet(OnGpus, CrashFleet):
@@ -94,9 +111,17 @@ class GpuFleet(OnGpus, CrashFleet):
 class GpuScriptFleet(OnGpus, ScriptFleet):
     """Every process sees only its own GPU, as under `srun --gpus-per-task=1`."""
 
-    def __init__(self, gpus):
-        self.gpus = gpus
+    def __init__(self, gpus, modules=MODULES, packages=()):
+        """`packages`: as for `ScriptFleet`."""
+        path = os.pathsep.join(filter(None, [*map(str, packages), gpus.env.get("PYTHONPATH")]))
+        more = {"PYTHONPATH": path} | ({"DS_ACCELERATOR": "cpu"} if gpus.simulated else {})
+        self.gpus, self.gpu_modules = replace(gpus, env=gpus.env | more) if packages else gpus, modules
         super().__init__()
+
+    def close(self):
+        super().close()
+        if self.gpu_modules != MODULES:
+            close_shared(self.gpu_modules, **self.gpus.env)
 
     def placement(self, own, env):
         by_launcher = {"LOCAL_RANK": "0", "GROUP_RANK": env["RANK"]} if "RANK" in env else {}
