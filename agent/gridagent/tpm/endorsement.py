@@ -16,6 +16,11 @@ TEMPLATES = {
     0x01C0001C: "rsa3072",
     0x01C0001E: "rsa4096",
 }
+#: Templates H-1 and H-2, as tpm2_createprimary names their keys. tpm2_createek lacks them before 5.8,
+#: and then fills their field `unique`, which must be empty.
+_HIGH_RANGE = {0x01C00012: "rsa2048:null:aes128cfb", 0x01C00014: "ecc_nist_p256:null:aes128cfb"}
+_HIGH_ATTRIBUTES = "fixedtpm|fixedparent|sensitivedataorigin|userwithauth|adminwithpolicy|restricted|decrypt"
+_POLICY_B_SHA256 = bytes.fromhex("ca3d0a99a2b93906f7a3342414efcfb3a385d44cd1fd459089d19b5071c0b7a0")
 _CHAIN = range(0x01C00100, 0x01C00200)
 _PERSISTENT = range(0x81010000, 0x81020000)
 _USER_WITH_AUTH = 0x40
@@ -92,6 +97,14 @@ async def _certified_key(tools: Tools, index: int) -> str:
             await tools.with_keys(f"readpublic -c {handle:#x} -o ek.pub")
             if is_certified():
                 return f"{handle:#x}"
+    if kind := _HIGH_RANGE.get(index):
+        (tools.folder / "policy").write_bytes(_POLICY_B_SHA256)
+        await tools.with_keys(
+            f"createprimary -C e -g sha256 -G {kind} -a {_HIGH_ATTRIBUTES} -L policy -c ek.ctx"
+        )
+        await tools.with_keys("readpublic -c ek.ctx -o ek.pub")
+        if is_certified():
+            return "ek.ctx"
     create = f"createek -G {TEMPLATES[index]} -c ek.ctx -u ek.pub"
     await tools.with_keys(create)
     if not is_certified():

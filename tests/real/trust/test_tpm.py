@@ -8,6 +8,7 @@ import random
 import subprocess
 
 import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from msgspec.structs import replace
 
 from gridagent.wire.attestation import Activated, Quote, QuoteRequest
@@ -190,6 +191,27 @@ def test_a_larger_key_is_used_if_only_its_ca_is_known(tpms: Tpms, kind: str) -> 
     with site_of(tpms, tpm.config) as site:
         assert site.attest().cause == "unknown-ek"
         tpm.store(INDEXES[kind], tpms.maker.issue(tpm.endorsement_key(kind)))
+        assert site.attest().text == "its boot matches 'good'"
+
+
+@pytest.mark.parametrize(
+    ("index", "algorithm", "rest"),
+    [(0x1C00012, "0001", "0800 00000000 0000"), (0x1C00014, "0023", "0003 0010 0000 0000")],
+    ids=["H-1", "H-2"],
+)
+def test_a_high_range_key_is_derived_as_its_maker_did(tpms: Tpms, index, algorithm, rest) -> None:
+    """The maker sends the profile's template byte by byte, so that no default of tpm2-tools enters."""
+    policy = "0020 ca3d0a99a2b93906f7a3342414efcfb3a385d44cd1fd459089d19b5071c0b7a0"
+    template = bytes.fromhex(f"{algorithm} 000b 000300f2 {policy} 0006 0080 0043 0010 {rest}")
+    create_primary = bytes.fromhex("00000131 4000000b 00000009 40000009 0000 00 0000 0004 0000 0000")
+    body = create_primary + len(template).to_bytes(2) + template + bytes(6)
+    tpm = tpms.blank("n1")
+    (tpm.folder / "command").write_bytes(b"\x80\x02" + (6 + len(body)).to_bytes(4) + body)
+    handle = tpm.tool("send command")[10:14].hex()
+    tpm.tool(f"readpublic -c 0x{handle} -f pem -o ek.pem")
+    tpm.tool("flushcontext -t")
+    tpm.store(index, tpms.maker.issue(load_pem_public_key((tpm.folder / "ek.pem").read_bytes())))
+    with site_of(tpms, tpm.config) as site:
         assert site.attest().text == "its boot matches 'good'"
 
 
