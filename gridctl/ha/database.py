@@ -25,6 +25,14 @@ _SESSION = """
 SELECT set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), false),
        set_config('default_transaction_isolation', 'read committed', false)
 """
+#: An ordinary role sees that a replica streams, but not its `sync_state`. A sender with a database serves
+#: logical replication. A lasting slot stands for a replica that is away.
+_SET_UP = """
+SELECT pg_backend_pid(), current_setting('synchronous_standby_names'), current_setting('synchronous_commit'),
+       EXISTS (SELECT FROM pg_stat_replication AS sender JOIN pg_stat_activity USING (pid)
+               WHERE datid IS NULL AND sender.application_name !~ '^(pg_basebackup|pg_receivewal|barman_)')
+       OR EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT active)
+"""
 
 Rows = list[tuple[Any, ...]]
 
@@ -70,6 +78,26 @@ class Database:
             with suppress(NoDatabase):
                 return self.run(sql, values, deadline_s)
         return self.run(sql, values, deadline_s)
+
+    def hazards(self) -> list[str]:
+        """Return how the server's set-up endangers a fail-over, with the remedies. Raises `NoDatabase`."""
+        with self._guard:
+            ((pid, standbys, commit, is_replicated),) = self.repeat(_SET_UP)
+            assert self._connection is not None
+            greeted_pid = self._connection.info.backend_pid
+        found = []
+        if pid != greeted_pid:  # a pooler greets with a number of its own, by which it routes cancellations
+            found.append(
+                f"{self.where} is behind a connection pooler, which can keep the leader's lock or pass it"
+                " to another controller: put the server's own address into ha/database.url"
+            )
+        if is_replicated and (not standbys or commit == "local"):
+            remedy = "synchronous_commit = on" if standbys else "synchronous_standby_names"
+            found.append(
+                f"{self.where} is replicated asynchronously: a promoted replica may lack records, and the"
+                f" controllers then refuse it; set {remedy} on the server"
+            )
+        return found
 
     def close(self) -> None:
         with self._guard:

@@ -82,10 +82,12 @@ def checks(home: Home) -> Iterator[tuple[str, str]]:
         yield "warn", f"{path} lost to a change on another controller: make your change again, and delete it"
     with closing(Cluster.of(home)) as cluster:
         try:
-            members = cluster.members()
+            members, hazards = cluster.members(), cluster.database.hazards()
         except Refused as error:
             yield "fail", f"this controller takes no action and reports no fault; training goes on: {error}"
             return
+    for hazard in hazards:
+        yield "warn", hazard
     roles = {member.role: member.url for member in members}
     if "leader" in roles:
         yield "ok", f"{roles['leader']} leads, with the database at {cluster.database.where}"

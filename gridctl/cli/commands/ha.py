@@ -64,10 +64,14 @@ def enable(
     home = _home(context, "move this home")
     check_can_confirm(yes=yes, reason=reason)
     from gridctl.ha import move
+    from gridctl.ha.database import Database
     from gridctl.ha.shared import audit_key
 
     wanted = move.prepare(home, _read_url() if database == "-" else database, listen, history)
     _warn_of_new_address(home, listen)
+    with closing(Database(wanted.database)) as server:
+        for hazard in server.hazards():
+            print_notice(f"warning: {hazard}")
     audit = _confirm(home, yes, reason)
     with _stopped(home):
         records = move.enable(home, wanted, audit)

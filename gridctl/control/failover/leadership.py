@@ -53,6 +53,8 @@ class Leadership(Role):
         self._cut_off_reports = 0  #: in a row, while another controller was not
         with suppress(NoDatabase, OSError):  # a broken file may have been repaired elsewhere meanwhile
             self._sync_files(self.cluster)
+            for hazard in self.cluster.database.hazards():
+                log.warning("%s", hazard)
 
     @property
     def term(self) -> int:

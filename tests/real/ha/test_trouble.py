@@ -15,13 +15,15 @@ import pytest
 from gridagent.journal import read
 from gridctl import contexts
 from gridctl.cli.exits import Exit
+from gridctl.ha.database import Database
+from gridctl.ha.shared import checks
 from gridctl.home import Home
 from gridctl.trust.people import Invitation
 from support.fleets.command_line import data, gridctl
 from support.fleets.controllers import FAULTS, Pager, controllers
 from support.fleets.standbys import YES
 from support.fleets.swap_fleet import SwapFleet, controller_of, swap_fleet, wait_for
-from support.services.postgres import Link, Postgres
+from support.services.postgres import PGBOUNCER, Link, Postgres, postgres
 from support.services.slurm import Cluster, missing, state
 
 pytestmark = pytest.mark.matrix
@@ -194,3 +196,40 @@ def test_a_standby_answers_and_its_backup_restores_alone(fleet: SwapFleet, serve
             assert not fleet.agents["n1"].client().status().cordoned
         finally:
             client.stop()
+
+
+def test_an_asynchronous_replica_is_reported_and_the_controllers_still_start(fleet: SwapFleet) -> None:
+    def warnings() -> str:
+        return " ".join(text for state, text in checks(fleet.home) if state == "warn")
+
+    def configure(setting: str) -> None:
+        server.sql(f"ALTER SYSTEM SET {setting}")
+        server.sql("SELECT pg_reload_conf()")
+
+    with postgres() as server, server.replica(), controllers(server, fleet.home) as trio:
+        assert "replicated asynchronously" in trio.leader().home.log.read_text()
+        assert "set synchronous_standby_names" in warnings()
+        configure("synchronous_standby_names = '*'")
+        wait_for("doctor is content", lambda: "asynchronously" not in warnings())
+        configure("synchronous_commit = local")
+        wait_for("doctor warns again", lambda: "set synchronous_commit = on" in warnings())
+
+
+def test_a_replica_that_is_away_counts_and_a_plain_proxy_does_not(server: Postgres) -> None:
+    with closing(Link(server.port)) as link, closing(Database(server.url("postgres", link.port))) as database:
+        assert database.hazards() == []
+        server.sql("SELECT pg_create_physical_replication_slot('away')")
+        found = database.hazards()
+        server.sql("SELECT pg_drop_replication_slot('away')")
+        assert "asynchronously" in found[0]
+
+
+@pytest.mark.skipif(not PGBOUNCER, reason="apt-get install pgbouncer")
+@pytest.mark.parametrize("mode", ["session", "transaction"])
+def test_a_pooler_is_reported(fleet: SwapFleet, server: Postgres, mode: str) -> None:
+    root = fleet.home.state
+    options = ["--database", "-", "--listen", "127.0.0.1:7440", "--history", f"{root}-history"]
+    with server.pooler(mode) as port:
+        done = gridctl(root, "ha", "enable", *options, *YES, types=server.url(server.new_database(), port))
+        assert "behind a connection pooler" in done.stderr
+        assert any("behind a connection pooler" in text for _, text in checks(fleet.home))

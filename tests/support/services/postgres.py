@@ -18,6 +18,7 @@ import psycopg
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 
 PASSWORD = "hunter2-of-the-database"
+PGBOUNCER = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
 
 
 class Postgres:
@@ -59,6 +60,36 @@ class Postgres:
         ) as connection:
             cursor = connection.execute(text)
             return cursor.fetchall() if cursor.description else []
+
+    @contextmanager
+    def replica(self) -> Iterator[None]:
+        """Run a streaming replica, which listens only on a socket in its folder."""
+        copy = f"-h {self._root} -p {self.port} -U admin -D replica -R -N -c fast"
+        subprocess.run([self._bin / "pg_basebackup", *copy.split()], check=True, **self._how)
+        argv = [self._bin / "postgres", "-D", "replica", "-h", "", "-k", self._root / "replica"]
+        with subprocess.Popen(argv, stderr=subprocess.DEVNULL, **self._how) as process:
+            try:
+                streams = "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"
+                wait_for("the replica streams", lambda: self.sql(streams))
+                yield
+            finally:
+                process.send_signal(signal.SIGQUIT)
+
+    @contextmanager
+    def pooler(self, mode: str) -> Iterator[int]:
+        """Run PgBouncer in front of the server, and yield its port."""
+        (self._root / "users").write_text(f'"fleet" "{PASSWORD}"\n')
+        (self._root / "pooler.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={self.port}\n[pgbouncer]\npool_mode = {mode}\n"
+            f"listen_addr = 127.0.0.1\nlisten_port = {(port := free_port())}\nunix_socket_dir =\n"
+            "auth_type = scram-sha-256\nauth_file = users\n"
+        )
+        with subprocess.Popen([PGBOUNCER, "-q", "pooler.ini"], **self._how) as process:
+            try:
+                wait_for("it listens", lambda: not socket.create_connection(("127.0.0.1", port)).close())
+                yield port
+            finally:
+                process.kill()
 
     def _answers(self) -> bool:
         assert self._process.poll() is None, "PostgreSQL did not start"
