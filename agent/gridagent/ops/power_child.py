@@ -4,9 +4,12 @@ import sys
 
 import pynvml as nvml
 
+from gridagent.telemetry.gpu.nvidia_driver import load_nvml
+
 
 def main(index: int, uuid: str, limit_mw: int) -> str:
     """Return the error text, or "" on success."""
+    load_nvml()
     try:
         nvml.nvmlInit()
         gpu = nvml.nvmlDeviceGetHandleByIndex(index)

@@ -1,6 +1,8 @@
 """Source `nvml`: the real nvidia-ml-py in a real child process; only the driver's library is a stub."""
 
 import asyncio
+import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -289,6 +291,50 @@ def test_a_missing_library_is_reported(tmp_path: Path, monkeypatch: pytest.Monke
 
     async def test(heard: Readings) -> None:
         await heard.says("NVML Shared Library Not Found")
+
+    listening(test)
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The host's files, for a process that has no library of its own. `driver` is not installed yet."""
+    (root := tmp_path / "host").mkdir()
+    compiled(root / "driver", "-Wl,-soname,libnvidia-ml.so.1")
+    monkeypatch.setenv("GRIDAGENT_HOST_ROOT", f"/proc/{os.getpid()}/root{root}")
+    monkeypatch.setenv("GPU_STUB", str(tmp_path))
+    monkeypatch.delenv("LD_LIBRARY_PATH", raising=False)
+    return root
+
+
+def test_the_hosts_driver_is_found_when_it_comes_and_serves_power_caps(host: Path) -> None:
+    async def test(heard: Readings) -> None:
+        await heard.says("NVML Shared Library Not Found")
+        shutil.copytree(host / "driver", host / "usr/lib64")
+        uuid = (await heard.sample(lost=0))["uuid"]
+        argv = [sys.executable, "-m", "gridagent.ops.power_child", "0", uuid, "0"]
+        assert await asyncio.to_thread(subprocess.check_output, argv) == b"700.0\n"
+
+    listening(test)
+
+
+def test_the_gpu_operator_can_replace_its_driver(host: Path) -> None:
+    shutil.copytree(host / "driver", folder := host / "run/nvidia/driver/usr/lib64")
+    (ready := host / "run/nvidia/validations/.driver-ctr-ready").parent.mkdir()
+
+    def holders() -> str:
+        argv = ["grep", "-lsF", str(folder), *map(str, Path("/proc").glob("[0-9]*/maps"))]
+        return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+
+    async def test(heard: Readings) -> None:
+        await heard.says("driver container starts or stops")
+        for _ in range(2):
+            ready.touch()
+            await heard.sample(lost=0)
+            assert holders()
+            ready.unlink()  # as the container's preStop hook does
+            await heard.says("driver container starts or stops")
+            while holders():
+                await heard.sample(lost=None)
 
     listening(test)
 

@@ -69,6 +69,21 @@ def test_its_values_become_a_valid_configuration(api: ApiServer, tmp_path: Path)
     assert (tmp_path / "policy.toml").read_text() == "auto = true"
 
 
+def test_the_agent_is_led_to_the_hosts_driver_or_to_nvidias_plugins(api: ApiServer) -> None:
+    def pod(values: str) -> tuple[Any, Any, dict[str, str]]:
+        (made,) = (item["spec"]["template"] for item in rendered(api, values, "DaemonSet"))
+        env = {item["name"]: item["value"] for item in made["spec"]["containers"][0]["env"]}
+        return made["metadata"], made["spec"], env
+
+    _, spec, env = pod("")
+    assert (spec["hostPID"], spec["containers"][0]["securityContext"]["privileged"]) == (True, True)
+    assert (env["GRIDAGENT_HOST_ROOT"], env["NVIDIA_VISIBLE_DEVICES"]) == ("/proc/1/root", "all")
+    key, device = "nvidia.cdi.k8s.io/container.agent", "management.nvidia.com/gpu=all"
+    escaped = key.replace(".", "\\.")
+    metadata, _, env = pod(f"agent.nvidiaVisibleDevices=void,agent.podAnnotations.{escaped}={device}")
+    assert (metadata["annotations"][key], env["NVIDIA_VISIBLE_DEVICES"]) == (device, "void")
+
+
 def test_an_upgrade_keeps_the_keys_and_what_the_controller_has_published(api: ApiServer) -> None:
     namespace = api.namespace()
     release, below = ["g", CHART, "-n", namespace, "--set", "image=i:1"], f"/api/v1/namespaces/{namespace}"

@@ -4,6 +4,7 @@ from urllib.parse import parse_qsl
 
 from gridagent.errors import ConfigError
 from gridagent.home import Home
+from gridagent.telemetry.gpu.nvidia_driver import why_closed
 from gridagent.telemetry.gpu.source import Gpus, Timing
 
 
@@ -19,6 +20,9 @@ class Nvml(Gpus):
         self.events = events
         command = ["gridagent.telemetry.gpu.nvml_child", *(["--events"] if events else [])]
         super().__init__(command, expected, timing)
+
+    def _why_closed(self) -> str:
+        return why_closed()
 
 
 def open_nvml(rest: str, home: Home) -> Nvml:

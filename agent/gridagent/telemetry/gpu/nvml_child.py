@@ -7,6 +7,7 @@ import sys
 import threading
 from typing import Any
 
+from gridagent.telemetry.gpu.nvidia_driver import load_nvml, why_closed
 from gridagent.telemetry.gpu.nvml_gpu import GpuReader
 from gridagent.telemetry.gpu.worker import Answer, Notice, ParentSocket, Unusable, XidEvent, serve
 
@@ -102,6 +103,9 @@ def _start(out: ParentSocket) -> tuple[str, list[GpuReader]]:
         raise Unusable(
             "nvidia-ml-py is missing: in a clone of gridctl, pip install './agent[nvml]'"
         ) from None
+    if why := why_closed():
+        raise Unusable(why)
+    load_nvml()
     try:
         nvml.nvmlInit()
         count, driver = nvml.nvmlDeviceGetCount(), _driver(nvml)

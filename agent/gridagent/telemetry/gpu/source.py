@@ -203,6 +203,8 @@ class Gpus:
                 return [] if message is None else list(self._handle_unsolicited(message))
         except ChildGone as gone:
             return list(self._failed(f"the {self.LIBRARY} reader process has ended: {gone}", _now_s()))
+        if why := self._why_closed():
+            return list(self._failed(why, now_s, "absent"))
         if now_s >= self._relist_s and self._is_incomplete():
             self._drop_child()  # only a new child can see a GPU that comes back
             return []
@@ -210,6 +212,10 @@ class Gpus:
         self._to_poll = self._due(now_s)
         polled = [self._by_index[index] for index in self._to_poll]
         return [gpu.blank() for gpu in self._known.values() if gpu not in polled]
+
+    def _why_closed(self) -> str:
+        """Return why the library must not stay open now, or ""."""
+        return ""
 
     async def _start(self, now_s: float) -> list[Reading]:
         if now_s < self._backoff.until_s or self._children.reap() >= CHILDREN_MAX:

@@ -38,7 +38,9 @@ controller:
 agent:
   port: 7443
   privileged: true  # to read the kernel log and the devices
-  runtimeClassName: ""  # nvidia, where that is not the default runtime
+  runtimeClassName: ""  # nvidia, if the agent is not privileged or does not find the host's driver
+  nvidiaVisibleDevices: all  # void keeps NVIDIA's runtime from touching the container
+  podAnnotations: {}
   maxUnavailable: 10%  # during an upgrade
   resources: {requests: {cpu: 100m, memory: 128Mi}}
   nodeSelector: {}

@@ -28,6 +28,9 @@ spec:
       labels: {{ $labels }}
       annotations:
         kubectl.kubernetes.io/default-container: agent
+        {{- range $key, $value := $own.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
     spec:
       serviceAccountName: {{ .Release.Name }}-agent
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -55,7 +58,10 @@ spec:
       containers:
         - name: agent
           {{- include "gridctl.agent" . | nindent 10 }}
-            - {name: NVIDIA_VISIBLE_DEVICES, value: all}  # NVML, without taking a GPU from the scheduler
+            # Unlike a mount, this shows a driver that comes later, and needs no runtime of NVIDIA's.
+            - {name: GRIDAGENT_HOST_ROOT, value: /proc/1/root}
+            # Under such a runtime: NVML, without taking a GPU from the scheduler.
+            - {name: NVIDIA_VISIBLE_DEVICES, value: {{ $own.nvidiaVisibleDevices | default "all" | quote }}}
             - {name: NVIDIA_DRIVER_CAPABILITIES, value: utility}
           command: [gridagent, serve]
           ports: [{name: https, containerPort: {{ $own.port }}}]
