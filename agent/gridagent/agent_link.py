@@ -6,6 +6,7 @@ the next. Training is not affected if the agent is gone.
 
 import contextlib
 import logging
+import os
 import select
 import socket
 import threading
@@ -13,12 +14,14 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
+from io import FileIO
 from typing import Any
 
 from gridagent import framing, wire
 from gridagent.errors import GridagentError
 from gridagent.users.allowance import STEPS_MAX
 from gridagent.users.names import own_uid
+from gridagent.wire.session import DESCRIPTOR
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S = 0.25
@@ -170,14 +173,18 @@ class Link:
         incoming = select.poll()
         incoming.register(sock, select.POLLIN)
         flushed_s = time.monotonic()
+        files: deque[FileIO] = deque()  # each arrives with the first byte of its answer
         while not self.is_closed:
             try:
                 if incoming.poll(_FLUSH_S * 1e3):
-                    data = sock.recv(1 << 16)
+                    data, descriptors, _, _ = socket.recv_fds(sock, 1 << 16, 1)
                     if not data:
                         return
+                    for descriptor in descriptors:
+                        os.set_inheritable(descriptor, False)
+                        files.append(FileIO(descriptor, "r+"))  # closed once nobody waits for it
                     for message in unframer.feed(data):
-                        self._dispatch(message)
+                        self._dispatch(_with_file(message, files))
             except (OSError, framing.WireError) as error:
                 if not self.is_closed:
                     _log.warning("lost the connection to the agent: %s", error)
@@ -213,3 +220,14 @@ class Link:
             self.send(wire.Reply(id=command.id, ok=False, error=text))
             return
         self.send(wire.Reply(id=command.id, ok=True, value=value))
+
+
+def _with_file(message: Any, files: deque[FileIO]) -> Any:
+    """Put the file that came with an answer into it."""
+    if not isinstance(message, wire.Answer) or message.value != DESCRIPTOR:
+        return message
+    if not files:  # the kernel drops a descriptor that the receiver cannot take
+        return wire.Answer(
+            id=message.id, ok=False, error="the agent's file did not arrive: check `ulimit -n`"
+        )
+    return wire.Answer(id=message.id, ok=True, value=files.popleft())

@@ -413,7 +413,7 @@ class Daemon:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
-            case "shelf" | "snapshot":
+            case "shelf" | "draft" | "wanted" | "snapshot":
                 return await self.snapshots.handle_request(session, ask)
             case "snapshot_key":
                 return self.snapshot_keys.take(session)

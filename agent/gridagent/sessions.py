@@ -7,9 +7,11 @@ lost once its process is gone, or after `RECONNECT_S` without a connection.
 import asyncio
 import contextlib
 import os
+import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +47,7 @@ from gridagent.wire import (
 )
 from gridagent.wire.rehearsal import is_rehearsal
 from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.session import DESCRIPTOR
 
 HELLO_S = 10.0
 RECONNECT_S = 10.0
@@ -511,6 +514,11 @@ class Sessions:
     async def _answer(self, session: Session, ask: Ask) -> None:
         try:
             answer = Answer(id=ask.id, ok=True, value=await self._on_request(session, ask))
+            if isinstance(answer.value, FileIO):
+                with answer.value as file:
+                    if session.writer:
+                        _send_file(session.writer, ask.id, file)
+                return
         except (OpFailed, OSError) as error:
             answer = Answer(id=ask.id, ok=False, error=str(error))
         if session.writer:
@@ -560,6 +568,15 @@ def _session_fields(session: Session) -> dict[str, Any]:
     keys = ("role", "job", "rank", "epoch", "pid")
     guest = {} if session.guest is None else {"uid": session.guest}
     return {"session": session.id, **guest, **{key: getattr(session, key) for key in keys}}
+
+
+def _send_file(writer: asyncio.StreamWriter, number: int, file: FileIO) -> None:
+    """Answer a request with a descriptor, which a stream cannot carry. Raises `OSError`."""
+    if writer.transport.get_write_buffer_size():  # the frame would overtake what waits there
+        raise BlockingIOError("this process has not read the agent's earlier messages")
+    data = frame(Answer(id=number, ok=True, value=DESCRIPTOR))
+    with writer.get_extra_info("socket").dup() as line:
+        writer.write(data[socket.send_fds(line, [data], [file.fileno()]) :])
 
 
 async def _send(writer: asyncio.StreamWriter, message: Message) -> None:

@@ -15,6 +15,7 @@ import stat
 import tempfile
 import time
 from collections.abc import Collection, Iterator
+from io import FileIO
 from pathlib import Path
 from typing import BinaryIO
 
@@ -89,6 +90,32 @@ class SnapshotStore:
             shelf.mkdir(mode=0o700, exist_ok=True)
             os.chown(shelf, owner.uid, owner.gid)
         return shelf
+
+    def open_draft(self, taken: Snapshot, owner: Owner | None) -> FileIO:
+        """Create the draft of a rank that cannot see its shelf. Raises `OpFailed` too.
+
+        The rank gets no descriptor of the folder: through `..` that would lead out of its container.
+        """
+        path = self.open_shelf(taken.series, owner) / f"{taken.rank}.draft"
+        path.unlink(missing_ok=True)
+        file = FileIO(path, "x")  # follows no link
+        if owner and is_guest(owner):
+            os.fchown(file.fileno(), owner.uid, owner.gid)
+        return file
+
+    def open_wanted(self, wanted: Snapshot, owner: Owner | None) -> FileIO:
+        """Take a fetched snapshot off the shelf of a rank that cannot see it. Raises `OpFailed` too."""
+        path = self.shelf(wanted.series, owner) / f"{wanted.rank}.wanted"
+        if not is_safe(path.parents[1]):
+            raise OpFailed(f"{path.parents[1]} is not a folder owned by this user: remove it")
+        # A guest can put a link or a pipe in its place.
+        file = FileIO(path, opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK))
+        info = os.fstat(file.fileno())
+        if not stat.S_ISREG(info.st_mode) or (owner and is_guest(owner) and info.st_uid != owner.uid):
+            file.close()
+            raise OpFailed(f"{path} is not a regular file of {owner}")
+        path.unlink()
+        return file
 
     def take_draft(self, taken: Snapshot, owner: Owner | None) -> Path:
         """Move a rank's draft into the memory tier, and return its path there. Raises `OpFailed` too."""

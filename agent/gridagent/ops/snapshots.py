@@ -23,7 +23,7 @@ from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_writ
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.telemetry.spool import Spool
-from gridagent.wire import Ask, Holder, OpRequest, Series, Snapshot, plain
+from gridagent.wire import Ask, Holder, OpRequest, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
 
 _PIECE_BYTES = 1 << 20
@@ -107,12 +107,18 @@ class Snapshots:
         return {}
 
     async def handle_request(self, session: Session, ask: Ask) -> Any:
-        """Return a rank's `shelf`, or store its new `snapshot`. Raises `OpFailed`."""
+        """Answer a rank's `shelf`, `draft`, `wanted` or `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
                 series = msgspec.convert(ask.args, _SeriesArgs).series
                 return str(self.snapshot_store.shelf(series, session.owner))
-            await self._accept_snapshot(session, msgspec.convert(ask.args, Snapshot))
+            snapshot = msgspec.convert(ask.args, Snapshot)
+            if ask.kind == "draft":
+                self._replication(session, snapshot)
+                return self.snapshot_store.open_draft(snapshot, session.owner)
+            if ask.kind == "wanted":
+                return self.snapshot_store.open_wanted(snapshot, session.owner)
+            await self._accept_snapshot(session, snapshot)
         except (OSError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from None
         return {}
@@ -185,7 +191,8 @@ class Snapshots:
         except OSError:
             return []
 
-    async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
+    def _replication(self, session: Session, taken: Snapshot) -> Replication:
+        """Return the order under which a rank takes this snapshot. Raises `OpFailed` without one."""
         replication = session.protection.replication
         if (
             replication is None
@@ -193,6 +200,10 @@ class Snapshots:
             or not self._orders.allows(session.owner, session.job, replication)
         ):
             raise OpFailed("this rank is not configured to take these snapshots")
+        return replication
+
+    async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
+        replication = self._replication(session, taken)
         path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
         self.snapshot_store.prune(taken, MEMORY_KEPT)

@@ -84,6 +84,8 @@ class Ask(Message, tag="ask"):
     damage    {}                           {} if a drill may corrupt the transfer, else a refusal
     saved     a checkpoint just written    {}
     shelf     {series}                     the in-memory folder of the series' snapshots
+    draft     `Snapshot`                   a descriptor of its new file there, if the folder is out of sight
+    wanted    `Snapshot`                   likewise, of the file that was fetched for it, once
     snapshot  `Snapshot`, written there    {}
     snapshot_key  {}                       the key of the snapshot that it was told to load, once
     node      {}                           what every user may know of the node's status
@@ -151,7 +153,7 @@ class Command(Message, tag="command"):
 
 
 class Answer(Message, tag="answer"):
-    """Answer to an `Ask`."""
+    """Answer to an `Ask`. The value `DESCRIPTOR` stands for the one that is sent with the frame."""
 
     id: int
     ok: bool
@@ -159,6 +161,7 @@ class Answer(Message, tag="answer"):
     error: str = ""
 
 
+DESCRIPTOR = "SCM_RIGHTS"
 ToSession = Command | Answer
 
 

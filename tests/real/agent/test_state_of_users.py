@@ -167,6 +167,28 @@ def test_only_a_users_own_file_and_the_ordered_settings_are_accepted(agent, rank
     assert alice.report(replication=replace(order, buddy="n1", buddy_url=agent.url)).replication is None
 
 
+def test_a_rank_that_cannot_see_its_shelf_is_sent_only_its_own_files(agent, ranks):
+    def sent(kind: str) -> int:
+        alice.link.sendall(framing.frame(wire.Ask(id=1, kind=kind, args=wire.plain(taken))))
+        return socket.recv_fds(alice.link, 65536, 1)[1][0]
+
+    alice, bob = ranks
+    _, taken, shelf = replicating(alice)
+    assert "not configured" in bob.ask("draft", **wire.plain(taken)).error
+    with open(sent("draft"), "wb") as file:
+        file.write(WEIGHTS)
+    assert alice.ask("snapshot", **wire.plain(taken)).error == ""
+
+    for command in (["ln", "-sf", agent.trust / "node.key"], ["mkfifo"], ["mkdir"]):
+        ALICE.run(*command, f"{shelf}/0.wanted", check=True)
+        assert "0.wanted" in alice.ask("wanted", **wire.plain(taken)).error
+        ALICE.run("rm", "-r", f"{shelf}/0.wanted", check=True)
+    ALICE.run("sh", "-c", f"echo fetched >{shelf}/0.wanted", check=True)
+    assert not bob.ask("wanted", **wire.plain(taken)).ok
+    with open(sent("wanted"), "rb") as file:
+        assert (file.read(), os.listdir(shelf)) == (b"fetched\n", [])
+
+
 def test_a_checkpoint_is_written_and_read_by_its_user_only(agent, ranks, escrow):
     alice, bob = ranks
     order = wire.Checkpointing(secrets.token_hex(8), "red", escrow.public(), wire.Schedule(1))

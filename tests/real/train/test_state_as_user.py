@@ -24,25 +24,28 @@ class UsersFleet(CrashFleet):
     """Starts ranks and spares as `user`."""
 
     user = ALICE
+    within = ()  #: a command that starts each of them
 
     def agent(self, name="n1", config=""):
         self.root.chmod(0o755)
         (self.root / "remote").mkdir(exist_ok=True)
-        tiers = f'snapshot_memory = "{self.root}"\nsnapshot_remote = "{self.root / "remote"}"\n'
+        (memory := self.root / "shm").mkdir(exist_ok=True)
+        tiers = f'snapshot_memory = "{memory}"\nsnapshot_remote = "{self.root / "remote"}"\n'
         agent = TrainingFleet.agent(self, name, f'serial = "SN-{name}"\n{tiers}')
         agent.within = ROOT.prefix
         return agent
 
     def start(self, job, **options):
         run = super().start(job, **options)
-        run.name = job_of(self.user.uid, run.name)
+        if self.user is not ROOT:
+            run.name = job_of(self.user.uid, run.name)
         return run
 
     def _fork(self, run, what, argv, environment):
         if "FORKSERVER_NO_AGENT" in environment:
             return super()._fork(run, what, argv, environment)
         os.chown(run.folder, self.user.uid, self.user.gid)
-        return self._execute(run, what, argv, environment, self.user.prefix)
+        return self._execute(run, what, argv, environment, [*self.within, *self.user.prefix])
 
 
 @pytest.fixture(scope="module")
@@ -70,6 +73,20 @@ def test_a_users_job_recovers_from_a_snapshot_after_its_agent_restarted(fleet):
         assert [(bool(r.protection.replication), r.protection.trouble) for r in it.job_view().ranks] == [
             (True, "")
         ] * 2
+        assert (chosen(plan), it.finish()) == (["memory"], plan.cost.steps_lost)
+
+
+@pytest.mark.parametrize("user", [ALICE, ROOT], ids=["guest", "root"])
+def test_a_job_with_a_private_tmpfs_recovers_from_a_snapshot(fleet, monkeypatch, user):
+    """As under Slurm's job_container/tmpfs."""
+    hide = f'mount -t tmpfs tmpfs {fleet.root}/shm && exec "$@"'
+    monkeypatch.setattr(fleet, "within", ["unshare", "--mount", "sh", "-c", hide, "sh"])
+    monkeypatch.setattr(fleet, "user", user)
+    with drill(fleet, Job("fsdp", world=2), "late:1") as it:
+        it.do(runbook="replicate", cadence=Cadence(5))
+        it.strike(1, more=12)
+        it.wait_stalled()
+        plan = it.do(runbook="recover-rank")
         assert (chosen(plan), it.finish()) == (["memory"], plan.cost.steps_lost)
 
 

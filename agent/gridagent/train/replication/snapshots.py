@@ -4,11 +4,14 @@ The copy to the buddy overlaps the next step's forward and backward pass, and th
 So a job is never more than K steps past a snapshot that survives the loss of a node.
 """
 
+import contextlib
 import logging
+import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from io import FileIO
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import msgspec
 import torch
@@ -77,13 +80,10 @@ class Snapshots:
             return
         self.wait_for_copy()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
-        draft = self._folder / f"{runtime.rank}.draft"
         try:
-            draft.unlink(missing_ok=True)  # a slow agent may still be reading the old file
-            with draft.open("xb") as file, self._encrypting(file, taken, replication) as content:
+            with _draft(self._folder, taken) as file, self._encrypting(file, taken, replication) as content:
                 size_bytes = write(content, taken, partial.live_inventory(runtime.state))
         except Exception as error:  # memory is full, or a registered object's own code fails
-            draft.unlink(missing_ok=True)
             self._set_error(str(error))
             return
         self._copying = threading.Thread(target=self._copy, args=(taken, size_bytes), daemon=True)
@@ -98,9 +98,7 @@ class Snapshots:
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
         try:
-            path = _folder(wanted.series) / f"{wanted.rank}.wanted"
-            with path.open("rb") as file:
-                path.unlink()
+            with _open(_folder(wanted.series), "wanted", wanted) as raw, _buffered(raw, "rb") as file:
                 head, entries = read(self._decrypting(file), wanted)
             stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
             # A new process checks its shares once it has installed them.
@@ -179,3 +177,36 @@ def _name(snapshot: wire.Snapshot) -> str:
 def _folder(series: str) -> Path:
     assert CONTEXT.link is not None
     return Path(CONTEXT.link.request("shelf", {"series": series}, _TIMEOUT_S))
+
+
+def _open(folder: Path, kind: str, snapshot: wire.Snapshot) -> FileIO:
+    """Create a rank's `draft`, or take its `wanted` file. Raises `OSError` or `LinkError`."""
+    if not os.path.isdir(folder):  # Slurm and containers can give a job its own /dev/shm
+        assert CONTEXT.link is not None
+        try:
+            sent: FileIO = CONTEXT.link.request(kind, wire.plain(snapshot), _TIMEOUT_S)
+        except LinkError as error:
+            raise LinkError(f"this process cannot see {folder}, and got no file from it: {error}") from None
+        return sent
+    path = folder / f"{snapshot.rank}.{kind}"
+    if kind == "draft":
+        path.unlink(missing_ok=True)  # a slow agent may still be reading the old file
+        return FileIO(path, "x")
+    file = FileIO(path)
+    path.unlink()
+    return file
+
+
+def _buffered(raw: FileIO, mode: Literal["rb", "wb"]) -> BinaryIO:
+    return open(raw.fileno(), mode, closefd=False)
+
+
+@contextlib.contextmanager
+def _draft(folder: Path, taken: wire.Snapshot) -> Iterator[BinaryIO]:
+    with _open(folder, "draft", taken) as raw:
+        try:
+            with _buffered(raw, "wb") as file:
+                yield file
+        except Exception:
+            raw.truncate(0)  # frees the memory, also where this process cannot delete the file
+            raise
