@@ -10,9 +10,10 @@ WORKERS ?= 3
 # A real Secret Service on a private bus, for the tests of the CA's key; compilers, for the simulated GPU and the stubs of NVML and AMD SMI;
 # Prometheus, which validates the agent's metrics; Alertmanager, for notifications; tmux and Chromium, for the console;
 # iproute2, for network partitions; Slurm; PostgreSQL; etcd and OpenSSL, for Kubernetes; systemd, which verifies the units;
-# Open MPI, for restarts under mpirun.
+# Open MPI, for restarts under mpirun; PgBouncer; Debian's pip, for the documented training image.
 TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
-	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd openmpi-bin
+	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge postgresql etcd-server swtpm swtpm-tools tpm2-tools gnutls-bin nftables openssl systemd openmpi-bin \
+	pgbouncer python3-pip
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # DeepSpeed, and what it needs besides torch and the packages of the tests.

@@ -58,7 +58,8 @@ from gridagent.wire.lanes import Part
 
 T = TypeVar("T")
 
-BODY_BYTES_MAX = 1 << 20
+#: The coordinator of a handover gets a list of all ranks.
+BODY_BYTES_MAX = 8 << 20
 WAIT_S_MAX = 600.0
 #: A request with state whose path is lost holds its memory for this long.
 _ABANDONED_S = 120

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import os
 import signal
 import socket
 import ssl
@@ -14,7 +15,7 @@ from typing import Any
 from aiohttp import web
 
 from gridagent import __version__, identity
-from gridagent.api import Service
+from gridagent.api import BODY_BYTES_MAX, Service
 from gridagent.checkpoint.orders import Orders
 from gridagent.disk import DiskWatch
 from gridagent.errors import AgentError, ConfigError, OpFailed
@@ -224,6 +225,8 @@ class Daemon:
             url=self._url,
             serial=self._serial,
             boot_id=self._boot,
+            memory_bytes=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
+            request_bytes_max=BODY_BYTES_MAX,
             version=__version__,
             now_unix_s=time.time(),
             addresses=config.all_addresses,

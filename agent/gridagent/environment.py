@@ -54,7 +54,10 @@ JOB_VARIABLES = (
     *LAUNCHER_VARIABLES,
 )
 
+ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
+
 CARRIED = (
+    *ALLOCATOR_VARIABLES,
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
@@ -319,9 +322,12 @@ def resumes_by_itself() -> bool:
     return os.environ.get(AUTO_RESUME) == "1"
 
 
-def hold_s() -> float:
-    """Return how long ranks wait for a dead rank's replacement before leaving the job to its scheduler."""
-    return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
+def hold_s(startup_s: float = 0.0) -> float:
+    """Return how long ranks wait for a dead rank's replacement before leaving the job to its scheduler.
+
+    `startup_s`: how long their script takes to start, as a replacement must.
+    """
+    return float(os.environ.get("GRIDAGENT_HOLD_S") or max(_HOLD_S, round(3 * startup_s)))
 
 
 def initial_environment() -> dict[str, str] | None:

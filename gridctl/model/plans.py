@@ -91,6 +91,12 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
     shadow_memory_bytes: int = 0  #: held by hot standbys meanwhile
     comparison: list[str] = []  #: one line per component of both costs, with its basis
     transfer: Transfer | None = None  #: None: no state travels from process to process
+    slowed_s: float = 0.0  #: what hot standbys and shadow steps add to the job's steps, in all
+
+    @property
+    def delay_s(self) -> float:
+        """All the time that the job loses, but for repeated steps."""
+        return self.pause_s + self.slowed_s
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):

@@ -131,8 +131,10 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     auto_steps_lost_max: Annotated[int, usable(0, 1_000_000)] = 0
     #: a job shrinks only while no process computes the batches of more ranks than this, its own included
     shares_per_rank_max: Annotated[int, usable(1, 16)] = 2
-    #: a swap of a rank with more state than this uses a hot standby
-    shadow_above_bytes: Annotated[int, usable(0, 10**15)] = 128_000_000
+    #: a swap of a rank with more state than this uses a hot standby, even if that costs the job more
+    shadow_above_bytes: Annotated[int, usable(0, 10**15)] = 10**15
+    #: a spare has this long to start the script; 0: it follows from how long the ranks took
+    startup_s: Annotated[float, usable(0, 3600)] = 0.0
     #: state may travel through the job's own backend (NCCL), which does not encrypt
     allow_unencrypted_transport: bool = False
     #: encrypted state may go to another tenant's node, if that is attested and has the minimum versions

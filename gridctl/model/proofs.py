@@ -21,6 +21,8 @@ class ProofPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     steps: Annotated[int, Meta(ge=STEPS_MIN, le=100)] = STEPS_MIN  #: of each proof
     before_moves: bool = True  #: before a swap's commit, and before a standby follows its rank
+    #: but not if they are predicted to delay the job by more than this
+    delay_max_s: Annotated[float, Meta(ge=0, le=86_400)] = 60.0
     #: with auto = "unattended", a job is proved once it has trained for this long
     after_s: Annotated[float, Meta(ge=0, le=30 * 86_400)] = 60.0
     #: with `auto`, all ranks are tested in turn, for at most this share of a job's time; 0: never

@@ -22,7 +22,7 @@ TRIALS = {
     "repeat": "train undisturbed again",
     "swap": "move a node's ranks to the spare node",
     "aborted-swap": "prepare that swap and abort it",
-    "kill": "kill a rank and recover it",
+    "kill": "kill a node's ranks and recover them",
     "restore": "take a checkpoint, kill all ranks and restore it",
 }
 
@@ -77,6 +77,20 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[str] = []
 
 
+class AssumptionResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether this machine's CUDA and NCCL behave as the simulation does."""
+
+    name: str
+    text: str
+    is_needed: bool  #: else handovers are safe either way
+    state: str  #: holds, differs or hung
+    found: str = ""
+
+    @property
+    def line(self) -> str:
+        return f"{self.state}: {self.text}" + f" ({self.found})" * bool(self.found)
+
+
 class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
     """GET /v1/rehearsal/ID"""
 
@@ -98,6 +112,15 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
     trials: list[TrialResult] = []
     settings: list[str] = []  #: what is missing for a reproducible job
     notes: list[str] = []
+    assumptions: list[AssumptionResult] = []  #: checked only by --local, on GPUs
+
+    def with_assumptions(self, results: list[AssumptionResult]) -> "Rehearsal":
+        """Return it with these results. It has not passed if handovers need one that does not hold."""
+        broken = next((one for one in results if one.is_needed and one.state != "holds"), None)
+        if broken is None or self.state not in ("passed", "inconclusive"):
+            return replace(self, assumptions=results)
+        text = f"an assumption about CUDA or NCCL does not hold: {broken.text}"
+        return replace(self, assumptions=results, state="failed", text=text)
 
     @property
     def world_size(self) -> int:
@@ -118,6 +141,7 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
             ("job", f"{self.script or 'built-in'}, {self.world_size} ranks, {self.steps} steps a trial"),
             *(("ran on", str(combination)) for combination in self.combinations),
             ("backend", self.facts.get("backend", "")),
+            *(("assumption", one.line) for one in self.assumptions),
             *(("note", note) for note in self.notes),
             *(("to be reproducible", setting) for setting in self.settings),
         ]

@@ -2,7 +2,7 @@
 
 import os
 
-from gridagent.train.collectives import backend, batched_p2p, object_collectives
+from gridagent.train.collectives import backend, batched_p2p, functional, object_collectives
 from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT
@@ -30,6 +30,7 @@ __all__ = [
 backend.register(CONTEXT.registry)
 object_collectives.install()
 batched_p2p.install()
+functional.install()
 if os.environ.get("GRIDAGENT_SOCKET") or is_wanted(os.environ):
     backend.take_over()
     CONTEXT.registry.recording.enabled = True

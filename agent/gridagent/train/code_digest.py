@@ -4,6 +4,7 @@ A digest covers contents and module names, so it does not depend on where the fi
 """
 
 import contextlib
+import functools
 import hashlib
 import os
 import sys
@@ -62,8 +63,23 @@ def _source(name: str, module: ModuleType) -> str:
         file = module.__file__
     if not isinstance(file, str):
         return ""
+    is_own = file.endswith(".py") and not (is_installed(file) or Path(file).is_relative_to(_OWN))
+    return file if name == "__main__" or is_own else ""
+
+
+def is_installed(file: str) -> bool:
+    """Return whether a source file is Python's or an installed package's, also by `pip install --target`."""
     path = Path(file)
-    installed = {"site-packages", "dist-packages"} & set(path.parts) or any(
-        map(path.is_relative_to, (_STDLIB, _OWN))
+    if file.startswith("<") or {"site-packages", "dist-packages"} & set(path.parts):
+        return True
+    return path.is_relative_to(_STDLIB) or any(
+        path.parts[len(folder.parts)] in _installed_in(folder) for folder in path.parents
     )
-    return file if name == "__main__" or (path.suffix == ".py" and not installed) else ""
+
+
+@functools.cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Return the names that pip has put into a folder of `sys.path`."""
+    records = folder.glob("*.dist-info/RECORD") if os.fspath(folder) in sys.path else ()
+    lines = (line for record in records for line in _content(record).decode(errors="replace").splitlines())
+    return frozenset(line.partition(",")[0].partition("/")[0] for line in lines)

@@ -31,7 +31,10 @@ class Context:
     failed: str = ""  #: why a spare's script ended before it was warm
     session: Any = None  #: the one `Session` of the process
     last_run: Any = None  #: the `Runtime` of the last training run that this process ended as its rank
+    run_key: str = ""  #: of the framework's run that it has begun last: see `run_keys.py`
     is_catching_up: bool = False  #: it has skipped a run, and not reached the job's present one yet
+    parked_s: float = 0.0  #: the age of a spare's process when it got its rank's command
+    startup_s: float = 0.0  #: from the start of the script to the end of its first step
     script: str = ""  #: digest of the script; "" before there is a session
     #: Digests of the script's environment variables, see `gridagent.environment`.
     environment: dict[str, str] | None = field(
@@ -72,7 +75,7 @@ class Context:
 
     def read_script(self) -> None:
         """Compute the digest of the script and its imports from the files as they are at its first run."""
-        if not self.registry.recording.run:
+        if not (self.script and self.registry.recording.run):
             self.script = script_digest(self.spare.launch.cwd if self.spare else "")
 
     def take_over(self, launch: Mapping[str, str]) -> None:

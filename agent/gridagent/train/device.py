@@ -48,6 +48,14 @@ def free_bytes() -> int | None:
     return int(module().mem_get_info(_bound)[0]) if _bound else None
 
 
+def spare_bytes() -> int | None:
+    """Return the device memory that training leaves at its peak; None on the CPU."""
+    if _bound is None:
+        return None
+    cache_bytes = torch.accelerator.memory_reserved(_bound) - torch.accelerator.max_memory_allocated(_bound)
+    return (free_bytes() or 0) + max(0, cache_bytes)
+
+
 def is_capturing() -> bool:
     """Return whether the calling thread records a CUDA graph. Call it only for work on the accelerator."""
     return bool(torch.get_device_module().is_current_stream_capturing())

@@ -1,5 +1,6 @@
 """The settings that affect a process's numerics. A spare with other values cannot promise bit identity."""
 
+import sys
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any
@@ -53,3 +54,10 @@ def unverified_numerics() -> list[str]:
     if device.current() and torch.backends.cudnn.benchmark:
         return ["torch.backends.cudnn.benchmark is on, so a spare may choose other convolution algorithms"]
     return []
+
+
+def is_autotuned() -> bool:
+    """Return whether Inductor has picked kernels by timing them, so that a spare may pick others."""
+    inductor, dynamo = (sys.modules.get(f"torch.{name}") for name in ("_inductor.config", "_dynamo.utils"))
+    has_compiled = bool(device.current() and dynamo and dynamo.counters.get("inductor"))
+    return has_compiled and not getattr(inductor, "deterministic", False)

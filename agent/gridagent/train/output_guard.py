@@ -12,6 +12,7 @@ import enum
 import functools
 import io
 import os
+import re
 import shutil
 import sys
 import time
@@ -29,6 +30,7 @@ from gridagent.memfd import memfd_create
 _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 _NAME_CHARS_MIN = 4
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
+_CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -79,10 +81,10 @@ class Outputs:
             setattr(module, name, functools.partial(guards.get(name, self._remove), real))
         if protected is Protected.FROM_LIBRARIES:
             self._guard_safetensors()
-            atexit.register(self._remove_own_weights)
+            atexit.register(self.remove_own)
         if protected is Protected.ALL:
             self._guard_safetensors()
-            self._remove_own_weights()
+            self.remove_own()
             real, self._real = self._real, []
             self._files += real
             self._created.update(path for _, path in real)
@@ -95,12 +97,15 @@ class Outputs:
                 None if self.held and self._diverts(filename) else real(tensors, filename, *args, **kwargs)
             )
 
-    def _remove_own_weights(self) -> None:
-        """The script may read them back, but they are untrained, and must not be taken for the job's."""
+    def remove_own(self) -> None:
+        """Remove what was written after a skipped run, but for caches. It comes from an untrained model."""
         own, self._own = self._own, set()
-        for path in (path for path in own if path.endswith(_WEIGHTS) and self.held):
+        for path in (path for path in own if self.held and not _CACHES.search(path)):
             with contextlib.suppress(OSError):
                 _REAL[os, "remove"](path)
+        for folder in {os.path.dirname(path) for path in own if self.held and path.endswith(_WEIGHTS)}:
+            with contextlib.suppress(OSError):
+                os.rmdir(folder)
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -154,7 +159,7 @@ class Outputs:
 
     def _diverts(self, file: Any) -> bool:
         if self._from_libraries:  # a temporary file is made empty, and then opened by its name
-            if not (os.path.exists(file) and os.path.getsize(file)):
+            if not os.path.exists(file) or _is_temporary(file):
                 self._own.add(_path(file))
             return _path(file) not in self._own
         return self._protected is Protected.ALL or (
@@ -196,6 +201,11 @@ class Outputs:
             and (self.is_strict or self._from_libraries or _called_by_script(sys._getframe(1)))
         ):
             real(*args, **kwargs)
+
+
+def _is_temporary(file: Any) -> bool:
+    """Return whether it looks like a file that `tempfile` has just made."""
+    return not os.path.getsize(file) and os.path.basename(_path(file)).startswith(("tmp", ".tmp"))
 
 
 def _path(file: Any) -> str:

@@ -28,7 +28,7 @@ from gridagent.launcher.runner.borrowed import Loan, become_runner, start_runner
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.surroundings import describe_pool
-from gridagent.train import CONTEXT, gpu_choice
+from gridagent.train import CONTEXT, allocator, gpu_choice
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
@@ -39,10 +39,12 @@ from gridagent.train.handover.startup_transfer import Receiver
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import membership
 from gridagent.train.quorum.mesh import Mesh
+from gridagent.train.step.process_age import process_age_s
 from gridagent.wire.rejoin import Rejoin
 from gridagent.wire.runner import MAX_RESTARTS, runner_of
 
-_WARM_TIMEOUT_S = 600.0
+#: The longest that any command may take. The plan has its own deadline.
+_WARM_TIMEOUT_S = 3600.0
 _SETTLE_S = 2.0
 
 
@@ -82,6 +84,7 @@ def main(wanted_gpu: str = "") -> int:
 
     def retire(args: dict[str, Any]) -> Any:
         check_spare_handover(CONTEXT.spare, args)
+        OUTPUTS.remove_own()
         threading.Timer(0.2, os._exit, args=(release_exit_status(),)).start()
         return {}
 
@@ -156,6 +159,8 @@ def run_as_rank(spec: wire.Specialise) -> int:
     """Run the rank's script against fake process groups and return its exit status."""
     launch = spec.launch
     CONTEXT.take_over(launch.env)
+    CONTEXT.parked_s = process_age_s()
+    allocator.follow_environment()
     select_gpu(gpu := CONTEXT.seat.gpu)
     become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)
     CONTEXT.join_job()

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 
 from gridagent import wire
 from gridagent.environment import resumes_by_itself
-from gridagent.train import device, gpu_choice
+from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.context import CONTEXT
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
-from gridagent.train.numerics import unverified_numerics
+from gridagent.train.numerics import is_autotuned, unverified_numerics
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, RankState, StateError, inventory_digest
@@ -83,10 +83,16 @@ def describe(
             *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
             *unverified_numerics(),
+            *allocator.unverified(),
         ],
         untested=runtime.untested,
+        autotuned=is_autotuned(),
         backend=job_backend(),
         device_free_bytes=device.free_bytes(),
+        device_spare_bytes=device.spare_bytes(),
+        communicators=sum(group.used_nccl or group.eager for group in CONTEXT.registry.groups()),
+        startup_s=CONTEXT.startup_s,
+        collective_bytes=CONTEXT.registry.first_step_bytes,
         # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.
         file_shortage=make_room_for_handover(runtime.rank, runtime.world_size),
         quick_hash=known_hashes()[0],
@@ -134,7 +140,8 @@ def structure_of(state: RankState) -> str:
         sum(parameter.requires_grad for parameter in one.parameters()) for one in state.modules.values()
     ]
     stuck = sorted({one.name.rstrip("'") for one in state.variables.stuck})
-    parts = (CONTEXT.script, sys.argv[1:], CONTEXT.registry.made, groups, trained, stuck)
+    parts: tuple[object, ...] = (CONTEXT.script, sys.argv[1:], CONTEXT.registry.made, groups, trained, stuck)
+    parts += (run,) if (run := CONTEXT.registry.recording.run) else ()
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 

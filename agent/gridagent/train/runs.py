@@ -15,7 +15,10 @@ import torch
 
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
+from gridagent.train.exit import print_notice
 from gridagent.train.output_guard import OUTPUTS, Protected
+from gridagent.train.run_keys import key_of_call, nearest
+from gridagent.train.state.inventory import RankState
 from gridagent.train.state.packing import PackError, pack, unpack_on_host
 from gridagent.train.variables.values import dtype_named
 
@@ -28,6 +31,32 @@ class SkipRun(BaseException):
     """The checkpoint that this process is to load is of a later run: leave this one."""
 
 
+def begin(folder: object) -> None:
+    """Find out which of the job's runs the script is starting."""
+    recording = CONTEXT.registry.recording
+    CONTEXT.run_key = key_of_call(folder)
+    if has_ended():
+        CONTEXT.read_script()
+        catch_up(recording.outcomes, recording.present_key)
+    elif recording.outcomes and CONTEXT.last_run:
+        recording.note_runs(recording.outcomes, CONTEXT.run_key)
+
+
+def catch_up(outcomes: list[bytes], present_key: str) -> None:
+    """Take the job's runs, and pass those that the script has left out by itself."""
+    recording = CONTEXT.registry.recording
+    keys = [msgspec.msgpack.decode(outcome)[0] for outcome in outcomes[recording.run :]]
+    recording.run += nearest(CONTEXT.run_key, [*keys, present_key])
+    recording.note_runs(outcomes, present_key)
+
+
+def join_later_run(state: RankState) -> None:
+    """Make the ended runs part of a rank's state."""
+    if (outcomes := CONTEXT.registry.recording.outcomes) and EARLIER_RUNS not in state.trees:
+        state.register(EARLIER_RUNS, {"outcomes": outcomes})
+        state.variables.send_parameters()
+
+
 def has_ended() -> bool:
     """Return whether the job has ended the run that this process is about to begin."""
     recording = CONTEXT.registry.recording
@@ -38,12 +67,12 @@ def has_ended() -> bool:
 def skipping(take_outcome: Callable[[Any], None]) -> Iterator[None]:
     """Enclose what a framework does around a run that `has_ended`."""
     recording = CONTEXT.registry.recording
-    CONTEXT.read_script()
+    print_notice(f"this process skips training run {recording.run + 1}, which the job has ended")
     CONTEXT.is_catching_up, recording.phase = True, Phase.TRAINING
     OUTPUTS.hold(Protected.FROM_LIBRARIES)
     yield
-    if outcome := recording.outcomes[recording.run]:
-        packed, tensors = msgspec.msgpack.decode(outcome)
+    _, packed, tensors = msgspec.msgpack.decode(recording.outcomes[recording.run])
+    if packed:
         made = [torch.tensor(values, dtype=dtype_named(dtype)) for dtype, values in tensors]
         take_outcome(unpack_on_host(packed, made))
     recording.next_run()
@@ -54,12 +83,11 @@ def note_outcome(outcome: Any) -> None:
     tensors: list[torch.Tensor] = []
     try:
         packed = pack(outcome, tensors)
-        data = msgspec.msgpack.encode(
-            (packed, [(str(one.dtype).removeprefix("torch."), one.tolist()) for one in tensors])
-        )
+        values = [(str(one.dtype).removeprefix("torch."), one.tolist()) for one in tensors]
+        data = msgspec.msgpack.encode((CONTEXT.run_key, packed, values))
     except (PackError, TypeError):
         _log.debug("cannot keep the outcome of the run", exc_info=True)
-        data = b""
+        data = msgspec.msgpack.encode((CONTEXT.run_key, b"", []))
     recording = CONTEXT.registry.recording
-    recording.outcomes = [*recording.outcomes[: recording.run], data]
+    recording.note_runs([*recording.outcomes[: recording.run], data])
     recording.next_run()

@@ -64,6 +64,7 @@ class Runtime:
         self.checkpoints: tuple[wire.Saving | None, list[tuple[int, str]]] = None, []
         # The training thread's mailbox. `end_step` checks only `attention`.
         self.attention = False
+        self.boundary_hooks: list[Callable[[int], bool]] = []
         self.stop_at = -1
         self.blocked = False  #: the training thread waits at the boundary, or in an aborted step
         self.lock, self._hello_lock = threading.Lock(), threading.Lock()
@@ -125,6 +126,18 @@ class Runtime:
         if not ok:
             raise value
         return value
+
+    def at_each_boundary(self, hook: Callable[[int], bool]) -> None:
+        """Call `hook` with the step, in the training thread, at each boundary until it returns True."""
+        with self.lock:
+            self.boundary_hooks.append(hook)
+            self.attention = True
+
+    def run_boundary_hooks(self) -> None:
+        """For the training thread."""
+        for hook in self.boundary_hooks.copy():
+            if hook(self.step):
+                self.boundary_hooks.remove(hook)
 
     def take_over(self, step: int) -> None:
         """Continue as the rank from `step`. Call it once all of the rank's state is in place."""

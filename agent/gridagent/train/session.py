@@ -142,6 +142,7 @@ class Session:
         self._groups_made, self._first_groups = 0, list[str]()
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
+        self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._preemptions = Preemptions(runtime, self.saver)
         self._parts = Parts(
@@ -157,6 +158,7 @@ class Session:
         self.handovers = Handovers(self._parts)
         self._tracer = tracer_for(runtime)
         CONTEXT.registry.methods.clear()
+        CONTEXT.registry.first_step_bytes = 0
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread calls into the session
@@ -182,9 +184,10 @@ class Session:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
             self.state.variables.follow_script(installed_too=not self.is_adapted)
-            self.state.variables.has_trained_before = bool(CONTEXT.registry.recording.run)
             self.runtime.link.handlers |= {
-                "describe": lambda _args: wire.plain(self.runtime.at_boundary(self._describe)),
+                "describe": lambda _args: wire.plain(
+                    self.runtime.at_boundary(self._describe, self._patience_s())
+                ),
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
                 "shadow": self.standbys.begin,
                 "prove": self.proofs.prove,
@@ -369,6 +372,7 @@ class Session:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
             loss = _number(loss)
+            CONTEXT.startup_s = CONTEXT.startup_s or max(step_s, process_age_s() - CONTEXT.parked_s)
             self.step_times_s.append(step_s)
             if self.runtime.is_owner:
                 self.runtime.link.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
@@ -413,7 +417,10 @@ class Session:
             self.standbys.step_ended()
         if self.snapshots.replication is not None:
             self.snapshots.step_ended()
-        if self.saver.status is not None and not self._preemptions.step_ended(_number(loss), step_s):
+        if self._is_unsaved_run:  # a script that skips finished runs could not load an earlier one's
+            self._is_unsaved_run = False
+            self.saver.save_now(_number(loss), step_s)
+        elif self.saver.status is not None and not self._preemptions.step_ended(_number(loss), step_s):
             self.saver.step_ended(_number(loss), step_s)
         if self.runtime.link is not None:
             self.proofs.step_ended(loss)
@@ -484,9 +491,10 @@ class Session:
 
     def _at_boundary(self) -> None:
         """Serve the agent's requests and stop at a handover's boundary: the slow path of `end_step`."""
+        self.runtime.run_boundary_hooks()
         with self.runtime.lock:
             self.runtime.blocked = 0 <= self.runtime.stop_at <= self.runtime.step
-            self.runtime.attention = self.runtime.stop_at >= 0
+            self.runtime.attention = self.runtime.stop_at >= 0 or bool(self.runtime.boundary_hooks)
         while not self.runtime.boundary_jobs.empty():
             self.runtime.boundary_jobs.get()()
         if self.runtime.blocked:
@@ -582,6 +590,9 @@ class Session:
             buckets=self.buckets(),
             step_times_s=self.step_times_s,
         )
+
+    def _patience_s(self) -> float:
+        return 60.0 + 2 * max(self.step_times_s.copy(), default=0.0)
 
     def _describe(self) -> wire.SessionReport:
         if self.runtime.is_owner and not self.attempts.is_aborted:

@@ -141,6 +141,8 @@ class NodeStatus(Message):
     runners: list[RunnerStatus] = []
     preemption: Preemption | None = None
     starting: dict[str, str] = {}  #: token -> job, of processes that wait for a `StartAnswer`
+    memory_bytes: int = 0  #: of the host; 0: an older agent
+    request_bytes_max: int = 1 << 20
 
 
 class LeaseRequest(Message):

@@ -18,6 +18,20 @@ SETTINGS = (
 )
 _JOB = re.compile(r"\Arehearsal-[0-9a-f]{8}\.[a-z-]{1,20}\Z")
 RehearsalId = Annotated[str, msgspec.Meta(pattern=r"\Arehearsal-[0-9a-f]{8}\Z")]
+#: Of CUDA and NCCL: name -> what is assumed, and whether handovers need it. They are safe without the others.
+ASSUMPTIONS = {
+    "devices": ("each GPU has its generator, and each thread its device", True),
+    "queued": ("waiting for a collective only orders streams", True),
+    "aborts": ("aborts from one thread each end the kernels that wait for a dead peer", True),
+    "watchdog": ("torch's watchdog records an error, and holds no collective back", True),
+    "connecting": ("an empty all-reduce connects a group without a kernel", True),
+    "memory": ("an emptied cache makes room for a communicator", True),
+    "sums": ("a new communicator of the same GPUs rounds alike", True),
+    "allocator": ("the allocator takes settings after its start", False),
+    "algorithms": ("deterministic mode turns NVLS off through NCCL_ALGO", False),
+    "crossing_sends": ("sends that cross block each other unless they are batched", False),
+    "queries": ("an event's query returns while another thread waits for the device", False),
+}
 
 
 def is_rehearsal(job: object) -> bool:

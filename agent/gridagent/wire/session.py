@@ -187,6 +187,16 @@ class Blocker(Message):
     fatal: bool  #: True: not possible. False: possible, not bit-identical
 
 
+#: The driver reads these as a spare is parked. They are copied all the same, since scripts check them.
+READ_BY_DRIVER = (
+    *("CUDA_DEVICE_MAX_CONNECTIONS", "CUDA_DEVICE_MAX_COPY_CONNECTIONS", "CUDA_LAUNCH_BLOCKING"),
+    *("CUDA_MODULE_LOADING", "CUDA_MODULE_DATA_LOADING", "CUDA_SCALE_LAUNCH_QUEUES", "CUDA_AUTO_BOOST"),
+    *("CUDA_FORCE_PTX_JIT", "CUDA_CACHE_DISABLE", "CUDA_CACHE_PATH", "CUDA_CACHE_MAXSIZE"),
+)
+#: What an NCCL communicator takes of its GPU's memory, at the least (NCCL issues 964 and 864).
+COMMUNICATOR_BYTES = 512 << 20
+
+
 class SessionReport(Message):
     """A session's description of itself; the pre-flight check compares a source's with a spare's."""
 
@@ -214,6 +224,11 @@ class SessionReport(Message):
     notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
     backend: str = ""  #: what can send its tensors point to point, such as "nccl"; "": nothing
     device_free_bytes: int | None = None  #: None: it trains on the CPU, or does not say
+    device_spare_bytes: int | None = None  #: what training leaves at its peak, the allocator's cache included
+    communicators: int = 0  #: of NCCL, which a handover has twice
+    startup_s: float = 0.0  #: from the start of the script to the end of its first step
+    collective_bytes: int = 0  #: of the results of its first step's collectives
+    autotuned: bool = False  #: its compiled kernels were picked by timing, so each spare needs a proof
     file_shortage: str = ""  #: why its limit on open files is too low for a handover of this job
     untested: str = ""  #: a framework and its release, which is unverified until a proof has passed
 

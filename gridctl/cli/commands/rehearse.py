@@ -7,13 +7,14 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import replace
 
 from gridagent.script import is_python, script_args
-from gridagent.wire.rehearsal import Program
+from gridagent.wire.rehearsal import ASSUMPTIONS, Program
 from gridctl.cli import complete
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, DryRun, Reason, Yes, node_names, time_option, to_gate
@@ -105,6 +106,12 @@ def rehearse(
     stop: Annotated[
         str, typer.Option(metavar="ID", autocompletion=complete.rehearsals, help="Stop a running rehearsal.")
     ] = "",
+    report: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Write a redacted report for a bug here; with GPUs, by default to ID.json."
+        ),
+    ] = None,
     dry_run: DryRun = False,
     yes: Yes = False,
     reason: Reason = "",
@@ -112,7 +119,7 @@ def rehearse(
 ) -> None:
     """Try a swap, a kill and a restore on idle hardware.
 
-    A job trains undisturbed twice, then with a swap, an aborted swap, a killed rank and a restore. Exits with
+    A job trains undisturbed twice, then with a swap, an aborted swap, a killed node and a restore. Exits with
     7 unless all losses and final states are known to be bit-identical, and with 6 if it was stopped.
     Ctrl-C stops it and cleans up.
     """
@@ -123,6 +130,7 @@ def rehearse(
         raise UsageError("give one of --nodes HOSTLIST, --local and --stop ID")
     if not 0 < deadline_s <= DEADLINE_S_MAX:
         raise UsageError("--deadline must be more than 0 and at most 24h")
+    _check_report(report)
     request = RehearsalRequest(
         nodes=node_names(nodes) if nodes else [],
         program=_program(command or [], env or [], auto=auto),
@@ -160,6 +168,7 @@ def rehearse(
         gate = confirm(Rehearsals(console.controller).preview(request))
         ended = _run(console.controller, replace(request, gate=gate))
     present(_page(ended), output)
+    _write_report(ended, report)
     raise typer.Exit(_EXITS.get(ended.state, Exit.NOT_VERIFIED))
 
 
@@ -194,14 +203,38 @@ def _program(argv: list[str], env: list[str], *, auto: bool) -> Program:
 
 
 def _run_locally(request: RehearsalRequest, confirm: Callable[[Preview], Gate]) -> Rehearsal:
+    from gridctl.demo.assumptions import check_assumptions
     from gridctl.demo.rehearsal import divide, find_gpus, local_controller
     from gridctl.runbook.rehearsal import outline
 
-    nodes, machine = divide(find_gpus()), socket.gethostname()
+    nodes, machine = divide(gpus := find_gpus()), socket.gethostname()
     request = replace(request, nodes=list(nodes))
     gate = confirm(Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
+    results = []
+    for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():
+        print_notice(f"assumption {len(results) + 1} of {len(ASSUMPTIONS)} {result.line}")
+        results.append(result)
     with local_controller(nodes, request.program) as client:
-        return replace(_run(client, replace(request, gate=gate)), local=machine)
+        return replace(_run(client, replace(request, gate=gate)), local=machine).with_assumptions(results)
+
+
+def _check_report(path: Path | None) -> None:
+    if path and (path.exists() or not os.access(path.parent, os.W_OK)):
+        raise UsageError(f"--report {path}: name a new file in a folder that you can write to")
+
+
+def _write_report(rehearsal: Rehearsal, path: Path | None) -> None:
+    from gridctl.cli.rehearsal_report import write_report
+
+    if not (path or rehearsal.assumptions or any(one.gpu_model for one in rehearsal.combinations)):
+        return
+    path = path or Path(f"{rehearsal.id}.json")
+    try:
+        write_report(rehearsal, path)
+    except OSError as error:
+        print_notice(f"cannot write the report to {path}: {error.strerror}. `-o json` prints it, unredacted")
+    else:
+        print_notice(f"wrote a redacted report to {path}: read it, and attach it to a bug")
 
 
 def _record(console: Console, rehearsal: Rehearsal) -> None:

@@ -193,6 +193,7 @@ def _restart_facts(plan: Plan) -> list[tuple[str, str]]:
 def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
     pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
+    pause += f", steps slowed by {duration(cost.slowed_s)} in all" * (cost.slowed_s >= 1)
     generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
     if plan.traits.quorum:
         pause, generations = "0 steps lost", "quorum steps"

@@ -85,23 +85,26 @@ class Trial:
                 return
 
     async def _kill(self) -> None:
-        job, victim = self.job, next(rank for rank in self.job.ranks if rank.node == self._source)
+        """Kill all ranks of a node: one alone on another node would change the layout and the rounding."""
+        job, victims = self.job, [rank for rank in self.job.ranks if rank.node == self._source]
+        victim = victims[0]
         if not victim.protection.attempts:
             text = "the job would not survive: its steps do not run in session.attempt()"
             self.result = replace(self.result, state="skipped", text=text)
             return
         if victim.protection.sharded:
             self.result = replace(self.result, text="with a hot standby, since the state is sharded")
-            standby = Request(runbook="standby-add", rank=victim.rank, to=self._spare)
+            standby = Request(runbook="standby-add", node=self._source, to=self._spare)
             await self._follow(await self._apply(await self._plan(standby)))
             await job.until(f"step {job.wait_at}", job.is_waiting)
-        args = {"session": victim.session, "step": job.wait_at}
-        job.may_exit = {(victim.node, victim.pid)}
+        node, job.may_exit = self._fleet.nodes[self._source], {(rank.node, rank.pid) for rank in victims}
+        orders = [{"session": rank.session, "step": job.wait_at} for rank in victims]
         # The other nodes go first, so that the death meets them within a step.
         await job.allow(self._rehearsal.steps, self._rehearsal.nodes[:-2])
-        await job.operate([to_node(self._fleet.nodes[victim.node], "rank.kill", job.name, args)])
+        await job.operate([to_node(node, "rank.kill", job.name, args) for args in orders])
         await job.allow(self._rehearsal.steps)
         await job.in_state("standing", "the other ranks to notice the death")
+        await job.until("their agent to notice it", lambda: all(r.state != "training" for r in job.ranks))
         plan = await self._plan(Request(runbook="recover-rank", to=self._spare))
         self._measure(plan, await self._follow(await self._apply(plan)))
 

@@ -1,5 +1,6 @@
 """Build the plans that move live state: query the sessions, then call the pure runbook."""
 
+import asyncio
 import secrets
 import time
 from collections.abc import Mapping
@@ -130,7 +131,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None
     incident = request.incident or (known.id if known else new_id("i"))
     pod_notes = await check_pods(fleet, selection)
-    reports = [await describe(fleet, speaker) for speaker in selection.reporters]
+    reports = await asyncio.gather(*(describe(fleet, speaker) for speaker in selection.reporters))
     launches = [await _launch(fleet, selection, move) for move in selection.to_parked]
     doubts = await _launch_doubts(fleet, selection, launches) if grows else []
     plan = build(

@@ -22,6 +22,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan, Request
 from gridctl.ports.agents import AgentError
+from gridctl.runbook.swap.deadlines import CALL_S_MAX
 from gridctl.runbook.swap.sources import Copy
 
 DESCRIBE_S = 15.0
@@ -66,7 +67,11 @@ async def snapshot_copies(fleet: FleetState, series: str, nodes: Mapping[str, No
 
 async def describe(fleet: FleetState, member: Member) -> SessionReport:
     """Return the report of a rank's session. Raises `Refused` (`rank-silent`) if it does not answer."""
-    status = await query(fleet, member.url, "job.describe", {"session": member.session})
+    node = fleet.nodes.get(member.node)
+    ranks = node.status.ranks if node and node.status else []
+    step_s = next((rank.step_s_median for rank in ranks if rank.session == member.session), 0.0)
+    deadline_s = min(DESCRIBE_S + 2 * step_s, CALL_S_MAX)  # it answers between two steps
+    status = await query(fleet, member.url, "job.describe", {"session": member.session}, deadline_s)
     if status.state != "done":
         raise Refused(
             "rank-silent",
@@ -79,7 +84,9 @@ async def describe(fleet: FleetState, member: Member) -> SessionReport:
         raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
 
 
-async def query(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
+async def query(
+    fleet: FleetState, url: str, kind: str, args: dict[str, str], deadline_s: float = DESCRIBE_S
+) -> OpStatus:
     """Run a read-only operation."""
     name = f"look-{secrets.token_hex(8)}"
     request = OpRequest(
@@ -90,6 +97,6 @@ async def query(fleet: FleetState, url: str, kind: str, args: dict[str, str]) ->
         who="planner",
         kind=kind,
         args=args,
-        deadline_s=DESCRIBE_S,
+        deadline_s=deadline_s,
     )
     return await fleet.agents.operate(url, request)

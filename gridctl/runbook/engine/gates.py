@@ -25,6 +25,8 @@ def digest(plan: Plan) -> str:
     fields["steps"] = msgspec.Raw(msgspec.json.encode(plan.steps, order="deterministic"))  # without a copy
     if not plan.unverified:
         del fields["unverified"]  # plans that were journaled before this field existed keep their digests
+    if not plan.cost.slowed_s:
+        del fields["cost"]["slowed_s"]
     if plan.cost.transfer is None:
         del fields["cost"]["transfer"]
     elif not plan.cost.transfer.probed:

@@ -150,7 +150,7 @@ class _RejoinSteps(Steps):
         return replace(step, inverse=[replace(c, undoes=[REJOIN, c.undoes[1]]) for c in step.inverse])
 
     def _rejoin(self) -> Step:
-        calls, inverse, deadline_s = [], [], _REJOIN_S + self.move_s
+        calls, inverse, deadline_s = [], [], _REJOIN_S + self.deadlines.move_s
         ended = {"handover": self.handover, "reason": f"rejoin {self.handover} ended"}
         for number, indices in enumerate(_by_replica(self.selection).values()):
             for at in indices:

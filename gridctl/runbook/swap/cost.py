@@ -17,10 +17,15 @@ from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
 from gridctl.runbook.swap.transport import choose_transport
 
+_STARTUP_S = 15.0
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
 #: In a stalled job, only as many as DDP needs to find its buckets: all ranks wait for each extra step.
 WARMUP_STEPS_STALLED = 2
+#: The steps over which a standby gets its first copy. Gradients follow what is copied: half of them in all.
+COPY_STEPS = 12
+#: The steps in which a temporary standby is hot: while its cost is measured, the join, and the lead.
+_HOT_STEPS = 3 + LEAD_STEPS
 
 
 def estimate_cost(
@@ -43,8 +48,7 @@ def estimate_cost(
     state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
     pairs = list(zip(selection.moves, reports, strict=False))
     following = [r for move, r in pairs if move.source.state_from == "shadow" and move in selection.to_parked]
-    # Gradients are as large as parameters; everything but the optimizer state is sent each step.
-    step_bytes = sum(size for r in following for part, size in r.state_bytes.items() if part != "optimizer")
+    step_bytes = sum(map(_step_bytes, following))
     streamed = [report for move, report in pairs if not move.source.state_from]
     travelling = [*streamed, *following]
     predictor = Predictor(
@@ -58,10 +62,17 @@ def estimate_cost(
     )
     transfer = choose_transport(selection, travelling, policy, predictor) if travelling else None
     pause_s, why = predictor.pause(transfer.transport if transfer else "tcp")
-    copy_s = 0.0
+    slowed_s, steps = 0.0, WARMUP_STEPS + LEAD_STEPS + policy.watch_steps
     if transfer and following:
         transfer = replace(transfer, standby_step_s=predictor.standby_step_s(transfer.transport, step_bytes))
-        copy_s = predictor.state_bytes / transfer.bytes_per_s
+        slowed_s = predictor.state_bytes / transfer.bytes_per_s
+        slowed_s += (COPY_STEPS / 2 + _HOT_STEPS) * transfer.standby_step_s
+        steps += COPY_STEPS
+    if selection.proves:
+        sent_bytes = sum(proof_bytes(r, policy) for move, r in pairs if move in selection.to_parked)
+        slowed_s += sent_bytes / predictor.bandwidth("tcp")[0]
+        steps += COPY_STEPS + policy.proofs.steps
+    startup_s = max([_STARTUP_S, *(report.startup_s for report in reports)]) * bool(selection.to_parked)
     step_s = max((report.step_s_median for report in reports), default=0.0)
     ranks = selection.job.ranks
     gpus = sum(len(rank.gpus) for rank in ranks)
@@ -72,7 +83,7 @@ def estimate_cost(
         Situation(
             job_gpus=gpus or len(ranks),  # on CPU a rank counts as one device
             spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
-            pause_s=pause_s + selection.way.steps_lost * step_s,
+            pause_s=pause_s + slowed_s + selection.way.steps_lost * step_s,
             defer_h=policy.window_h,
             recovery_h=policy.recovery_h or None,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
@@ -85,9 +96,8 @@ def estimate_cost(
         shadow_bytes_per_step=step_bytes,
         shadow_memory_bytes=step_bytes + sum(sum(report.state_bytes.values()) for report in following),
         pause_s=pause_s,
-        preparation_s=15.0 * bool(selection.to_parked)
-        + copy_s
-        + (WARMUP_STEPS + LEAD_STEPS + policy.watch_steps) * step_s,
+        slowed_s=slowed_s,
+        preparation_s=startup_s + slowed_s + steps * step_s,
         state_bytes=state_bytes,
         usd=usd,
         basis=why,
@@ -104,6 +114,17 @@ def estimate_cost(
         p_fault_basis=comparison.p_fault_basis,
         comparison=_lines(comparison, policy.window_h),
     )
+
+
+def _step_bytes(report: SessionReport) -> int:
+    """Gradients are as large as parameters; everything but the optimizer state is sent in each step."""
+    return sum(size for part, size in report.state_bytes.items() if part != "optimizer")
+
+
+def proof_bytes(report: SessionReport, policy: Policy) -> int:
+    """Return what a rank sends for shadow steps: its state as to a standby, then its collectives' results."""
+    copy_bytes = sum(report.state_bytes.values()) + COPY_STEPS // 2 * _step_bytes(report)
+    return copy_bytes + policy.proofs.steps * report.collective_bytes
 
 
 def _lines(comparison: Comparison, window_h: float) -> list[str]:

@@ -34,12 +34,13 @@ from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.cost import estimate_cost
+from gridctl.runbook.swap.method import choose_method, memory_notes
 from gridctl.runbook.swap.selection import Selection, refuse_if_fatal, status_of
 from gridctl.runbook.swap.sources import is_caught_up
 from gridctl.runbook.swap.steps import Steps
 
-#: An agent takes requests of up to 1 MiB, and the coordinator's lists all members.
-MEMBERS_BYTES_MAX = (1 << 20) - (16 << 10)
+#: What a request needs besides its list of members.
+_ORDER_BYTES = 16 << 10
 
 
 def build(
@@ -74,22 +75,32 @@ def build(
         _adapt_report(reporter, report, selection)
         for reporter, report in zip(selection.reporters, reports, strict=True)
     ]
-    selection = selection.with_hot_standbys() if _uses_hot_standby(selection, reports, policy) else selection
-    request, job = selection.request, selection.job
-    blockers = [*selection.blockers, *report_blockers(selection, reports, launches)]
+
+    def estimate(chosen: Selection) -> Cost:
+        return estimate_cost(chosen, reports, policy, outcomes, forecasts or {}, paths)
+
+    blockers = [
+        *selection.blockers,
+        *report_blockers(selection, reports, launches),
+        *_too_many(selection, nodes),
+    ]
     refuse_if_fatal(blockers)
+    selection = choose_method(selection, reports, nodes, policy, estimate)
+    request, job = selection.request, selection.job
     relied_on = preconditions.member_facts(selection.members, nodes)
     relied_on |= structure_facts(selection) if selection.proves else {}
     relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
-    cost = estimate_cost(selection, reports, policy, outcomes, forecasts or {}, paths)
-    doubts = [text for report in reports for text in report.unverified]
-    doubts += [
-        f"{report.untested} is not tested with the job's gridagent: `gridctl prove {job.name}` checks it"
-        for report in reports
-        if report.untested and not (selection.proves or selection.is_proved)
+    cost = estimate(selection)
+    doubts = [
+        *_reported_doubts(selection, reports),
+        *_changed_layout(selection),
+        *_uncompared(selection, nodes),
     ]
-    unverified = list(dict.fromkeys([*doubts, *_uncompared(selection, nodes)]))
+    unverified = list(dict.fromkeys(doubts))
     notes = [*_risks(selection, launches), *_standby_notes(selection, cost), *_notes(selection, nodes)]
+    notes += memory_notes(selection, reports)
+    parked = [(s, r) for s, r in zip(selection.spares, reports, strict=False) if not s.following]
+    notes += dict.fromkeys(note for spare, report in parked for note in preflight.driver_notes(report, spare))
     notes += [
         f"no path from {source} to {target} worked when last probed: `gridctl fabric check {target}`"
         for source, target in sorted({(move.source.node, move.target.node) for move in selection.moves})
@@ -142,6 +153,42 @@ def structure_facts(selection: Selection) -> dict[str, str]:
     }
 
 
+def _reported_doubts(selection: Selection, reports: Sequence[SessionReport]) -> Iterator[str]:
+    for report in reports:
+        yield from report.unverified
+        if report.untested and not (selection.proves or selection.is_proved):
+            remedy = f"`gridctl prove {selection.job.name}` checks it"
+            yield f"{report.untested} is not tested with the job's gridagent: {remedy}"
+        if report.autotuned and selection.to_parked and not selection.proves:
+            yield (
+                "Inductor picks kernels by timing them, so a spare may pick others: set"
+                " torch._inductor.config.deterministic"
+            )
+
+
+def _changed_layout(selection: Selection) -> Iterator[str]:
+    """NCCL builds its rings from the ranks that share a node, and shadow steps replay its results."""
+    before = {rank.rank: rank.node for rank in selection.job.ranks}
+    after = before | {move.rank: move.target.node for move in selection.moves if move.rank in before}
+    old, new = _sharing(before), _sharing(after)
+    if old != new and any(rank.seat.gpu for rank in selection.job.ranks):
+        was, becomes = (
+            "+".join(map(str, sorted(map(len, one), reverse=True))) for one in (old - new, new - old)
+        )
+        yield (
+            f"the ranks on the nodes concerned change from {was} to {becomes}: NCCL may sum in another order,"
+            " and slow the whole job down. Moving all ranks of a node to one node avoids it, and so does a"
+            " spare on the rank's own node"
+        )
+
+
+def _sharing(nodes: Mapping[int, str]) -> set[frozenset[int]]:
+    ranks: dict[str, list[int]] = {}
+    for rank, node in nodes.items():
+        ranks.setdefault(node, []).append(rank)
+    return set(map(frozenset, ranks.values()))
+
+
 def _uncompared(selection: Selection, nodes: Mapping[str, Node]) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
         yield from preflight.changed_local_rank(selection.rank(move), spare)
@@ -176,11 +223,17 @@ def _adapt_report(reporter: Member, report: SessionReport, selection: Selection)
     )
 
 
-def _uses_hot_standby(selection: Selection, reports: Sequence[SessionReport], policy: Policy) -> bool:
-    request = selection.request
-    large = any(sum(report.state_bytes.values()) > policy.shadow_above_bytes for report in reports)
-    wanted = request.traits.adds_standby or (large if request.shadow is None else request.shadow)
-    return wanted and not selection.standing
+def _too_many(selection: Selection, nodes: Mapping[str, Node]) -> Iterator[Blocker]:
+    """The coordinator's request lists all members, and so do those of the ranks that move."""
+    names = {m.node for m in selection.members if m.role != "survivor"} | {selection.chair.node}
+    statuses = [status for name in names if name in nodes and (status := nodes[name].status)]
+    accepted_bytes = min((status.request_bytes_max for status in statuses), default=1 << 20) - _ORDER_BYTES
+    if (size_bytes := len(msgspec.json.encode(selection.members))) > accepted_bytes:
+        yield preflight.fatal(
+            "not-possible",
+            f"the list of the handover's {len(selection.members)} members takes {size_bytes} bytes, and an"
+            f" agent accepts {accepted_bytes}: restart {selection.job.name} from a checkpoint instead",
+        )
 
 
 def report_blockers(
@@ -189,12 +242,6 @@ def report_blockers(
     """Yield what the sessions' reports and launch commands have against a plan."""
     for shortage in dict.fromkeys(report.file_shortage for report in reports if report.file_shortage):
         yield preflight.fatal("file-limit", shortage)
-    if (size_bytes := len(msgspec.json.encode(selection.members))) > MEMBERS_BYTES_MAX:
-        yield preflight.fatal(
-            "not-possible",
-            f"the list of the handover's {len(selection.members)} members takes {size_bytes} bytes, and an"
-            f" agent accepts {MEMBERS_BYTES_MAX}: restart {selection.job.name} from a checkpoint instead",
-        )
     if not selection.moves:
         yield from (blocker for report in reports for blocker in report.blockers)
     remaining_launches = iter(launches)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.script import script_args
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
+from gridagent.wire.session import READ_BY_DRIVER
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
 from gridctl.runbook import attestation
@@ -289,6 +290,17 @@ def environment_blockers(source: SessionReport, launch: LaunchSpec, spare: Spare
             " values, or list the names in env_allow in agent.toml before starting the job, so that they are"
             " passed on (except those read only at process start: PYTHONHASHSEED, LD_*)",
             fatal=False,
+        )
+
+
+def driver_notes(source: SessionReport, spare: Spare) -> Iterator[str]:
+    """Yield a note on the job's variables that come too late for a spare whose driver has started."""
+    here, there = source.environment or {}, spare.environment or {}
+    late = [name for name in READ_BY_DRIVER if here.get(name) != there.get(name)]
+    if late and spare.seat.gpu and not spare.seat.pool:
+        yield (
+            f"the spare on {spare.node} was parked with other values of {join_names(late)} than the job's."
+            " Its driver has read them already, so the rank may be slower: park spares with the job's values"
         )
 
 

@@ -20,7 +20,7 @@ from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.engine.proofs import PROVE_STEP, REFEREE_STEP
 from gridctl.runbook.swap import preflight
-from gridctl.runbook.swap.cost import WARMUP_STEPS
+from gridctl.runbook.swap.cost import WARMUP_STEPS, proof_bytes
 from gridctl.runbook.swap.plan import report_blockers, structure_facts
 from gridctl.runbook.swap.selection import (
     Selection,
@@ -136,9 +136,8 @@ def build(
     refuse_if_fatal(blockers)
     members = [*first.members, *(one.moves[0].target for one in selections[1:])]
     state_bytes, steps = sum(report.state_bytes.values()), WARMUP_STEPS + policy.proofs.steps
-    cost = Cost(
-        steps_lost=0, pause_s=0.0, preparation_s=15.0 + steps * report.step_s_median, state_bytes=state_bytes
-    )
+    preparation_s = max(15.0, report.startup_s) + steps * report.step_s_median
+    cost = Cost(steps_lost=0, pause_s=0.0, preparation_s=preparation_s, state_bytes=state_bytes)
     builders = [
         Steps(one, [report], [launch], nodes, policy, handover + _SECOND * index, cost)
         for index, one in enumerate(selections)
@@ -150,6 +149,10 @@ def build(
         for text in preflight.uncompared(status, status_of(nodes[one.spares[0].node]))
     ]
     notes = [*first.notes, *attestation.notes(request, members, nodes, policy)]
+    if (sent_bytes := proof_bytes(report, policy)) >= 1e9:
+        notes.append(
+            f"rank {report.rank} sends about {sent_bytes / 1e9:,.0f} GB, for which the job's steps wait"
+        )
     if request.tests_node:
         notes.append(
             _CONTROL

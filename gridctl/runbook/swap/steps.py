@@ -1,6 +1,5 @@
 """The steps of the runbooks that start a new generation, and of `standby-add`. Pure."""
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,7 +9,6 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.wire import (
     ChairOffer,
-    HandoverCut,
     HandoverJoin,
     HandoverOpen,
     LaunchSpec,
@@ -36,27 +34,17 @@ from gridctl.runbook.engine.references import (
     members_reference,
     result_reference,
 )
-from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STALLED
+from gridctl.runbook.swap.cost import WARMUP_STEPS, WARMUP_STEPS_STALLED
+from gridctl.runbook.swap.deadlines import Deadlines
 from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import Selection, status_of
 
 #: An operation of a rolled-back run may keep running on the node for this long.
 BUSY_S = 90.0
-#: The slowest expected transfer rate of state.
-_BYTES_PER_S = 50e6
-#: Agents refuse an operation whose deadline is over an hour.
-_MOVE_S_MAX = 2400
-#: Connecting the job's backend may fail this slowly before both ends fall back to TCP.
-_FALLBACK_S = 30.0
-#: Added per rank: to the join, in which all ranks connect to each other, and to each phase of the cutover.
-_JOIN_S_PER_RANK, _PHASE_S_PER_RANK = 0.25, 0.01
-#: The order to stop must reach all ranks before the boundary: this long for each batch of this many.
-_ARM_BATCH_S, _ARM_BATCH_RANKS = 0.064, 64
-_DEADLINE_S_MAX = 3600.0
 
 
 class Steps:
-    """The steps of one plan. Deadlines grow with step time, state and ranks, with slack for load."""
+    """The steps of one plan."""
 
     def __init__(
         self,
@@ -78,36 +66,9 @@ class Steps:
         self.policy = policy
         self.handover = handover
         self.epoch = selection.job.epoch
-        self.step_s = step_s = max(
-            [rank.step_s_median for rank in selection.job.ranks] + [r.step_s_median for r in reports]
-        )
-        state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
-        self.move_s = min(_MOVE_S_MAX, math.ceil(state_bytes / _BYTES_PER_S))
         self.transport = cost.transfer.transport if cost.transfer else "tcp"
-        self.warm_s = 120.0 + 30.0 * (WARMUP_STEPS + 1) * step_s
-        self.join_s = 60.0 + 4.0 * step_s + (self.move_s if selection.way.back else 0)
-        self.join_s += _FALLBACK_S if self.transport == "backend" else 0
-        ranks = len(selection.job.ranks)
-        self.join_s = min(_DEADLINE_S_MAX, self.join_s + _JOIN_S_PER_RANK * ranks)
-        phase_s, arming_s = _PHASE_S_PER_RANK * ranks, _ARM_BATCH_S * (ranks // _ARM_BATCH_RANKS)
-        # A frozen target holds a running job until the deadline, which need not cover a state in place.
-        in_place = not selection.standing and {move.source.state_from for move in selection.moves} == {
-            "shadow"
-        }
-        self.cutover = HandoverCut(
-            handover=handover,
-            lead_steps=LEAD_STEPS + (int(arming_s / step_s) if step_s else 0),
-            arm_deadline_s=20.0 + phase_s + 8.0 * step_s,
-            cut_deadline_s=10.0 + phase_s + (min(self.move_s, 60) if in_place else self.move_s),
-            resume_deadline_s=10.0 + phase_s,
-        )
-        self.cutover_s = (
-            self.cutover.arm_deadline_s
-            + self.cutover.cut_deadline_s
-            + 2 * self.cutover.resume_deadline_s
-            + 5.0
-        )
-        self.watch_s = 60.0 + 10.0 * policy.watch_steps * step_s
+        self.deadlines = Deadlines(selection, reports, policy, cost)
+        self.cutover = self.deadlines.cutover(handover)
 
     def all(self) -> list[Step]:
         """Return the steps in order."""
@@ -140,9 +101,8 @@ class Steps:
         return [step for step in (self._startup(), self._reserve(), self._specialise()) if step]
 
     def prove_order(self, move: Move) -> Prove:
-        """Return the command for a move's shadow steps. Its time covers three tries."""
-        steps = self.policy.proofs.steps
-        ttl_s = min(3000.0, self.warm_s + 16 * self.move_s + 30.0 * steps * self.step_s)
+        """Return the command for a move's shadow steps."""
+        steps, ttl_s = self.policy.proofs.steps, self.deadlines.proof_s
         return Prove(self.handover, self.selection.job.name, (move.source, move.target), steps, ttl_s)
 
     def _prove(self) -> Step | None:
@@ -163,9 +123,9 @@ class Steps:
         return Step(
             name="preflight",
             text="check with the ranks that the plan is still valid",
-            calls=[self._call(move.source, "job.describe", {}) for move in self.selection.moves],
+            calls=[self._call(move.source, "job.describe", {}, self.deadlines.describe_s) for move in moves],
             verify="reports-hold",
-            deadline_s=45.0,
+            deadline_s=self.deadlines.describe_s + 15.0,
         )
 
     def _run_ends(self) -> list[Call]:
@@ -247,7 +207,7 @@ class Steps:
                 )
             )
             order["launch"] = launch_of(self.selection, move, launch)
-            calls.append(self._call(move.target, "handover.specialise", order, self.warm_s))
+            calls.append(self._call(move.target, "handover.specialise", order, self.deadlines.warm_s))
             ended = {"handover": self.handover, "reason": f"handover {self.handover} ended"}
             retire = self._call(move.target, "handover.retire", ended)
             inverse.append(msgspec.structs.replace(retire, tolerate=[*ENDING, NOT_TAKEN]))
@@ -258,13 +218,13 @@ class Steps:
             calls=calls,
             verify="warm",
             inverse=inverse,
-            deadline_s=self.warm_s + 15.0,
+            deadline_s=self.deadlines.warm_s + 15.0,
             hasty=True,
         )
 
     def _hot_standby(self) -> Step | None:
         """Return the step that syncs hot standbys. Undoing `specialise` ends them; their ranks train on."""
-        calls, ttl_s = [], min(3000.0, self.warm_s + 16 * self.move_s)
+        calls, ttl_s = [], self.deadlines.standby_s
         standby = self.selection.traits.adds_standby
         for move in (self.selection.moves[at] for at in self.parked):
             if move.source.state_from == "shadow":
@@ -291,7 +251,7 @@ class Steps:
         job, back = self.selection.job.name, self.selection.way.back
         if not back:
             return []
-        deadline_s = min(3000.0, 30.0 + 8 * self.move_s)
+        deadline_s = min(3000.0, 30.0 + 8 * self.deadlines.move_s)
         senders: dict[str, set[str]] = {}
         fetch = []
         for member in self._new_members():
@@ -427,19 +387,19 @@ class Steps:
                     arm_deadline_s=self.cutover.arm_deadline_s,
                     cut_deadline_s=self.cutover.cut_deadline_s,
                     resume_deadline_s=self.cutover.resume_deadline_s,
-                    join_deadline_s=self.join_s,
+                    join_deadline_s=self.deadlines.join_s,
                 )
             )
             order["members"] = members_reference(short=member.session in short)
             order["store"] = result_reference("open")
-            calls.append(self._call(member, "handover.join", order, self.join_s))
+            calls.append(self._call(member, "handover.join", order, self.deadlines.join_s))
         return Step(
             name="join",
             text="all members connect to the coordinator and build the new generation's groups; "
             + ("the other ranks align at the same step" if selection.standing else "training continues"),
             calls=calls,
             verify="joined",
-            deadline_s=self.join_s + 15.0,
+            deadline_s=self.deadlines.join_s + 15.0,
             hasty=True,
         )
 
@@ -450,10 +410,14 @@ class Steps:
         return Step(
             name="cut",
             text=f"arm, {how}, verify, commit: generation {self.epoch + 1}",
-            calls=[self._call(self.selection.chair, "handover.cut", plain(self.cutover), self.cutover_s)],
+            calls=[
+                self._call(
+                    self.selection.chair, "handover.cut", plain(self.cutover), self.deadlines.cutover_s
+                )
+            ],
             precheck="" if self.selection.standing else "all-training",  # the join saw all ranks blocked
             verify="committed",
-            deadline_s=self.cutover_s + 15.0,
+            deadline_s=self.deadlines.cutover_s + 15.0,
             commits=True,
         )
 
@@ -463,7 +427,7 @@ class Steps:
             name="watch",
             text=f"compare the next {plural(steps, 'step')} with the last {self.policy.band_steps}",
             watch_steps=steps,
-            deadline_s=self.watch_s,
+            deadline_s=self.deadlines.watch_s,
         )
 
     def _release(self) -> Step | None:
@@ -493,7 +457,7 @@ class Steps:
 
     def _ttl_s(self) -> float:
         """Return the lifetime of prepared state, which must outlast the join and the whole cutover."""
-        return max(120.0, self.join_s + self.cutover_s + 60.0)
+        return max(120.0, self.deadlines.join_s + self.deadlines.cutover_s + 60.0)
 
 
 def prove_step(name: str, calls: list[Call], verify: str = "") -> Step:

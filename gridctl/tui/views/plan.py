@@ -89,6 +89,7 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
             f"{_span(cost.preparation_s)} of preparation, while"
             f" {'the job is stalled' if plan.standing else 'training continues'}",
         ),
+        ("slowed", f"steps take {_span(cost.slowed_s)} longer in all" * (cost.slowed_s >= 1)),
         ("state", _size(cost.state_bytes)),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
         ("basis", cost.basis),

@@ -5,6 +5,8 @@ import signal
 
 import pytest
 
+from gridagent.wire.rehearsal import ASSUMPTIONS
+
 pytestmark = pytest.mark.device
 
 
@@ -12,18 +14,27 @@ def passes(results):
     assert not any(status for status, _ in results), "\n".join(output for _, output in results)
 
 
-def test_devices_have_their_own_memory_generator_and_thread(gpus, tmp_path):
+def test_devices_have_their_own_memory(gpus, tmp_path):
     gpus.need(2)
     passes(gpus.run(tmp_path, "devices", CUDA_VISIBLE_DEVICES="1,0"))
 
 
-@pytest.mark.parametrize("case", ["queued", "dead_peer", "crossing_sends"])
-def test_collectives_are_kernels_on_a_stream(gpus, tmp_path, case):
-    passes(gpus.run(tmp_path, case, 2))
+@pytest.mark.parametrize("name", ASSUMPTIONS)
+def test_what_a_rehearsal_checks_holds(gpus, tmp_path, name):
+    if not ASSUMPTIONS[name][1]:
+        gpus.need_simulation()
+    passes(gpus.run(tmp_path, "assumption", 2, NAME=name))
+
+
+def test_such_a_check_says_what_differs(gpus, tmp_path):
+    gpus.need_simulation()
+    (status, output), _ = gpus.run(tmp_path, "assumption", 2, NAME="queries", SIM_QUERIES="block")
+    assert (status, output.splitlines()[-1]) == (1, "it waits for that thread")
 
 
 def test_torchs_watchdog_ends_a_survivor(gpus, tmp_path):
-    assert [status for status, _ in gpus.run(tmp_path, "watchdog", 2)] == [-signal.SIGABRT, 0]
+    results = gpus.run(tmp_path, "watchdog", 2, TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="10")
+    assert [status for status, _ in results] == [-signal.SIGABRT, 0]
 
 
 @pytest.mark.parametrize("case", ["watchdog_without_attempts", "death_outside_of_an_attempt"])
@@ -40,6 +51,47 @@ def test_a_groups_options_outlast_a_generation(gpus, tmp_path):
 @pytest.mark.parametrize("fabric", ["nvlink", "network"])
 def test_a_survivor_that_waits_for_its_device_notices_the_death(gpus, tmp_path, fabric):
     passes(gpus.run(tmp_path, "death_during_a_read", 2, SIM_FABRIC=fabric))
+
+
+def test_the_abort_needs_no_answer_from_the_device(gpus, tmp_path):
+    gpus.need_simulation()
+    passes(gpus.run(tmp_path, "death_during_a_read", 2, SIM_QUERIES="block"))
+
+
+def test_communicators_are_aborted_together(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "death_with_kernels_of_two_groups", 2))
+
+
+def test_torchs_watchdog_holds_no_collective_back(gpus, tmp_path):
+    gpus.need_simulation()
+    env = {"SIM_FABRIC": "network", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
+    passes(gpus.run(tmp_path, "collective_after_an_error_of_nccl", 2, **env))
+
+
+def test_the_cache_is_emptied_for_a_communicator(gpus, tmp_path):
+    gpus.need_simulation()
+    passes(gpus.run(tmp_path, "room_for_a_communicator", SIM_MEMORY_MIB="640"))
+
+
+def test_connecting_launches_no_kernel(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "connection_beside_training", 2))
+
+
+def test_a_spare_takes_the_allocators_settings_late(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "allocator_of_a_spare"))
+
+
+def test_an_attempt_keeps_no_buffer_alive(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "buffers_of_an_attempt", 2))
+
+
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+def test_the_functional_collectives_that_bypass_a_python_group_work(gpus, tmp_path, backend):
+    passes(gpus.run(tmp_path, "functional_collectives", 2, BACKEND=backend))
+
+
+def test_a_later_generation_has_the_algorithms_of_the_first(gpus, tmp_path):
+    passes(gpus.run(tmp_path, "algorithms_of_a_later_generation", 2))
 
 
 @pytest.mark.parametrize("case", ["death_after_the_vote", "hook_of_a_failed_step"])

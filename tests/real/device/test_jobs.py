@@ -28,7 +28,7 @@ def test_a_rank_moves_to_a_spare_that_sees_one_gpu_and_another_is_killed(fleet, 
         plan = it.do(node="n2")
         assert not plan.blockers
         assert "LOCAL_RANK of rank 1 changes from 1 to 0" in plan.unverified[-1]
-        it.park()
+        it.park(4)
         it.strike(2)
         it.wait_stalled()
         it.do(runbook="recover-rank")
@@ -92,7 +92,7 @@ def test_a_sharded_job_rolls_back_to_a_snapshot(fleet):
 def test_other_parallelisms_swap_and_fail_over(fleet, kind):
     with drill(fleet, Job(kind, ("gpu",), script="parallel.py"), "backward:2") as it:
         it.do(node="n2")
-        it.park()
+        it.park(4)
         it.do(runbook="standby-add", rank=2)
         it.strike(2)
         it.wait_recovered(epoch=2)
@@ -155,3 +155,25 @@ def test_a_spare_with_a_broken_fabric_is_found_before_the_job_pauses(fleet, gpus
         run = it.apply(it.plan(node="n2"))
         assert (run.state, "NCCL does not work" in run.text) == ("aborted", True), run.text
         assert it.finish() == 0
+
+
+def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
+    gpus.need_simulation()
+    with drill(fleet, on_gpus("ddp", SIM_MEMORY_MIB="200")) as it:
+        it.run.pace(0.2)
+        run = it.apply(plan := it.plan(node="n2"))
+        assert "new communicators may take 512 MiB" in " ".join(plan.notes)
+        assert (run.state, "fabric" in run.text) == ("aborted", False), run.text
+        assert "of its GPU's memory" in run.text
+        assert it.finish() == 0
+
+
+def test_a_rank_that_leaves_its_node_alone_is_not_called_bit_identical(fleet, gpus, monkeypatch):
+    monkeypatch.setattr(fleet, "per_node", 2)
+    with drill(fleet, on_gpus("ddp", 4), "forward:3", spares=2) as it:
+        it.strike(3)
+        it.wait_stalled()
+        plan = it.do(runbook="recover-rank")
+        assert (plan.identity, "change from 2 to 1+1" in plan.unverified[0]) == ("unverified", True)
+        trace, control = it.traces()
+        assert not gpus.simulated or trace.digests[0]["parameters"] != control.digests[0]["parameters"]

@@ -29,7 +29,7 @@ def test_it_passes_with_nothing_but_torch(gpus, tmp_path, count, ranks_per_node)
         "-o",
         "json",
     ]
-    done = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
     print(done.stdout)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
@@ -38,3 +38,6 @@ def test_it_passes_with_nothing_but_torch(gpus, tmp_path, count, ranks_per_node)
     assert all(combination[name] for name in ("gpu_model", "torch", "nccl"))
     assert (found["ranks_per_node"], found["facts"]["NCCL_ALGO"]) == (ranks_per_node, "Ring")
     assert not [text for text in found["settings"] if "NCCL_ALGO" in text]
+    assert {one["state"] for one in found["assumptions"] if one["is_needed"]} == {"holds"}
+    report = (tmp_path / f"{found['id']}.json").read_text()
+    assert (json.loads(report)["state"], found["local"] in report) == ("passed", False)

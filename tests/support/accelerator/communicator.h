@@ -16,6 +16,7 @@ namespace sim {
 // "down" never connects; "silent" connects and then carries nothing; "corrupt" flips a bit of each message.
 inline bool fabric_is(const char* state) { return c10::utils::get_env("SIM_FABRIC") == state; }
 inline std::atomic<int> live_communicators{0};
+constexpr size_t kCommunicatorBytes = 128 << 20;
 
 struct Transfer {
   bool sends;
@@ -29,6 +30,9 @@ class Communicator {
   Communicator(c10d::Store& store, const std::string& key, int rank, const std::vector<int>& peers, c10::Device device, int priority)
       : stream(Guard().getNewStream(device, priority)) {
     while (fabric_is("down")) std::this_thread::sleep_for(1s);
+    TORCH_CHECK_WITH(DistBackendError, free_bytes() >= kCommunicatorBytes, "NCCL error: unhandled cuda error\nCuda failure 2 'out of memory'");
+    store.set(c10::str(key, "/", rank), c10::utils::get_env("NODE_NAME").value_or("") + ".");
+    for (int peer : peers) nodes.push_back(store.get_to_str(c10::str(key, "/", peer)));
     if (rank == peers[0]) store.set(key, std::to_string(c10::detail::getNonDeterministicRandom()));
     const auto id = store.get_to_str(key);
     auto call = [&](auto function, int socket, int owner) {
@@ -49,13 +53,17 @@ class Communicator {
     }
     close(listener);
     live_communicators++;
+    communicator_bytes += kCommunicatorBytes;
   }
 
   ~Communicator() {
+    abort();
     for (auto [_, socket] : sockets_) close(socket);
   }
 
-  void abort() { live_communicators -= !aborted.exchange(true); }
+  void abort() {
+    if (!aborted.exchange(true)) live_communicators--, communicator_bytes -= kCommunicatorBytes;
+  }
 
   // Runs the transfers side by side. Returns false once it is aborted; with a dead peer, not before.
   bool exchange(const std::vector<Transfer>& transfers) {
@@ -83,6 +91,7 @@ class Communicator {
   }
 
   const c10::Stream stream;
+  std::vector<std::string> nodes;  // of its ranks
   std::atomic<bool> aborted{false}, remote_error{false};
   std::optional<Event> last;  // a communicator runs its kernels in order, on whatever streams
 

@@ -17,7 +17,8 @@ PYBIND11_MODULE(_simulated_gpu, module) {
   module.def("generator", [](int index) { return hooks.generators.at(index); });
   module.def("contexts", [] { return contexts.load(); });
   module.def("live_communicators", [] { return live_communicators.load(); });
-  module.def("ungrouped_aborts", [] { return ungrouped_aborts.load(); });
+  module.def("launched_collectives", [] { return launched_collectives.load(); });
+  module.def("host_waits", [] { return host_waits.load(); });
   module.def("sleep", [](int64_t cycles) {
     current_queue({kType, current_device}).launch([=] { std::this_thread::sleep_for(cycles * 1ns); });
   });

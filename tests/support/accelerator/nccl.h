@@ -15,7 +15,8 @@ using Clock = std::chrono::steady_clock;
 using WorkPtr = c10::intrusive_ptr<c10d::Work>;
 
 inline thread_local int group_depth = 0;  // of ncclGroupStart
-inline std::atomic<int> ungrouped_aborts{0};
+inline std::atomic<int> launched_collectives{0};
+using Nodes = std::vector<std::string>;
 
 struct Launched {
   bool failed() const { return communicator->aborted || communicator->remote_error; }
@@ -54,26 +55,38 @@ class Work final : public c10d::Work {
   c10::intrusive_ptr<c10::ivalue::Future> future_;
 };
 
+// Sums within each node first, so that another layout rounds differently.
+inline Tensor sum_by_node(const Tensor& parts, const Nodes& nodes) {
+  Nodes seen;
+  Tensors sums;
+  for (size_t rank = 0; rank < nodes.size(); rank++) {
+    const size_t at = std::find(seen.begin(), seen.end(), nodes[rank]) - seen.begin();
+    if (at == seen.size()) seen.push_back(nodes[rank]), sums.push_back(parts[rank].clone());
+    else sums[at] += parts[rank];
+  }
+  return at::stack(sums).sum(0);
+}
+
 // A collective as one kernel: transfers, and then what is computed from them.
 struct Kernel {
   void send(int peer, const Tensor& tensor) { add(true, peer, tensor); }
   void receive(int peer, const Tensor& tensor) { add(false, peer, tensor); }
 
-  // Receives a part from each rank, and reduces them in the order of the ranks.
+  // Receives a part from each rank, and reduces them.
   void reduce(int size, const Tensor& output, c10d::ReduceOp::RedOpType op) {
     PlainDispatch plain;
     const Tensor target = flat(output), parts = at::empty({size, output.numel()}, output.scalar_type());
     for (int peer = 0; peer < size; peer++) transfers.push_back({false, peer, parts[peer]});
     using Op = c10d::ReduceOp;
     TORCH_CHECK_VALUE(op <= Op::MAX, "Cannot use ReduceOp with NCCL");
-    then.push_back([=] {
-      target.copy_(op == Op::SUM ? parts.sum(0) : op == Op::AVG ? parts.sum(0) / size : op == Op::MIN ? parts.amin(0)
-                   : op == Op::MAX ? parts.amax(0) : parts.prod(0));
+    then.push_back([=](const Nodes& nodes) {
+      target.copy_(op == Op::SUM ? sum_by_node(parts, nodes) : op == Op::AVG ? sum_by_node(parts, nodes) / size
+                   : op == Op::MIN ? parts.amin(0) : op == Op::MAX ? parts.amax(0) : parts.prod(0));
     });
   }
 
   std::vector<Transfer> transfers;
-  std::vector<std::function<void()>> then;
+  std::vector<std::function<void(const Nodes&)>> then;
   std::optional<c10::Device> device;
 
  private:
@@ -99,7 +112,9 @@ class Nccl final : public c10d::Backend {
       : Backend(rank, size), options(std::move(options)), store_(std::move(store)), everyone_(size) {
     std::iota(everyone_.begin(), everyone_.end(), 0);
     const int handling = std::stoi(c10::utils::get_env("TORCH_NCCL_ASYNC_ERROR_HANDLING").value_or("3"));
-    watchdog_ = std::thread([this, handling] { watch(handling); });
+    const auto sleep = 4ms * std::stoi(c10::utils::get_env("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC").value_or("15000"));
+    if (at::globalContext().deterministicAlgorithms()) setenv("NCCL_ALGO", "^NVLS", false);
+    watchdog_ = std::thread([=, this] { watch(handling, sleep); });
   }
 
   ~Nccl() override {
@@ -126,8 +141,11 @@ class Nccl final : public c10d::Backend {
   }
 
   void abort() override {
-    ungrouped_aborts += !group_depth;
+    // No NCCL group of the caller's reaches the thread in which torch aborts, and there each waits for the device.
     close();
+    for (auto& [_, communicator] : communicators_)
+      for (Queue* queue : queues[communicator->stream.device_index()])
+        if (queue) queue->wait(queue->position());
   }
 
   void shutdown() override {
@@ -164,7 +182,9 @@ class Nccl final : public c10d::Backend {
 
   WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& how) override {
     return run(tensors, how.asyncOp, [&](Kernel& kernel) {
+      kernel.device = tensors[0].device();
       for (const auto& tensor : tensors) {
+        if (!tensor.numel()) continue;
         send_to_all(kernel, tensor);
         kernel.reduce(size_, tensor, how.reduceOp);
       }
@@ -258,6 +278,7 @@ class Nccl final : public c10d::Backend {
     const std::vector pair{std::min(rank_, peer), std::max(rank_, peer)};
     const auto communicator = peer < 0 || eager_ ? connect(everyone_, *kernel.device, "all")
                                                  : connect(pair, *kernel.device, c10::Join(":", pair));
+    std::lock_guard works(works_mutex_);
     std::unique_lock lock(mutex_);
     TORCH_CHECK_WITH(DistBackendError, !closed_ && !communicator->aborted, "NCCL communicator was aborted on rank ", rank_);
     Queue &caller = current_queue(*kernel.device), &queue = async ? queue_of(communicator->stream) : caller;
@@ -265,9 +286,10 @@ class Nccl final : public c10d::Backend {
     if (communicator->last) communicator->last->block(queue);
     queue.launch([=] {
       if (communicator->exchange(kernel.transfers))
-        for (const auto& compute : kernel.then) compute();
+        for (const auto& compute : kernel.then) compute(communicator->nodes);
     });
     sequence_++;
+    launched_collectives += !kernel.transfers.empty();
     const Launched launched{communicator, communicator->last.emplace(queue)};
     watched_.push_back(launched);
     lock.unlock();
@@ -293,13 +315,20 @@ class Nccl final : public c10d::Backend {
     closing_.notify_all();
   }
 
-  void watch(int handling) {
+  // Returns whether the backend was closed meanwhile.
+  bool closes_within(std::chrono::milliseconds time) {
     std::unique_lock lock(mutex_);
-    while (!closing_.wait_for(lock, 20ms, [&] { return closed_; })) {
+    return closing_.wait_for(lock, time, [&] { return closed_; });
+  }
+
+  void watch(int handling, std::chrono::milliseconds sleep) {
+    while (!closes_within(20ms)) {
+      std::lock_guard works(works_mutex_);
       std::erase_if(watched_, [&](const Launched& work) {
         if (work.end.query()) return true;
         if (!work.failed() && Clock::now() - work.began < options->timeout) return false;
         error_ = work.failed() ? c10d::ErrorType::COMM_ERROR : c10d::ErrorType::TIMEOUT;
+        closes_within(sleep);
         if (handling == 2) work.communicator->abort();
         if (handling % 2) {
           std::fputs("the simulated NCCL watchdog ends this process\n", stderr);
@@ -312,7 +341,7 @@ class Nccl final : public c10d::Backend {
 
   c10::intrusive_ptr<c10d::Store> store_;
   std::vector<int> everyone_;
-  std::mutex mutex_;
+  std::mutex mutex_, works_mutex_;
   std::condition_variable closing_;
   std::map<std::string, std::shared_ptr<Communicator>> communicators_;
   std::deque<Launched> watched_;

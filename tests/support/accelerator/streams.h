@@ -4,6 +4,7 @@
 #include <ATen/ATen.h>
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <c10/util/env.h>
 
 #include <condition_variable>
 #include <deque>
@@ -20,7 +21,10 @@ constexpr auto kLaunchDelay = 5ms;
 
 inline std::atomic<int> visible_count{kDevices};
 inline std::atomic<unsigned> contexts{0};  // a bit for each device that this process has used
-inline std::atomic<size_t> allocated_bytes{0};
+// The allocator's cache never shrinks by itself, and communicators lie outside it.
+inline std::atomic<size_t> allocated_bytes{0}, peak_bytes{0}, reserved_bytes{0}, communicator_bytes{0};
+inline std::atomic<int> host_waits{0};       // calls that have waited for a stream or a device
+inline std::atomic<int> waiting_threads{0};  // in such a call now
 inline thread_local c10::DeviceIndex current_device = 0;
 inline thread_local c10::StreamId current_streams[kDevices] = {};
 
@@ -28,6 +32,11 @@ inline c10::DeviceIndex resolve(c10::DeviceIndex index) {
   index = index < 0 ? current_device : index;
   TORCH_CHECK(index < visible_count, "sim error: invalid device ordinal");
   return index;
+}
+
+inline size_t free_bytes() {
+  const size_t total = std::stoull(c10::utils::get_env("SIM_MEMORY_MIB").value_or("16384")) << 20;
+  return total - reserved_bytes - communicator_bytes;
 }
 
 // Runs CPU kernels whatever modes the calling thread is in.
@@ -71,7 +80,13 @@ class Queue {
     TORCH_CHECK(error_.empty(), "sim error: ", error_);
   }
 
-  void synchronize() { wait(position()); }
+  void synchronize() {
+    struct Waiting {
+      Waiting() { host_waits++, waiting_threads++; }
+      ~Waiting() { waiting_threads--; }
+    } waiting;
+    wait(position());
+  }
 
  private:
   void serve() {
@@ -144,8 +159,10 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void uncheckedSetDevice(Device device) const noexcept override { current_device = device.index(); }
   Device exchangeDevice(Device device) const override { return {kType, std::exchange(current_device, resolve(device.index()))}; }
   void synchronizeDevice(c10::DeviceIndex device) const override {
+    const int before = host_waits;
     for (Queue* queue : queues[resolve(device)])
       if (queue) queue->synchronize();
+    host_waits = before + 1;
   }
 
   Stream getStream(Device device) const override { return stream(device, current_streams[resolve(device.index())]); }
@@ -167,11 +184,16 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     delete as_event(std::exchange(*event, new Event(queue_of(on))));
   }
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override { delete as_event(event); }
-  bool queryEvent(void* event) const override { return !event || as_event(event)->query(); }
+  bool queryEvent(void* event) const override {
+    static const bool blocks = c10::utils::get_env("SIM_QUERIES") == "block";
+    while (blocks && waiting_threads) std::this_thread::sleep_for(1ms);
+    return !event || as_event(event)->query();
+  }
   void block(void* event, const Stream& on) const override {
     if (event) as_event(event)->block(queue_of(on));
   }
   void synchronizeEvent(void* event) const override {
+    host_waits++;
     if (event) as_event(event)->wait();
   }
 };
@@ -188,10 +210,14 @@ class Memory final : public c10::DeviceAllocator {
   c10::DataPtr allocate(size_t bytes) override {
     contexts |= 1u << current_device;
     const c10::Device device = pinned_ ? c10::Device(c10::kCPU) : c10::Device(kType, current_device);
+    std::unique_lock lock(mutex_);
+    if (!pinned_) {
+      TORCH_CHECK_WITH(OutOfMemoryError, allocated_bytes + bytes <= reserved_bytes + free_bytes(), "sim out of memory");
+      peak_bytes = std::max<size_t>(peak_bytes, allocated_bytes += bytes);
+      reserved_bytes = std::max<size_t>(reserved_bytes, allocated_bytes);
+    }
     void* data = bytes ? std::memset(std::aligned_alloc(64, (bytes + 63) / 64 * 64), 0xff, bytes) : nullptr;
-    std::lock_guard lock(mutex_);
     live_.insert(data);
-    allocated_bytes += pinned_ ? 0 : bytes;
     auto free = [this, bytes](void* freed) {
       std::lock_guard lock(mutex_);
       live_.erase(freed);
@@ -208,15 +234,19 @@ class Memory final : public c10::DeviceAllocator {
 
   void copy_data(void* to, const void* from, size_t bytes) const override { std::memcpy(to, from, bytes); }
   bool initialized() override { return contexts; }
-  void emptyCache(c10::MempoolId_t) override {}
+  void emptyCache(c10::MempoolId_t) override { reserved_bytes = allocated_bytes.load(); }
   void recordStream(const c10::DataPtr&, c10::Stream) override {}
-  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(c10::DeviceIndex) override { return {}; }
+  c10::CachingDeviceAllocator::DeviceStats getDeviceStats(c10::DeviceIndex) override {
+    c10::CachingDeviceAllocator::DeviceStats stats;
+    stats.allocated_bytes[0].current = allocated_bytes, stats.allocated_bytes[0].peak = peak_bytes;
+    stats.reserved_bytes[0].current = reserved_bytes;
+    return stats;
+  }
   void resetAccumulatedStats(c10::DeviceIndex) override {}
-  void resetPeakStats(c10::DeviceIndex) override {}
-  std::pair<size_t, size_t> getMemoryInfo(c10::DeviceIndex) override { return {kBytes - allocated_bytes, kBytes}; }
+  void resetPeakStats(c10::DeviceIndex) override { peak_bytes = allocated_bytes.load(); }
+  std::pair<size_t, size_t> getMemoryInfo(c10::DeviceIndex) override { return {free_bytes(), free_bytes() + reserved_bytes + communicator_bytes}; }
 
  private:
-  static constexpr size_t kBytes = 16ull << 30;
   const bool pinned_;
   std::mutex mutex_;
   std::unordered_set<const void*> live_;

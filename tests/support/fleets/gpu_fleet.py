@@ -75,7 +75,7 @@ class OnGpus:
 
     def agent(self, name="n1", config=""):
         agent = super().agent(name, config)
-        agent.env = self.gpus.env  # for the spares and checkpoint trials that it starts
+        agent.env = self.gpus.env | {"NODE_NAME": name}  # for the spares and checkpoint trials that it starts
         return agent
 
     def _fork(self, run, what, argv, environment):
@@ -85,6 +85,8 @@ class OnGpus:
             own, env["LOCAL_WORLD_SIZE"] = int(env["RANK"]), str(self.per_node)
         else:
             own = run.job.world + len([*run.folder.glob("spare-*.log")])
+        homes = {str(agent.home): name for name, agent in self.agents.items()}
+        env["NODE_NAME"] = f"n{own // self.per_node + 1}" if "RANK" in env else homes[argv[2]]
         if self.per_node > 1:  # each node has its own GPUs, and its spares find free ones
             first = 0 if self.gpus.simulated else own - own % self.per_node
             self.gpus.need(first + self.per_node)

@@ -4,8 +4,8 @@ The first ones use torch alone, and hold the simulation to what CUDA and NCCL do
 """
 
 import os
+import subprocess
 import sys
-import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from torch.multiprocessing.reductions import StorageWeakRef
 
 RANK = int(os.environ["RANK"])
 KIND, gpu = torch.accelerator.current_accelerator().type, torch.get_device_module()
@@ -39,43 +40,11 @@ def devices():
     with pytest.raises(RuntimeError, match="invalid device ordinal"):
         gpu.set_device(gpu.device_count())
 
-    before = [gpu.get_rng_state(0), gpu.get_rng_state(1), torch.get_rng_state()]
-    drawn = torch.rand(4, device=DEVICE)
-    after = [gpu.get_rng_state(0), gpu.get_rng_state(1), torch.get_rng_state()]
-    assert [*map(torch.equal, before, after)] == [False, True, True]
-    gpu.set_rng_state(before[0], 0)
-    assert [torch.equal(drawn, torch.rand(4, device=DEVICE)) for _ in range(2)] == [True, False]
 
-    seen, leaf = [], ones().requires_grad_()
-    leaf.register_hook(lambda _: seen.append(threading.get_ident() == threading.main_thread().ident))
-    (leaf * 2).sum().backward()
-    gpu.set_device(1)
-    (thread := threading.Thread(target=lambda: seen.append(gpu.current_device()))).start()
-    thread.join()
-    assert seen == [False, 0], "backward has its own thread, and a new thread starts on device 0"
+def assumption():
+    from gridagent.train.rehearsal import assumptions
 
-
-def queued():
-    """Rank 1 joins the all-reduce only when rank 0 has seen all that a pending one looks like."""
-    dist.init_process_group("nccl")
-    store, value = dist.distributed_c10d._get_default_store(), ones()
-    assert not nccl_of()._is_initialized()
-    dist.all_reduce(value)
-    assert nccl_of()._is_initialized()
-    later, pinned, side = ones().add_(value), torch.zeros(1).pin_memory(), torch.Stream()
-    gpu.synchronize()
-    if RANK == 1:
-        store.get("seen")
-    work = dist.all_reduce(value, async_op=True)
-    work.wait()
-    pinned.copy_(later.add_(value), non_blocking=True)
-    if RANK == 0:
-        assert (work.get_future().done(), work.is_completed(), pinned.item()) == (True, False, 0)
-        with side:
-            assert later.item() == 3, "another stream does not wait"
-        store.set("seen", "")
-    assert (later.item(), pinned.item()) == (7, 7)
-    dist.destroy_process_group()
+    assumptions.main(os.environ["NAME"])
 
 
 def _outlive_rank_1(backend="nccl", timeout_s=600):
@@ -89,27 +58,8 @@ def _outlive_rank_1(backend="nccl", timeout_s=600):
     return value
 
 
-def _spins_until_aborted():
-    time.sleep(0.3)
-    assert not gpu.current_stream().query()
-    nccl_of().abort()
-    gpu.synchronize()
-
-
-def dead_peer():
-    _outlive_rank_1()
-    _spins_until_aborted()
-
-
 def watchdog():
     _outlive_rank_1(timeout_s=0.2).item()
-
-
-def crossing_sends():
-    dist.init_process_group("nccl")
-    for work in (dist.isend(ones(1 << 24), 1 - RANK), dist.irecv(ones(1 << 24), 1 - RANK)):
-        work.wait()
-    _spins_until_aborted()
 
 
 # With gridagent's process groups.
@@ -229,7 +179,110 @@ def death_during_a_read():
     assert failures.failure
     assert failures.wait_until_dropped(60)
     if KIND == "sim":
-        assert (gpu.native.live_communicators(), gpu.native.ungrouped_aborts()) == (0, 0)
+        assert gpu.native.live_communicators() == 0
+
+
+def death_with_kernels_of_two_groups():
+    failures = _armed()
+    works = [dist.all_reduce(ones(), group=group, async_op=True) for group in _registry().groups()]
+    [work.wait() for work in works]
+    ones().item()
+    assert failures.wait_until_dropped(60)
+
+
+def collective_after_an_error_of_nccl():
+    """torch's watchdog has seen the death first."""
+    _registry()
+    _outlive_rank_1()
+    while nccl_of().get_error().name == "SUCCESS":
+        time.sleep(0.01)
+    began_s = time.monotonic()
+    dist.all_reduce(ones())
+    assert time.monotonic() - began_s < 30
+    nccl_of().abort()
+
+
+def buffers_of_an_attempt():
+    """As FSDP2 does, the host runs ahead of the device and drops each layer."""
+    failures = _registry().tolerate_failures()
+    dist.init_process_group("nccl")
+    dist.all_reduce(ones())
+    failures.armed, failures.grace_s, layers = True, 0.0, []
+    gpu._sleep(CYCLES)
+    for _ in range(12):
+        dist.all_gather_single(layer := ones(2 << 10), ones(1 << 10))
+        layers.append(StorageWeakRef(layer.untyped_storage()))
+    assert [ref.expired() for ref in layers] == [True] * 11 + [False]
+    dist.barrier()
+
+
+def room_for_a_communicator():
+    """The cache holds what was freed, and training's peak is small."""
+    from gridagent.train import device
+    from gridagent.train.collectives import nccl
+
+    device.bind(DEVICE)
+    torch.empty(device.free_bytes() - (64 << 20), dtype=torch.uint8, device=DEVICE)
+    assert "training leaves 64 MiB" in nccl.make_room(1), "emptying it would only starve training"
+    torch.accelerator.reset_peak_memory_stats()
+    assert nccl.make_room(1) == ""
+    dist.init_process_group("nccl")
+    dist.all_reduce(ones())
+
+
+def connection_beside_training():
+    from gridagent.train import device
+    from gridagent.train.collectives import nccl
+
+    _registry()
+    device.bind(DEVICE)
+    dist.init_process_group("nccl")
+    nccl.connect(dist.group.WORLD.inner, eager=False)
+    assert nccl_of()._is_initialized()
+    assert KIND != "sim" or gpu.native.launched_collectives() == 0
+    dist.barrier()
+
+
+def allocator_of_a_spare():
+    from gridagent.train import allocator
+
+    ones()
+    allocator.follow_environment()
+    os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "max_split_size_mb:64"
+    assert (torch._C._accelerator_getAllocatorSettings(), allocator.unverified()) == (
+        "max_split_size_mb:64",
+        [],
+    )
+    os.environ["PYTORCH_ALLOC_CONF"] = "backend:cudaMallocAsync"
+    assert "Park the spare with the job's value" in allocator.unverified()[0]
+
+
+def functional_collectives():
+    _registry()
+    dist.init_process_group(os.environ["BACKEND"])
+    where = DEVICE if os.environ["BACKEND"] == "nccl" else "cpu"
+    ops, name = torch.ops._c10d_functional, dist.group.WORLD.group_name
+    own, both, got = (torch.full((size,), float(RANK), device=where) for size in (1, 2, 1))
+    ops.wait_tensor(ops.all_gather_into_tensor_out(own, 2, name, out=both))
+    results = ops.batch_p2p_ops(["isend", "irecv"], [1 - RANK] * 2, [0, 0], [own, got], name)
+    assert (both.tolist(), [ops.wait_tensor(one).tolist() for one in results]) == ([0, 1], [[], [1 - RANK]])
+    dist.barrier()
+
+
+def algorithms_of_a_later_generation():
+    def algorithms():
+        return subprocess.check_output(["sh", "-c", "echo $NCCL_ALGO"], text=True).strip()
+
+    os.environ.pop("NCCL_ALGO", None)
+    registry = _registry()
+    dist.init_process_group("nccl")
+    torch.use_deterministic_algorithms(True)  # as Trainer does, after its group
+    store = dist.PrefixStore("next", dist.distributed_c10d._get_default_store())
+    registry.switch(registry.build(store, timedelta(seconds=60)), store)
+    assert algorithms() == ""
+    dist.new_group()
+    assert algorithms() == "^NVLS", "as without gridagent"
+    dist.barrier()
 
 
 def death_after_the_vote():

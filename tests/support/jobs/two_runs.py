@@ -1,7 +1,7 @@
-"""Scripts that train more than once. usage: two_runs.py FOLDER trainer|lightning [same]
+"""Scripts that train more than once. usage: two_runs.py FOLDER trainer|lightning|folds [same]
 
 The first run has 14 steps. What follows reads its results and files, and keeps its model as a teacher.
-With `same`, one trainer does both runs.
+With `same`, one trainer does both runs. `folds` skips those whose score is on disk.
 """
 
 import copy
@@ -66,6 +66,12 @@ def with_trainer():
             model, arguments, train_dataset=samples, eval_dataset=samples[:12], callbacks=[WriteLosses()]
         )
 
+    for fold, steps in enumerate((7, 7, 70) if framework == "folds" else ()):
+        if not (score := folder / f"score-{fold}-{rank}.txt").exists():
+            trainer = make(Student(), f"fold-{fold}", steps)
+            score.write_text(f"{trainer.train().training_loss}\n")
+    if framework == "folds":
+        return
     trainer = make(Student(), "first", 14)
     result = trainer.train()
     best = Path(trainer.state.best_model_checkpoint)
@@ -131,4 +137,4 @@ def with_lightning():
     log("results", first() is None, [float(tensor.sum()) for tensor in saved.values()])
 
 
-with_trainer() if framework == "trainer" else with_lightning()
+with_lightning() if framework == "lightning" else with_trainer()

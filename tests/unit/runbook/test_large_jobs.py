@@ -85,7 +85,7 @@ def test_older_ranks_get_all_members_and_newer_survivors_a_short_list() -> None:
 def test_a_job_beyond_a_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(Refused, match="raise the limit"):
         handover("hot-swap", 64, file_shortage="raise the limit")
-    monkeypatch.setattr("gridctl.runbook.swap.plan.MEMBERS_BYTES_MAX", 1000)
+    monkeypatch.setattr("gridctl.runbook.swap.plan._ORDER_BYTES", (1 << 20) - 1000)
     with pytest.raises(Refused, match="an agent accepts 1000"):
         handover("hot-swap", 64)
 

@@ -17,11 +17,12 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.environment import resumes_by_itself
-from gridagent.train.checkpoint.saving import Saver, provenance
+from gridagent.train import runs
+from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import hold_s, requeue
-from gridagent.train.runs import SkipRun
+from gridagent.train.run_keys import is_another_run
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.variables.restoring import BUILT_DIFFERENTLY
@@ -82,7 +83,7 @@ class Resuming:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
             with contextlib.closing(RpcConnection(args["vault"])) as connection:
                 reader = CheckpointReader(connection, args["offer"], args.get("tenant", runtime.tenant))
-                if self._is_of_later_run(outcomes_in(reader)):
+                if self._is_of_later_run(outcomes_in(reader), reader.manifests[0].shard):
                     return None
                 loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._loop_finished and loaded.shard.step != before:
@@ -101,15 +102,24 @@ class Resuming:
             raise CheckpointError("the script has not reached the training run of the checkpoint")
         return CONTEXT.session.resuming.load(args)
 
-    def _is_of_later_run(self, outcomes: list[bytes]) -> bool:
-        recording = CONTEXT.registry.recording
+    def _is_of_later_run(self, outcomes: list[bytes], shard: wire.Shard) -> bool:
+        recording, key = CONTEXT.registry.recording, shard.facts.get(RUN_KEY, "")
         if len(outcomes) < recording.run:
             raise CheckpointError("the script has skipped this checkpoint's training run: restart the job")
         if len(outcomes) > recording.run:
-            if not CONTEXT.session.is_adapted:
+            if not CONTEXT.run_key:
                 raise CheckpointError("the checkpoint is of a later training run than this script has")
-            recording.outcomes = outcomes
-        return len(outcomes) > recording.run
+            runs.catch_up(outcomes, key)
+        if runs.has_ended():
+            return True
+        is_same = shard.facts.get("script") == CONTEXT.facts().get("script")
+        if is_another_run(CONTEXT.run_key, key, same_script=is_same):
+            raise CheckpointError(
+                "it is of another training run than the script has begun, such as an earlier fold: if the"
+                " script skips that one by itself, start it without resuming"
+            )
+        runs.join_later_run(self._runtime.state)
+        return False
 
     def probe(self, _args: dict[str, Any]) -> Any:
         """Run one step on the next batch and return its loss. All ranks get this command together."""
@@ -176,7 +186,8 @@ class Resuming:
         missed = self._runtime.state.variables.missed
         caveats += [describe(one) for one in missed if one.why == BUILT_DIFFERENTLY]
         notes = [f"NOT bit-identical: {text}" for text in caveats]
-        if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
+        changed = {name for name, value in shard.facts.items() if facts.get(name) != value}
+        if other := sorted(changed - {RUN_KEY}):
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
         if CONTEXT.registry.recording.run and not self._is_same_command(shard):
             notes.append(_SKIPPED)
@@ -193,4 +204,4 @@ class Resuming:
 
 
 def _skip_run() -> None:
-    raise SkipRun
+    raise runs.SkipRun

@@ -34,6 +34,8 @@ _log = logging.getLogger("gridagent.train")
 WAIT_TIMEOUT_S = 20.0
 _LAST_CHECKPOINT_TIMEOUT_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
+#: Among the facts of a shard: see `run_keys.py`.
+RUN_KEY = "run"
 #: In place of a checkpoint's number: it is out of turn, goes to every tier, and waits for its copies.
 _URGENT = -1
 _SHRUNK = (
@@ -44,7 +46,9 @@ _SHRUNK = (
 def provenance() -> dict[str, str]:
     """Return this process's `Shard.facts`."""
     arguments = hashlib.sha256(ascii(redacted_argv(sys.argv[1:])).encode()).hexdigest()[:16]
-    return CONTEXT.facts() | {"arguments": arguments}
+    return (
+        CONTEXT.facts() | {"arguments": arguments} | ({RUN_KEY: CONTEXT.run_key} if CONTEXT.run_key else {})
+    )
 
 
 class Saver:

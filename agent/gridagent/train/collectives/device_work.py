@@ -12,27 +12,41 @@ from gridagent.train import device
 from gridagent.train.collectives.no_compile import untraced
 
 
+class Completion:
+    """Tells when a work's kernel has run. Once that was waited for, it keeps none of its tensors."""
+
+    def __init__(self, work: Any) -> None:
+        self._source, self.is_recorded = work, False
+
+    def record(self, event: torch.Event) -> None:
+        """Go by an event from now on. After an error NCCL calls a work completed while its kernel spins."""
+        self._source, self.is_recorded = event, True
+
+    def is_completed(self) -> bool:
+        """This holds the GIL, and may hang while another thread waits for the device."""
+        source = self._source
+        return bool(source.query() if isinstance(source, torch.Event) else source.is_completed())
+
+
 @untraced
 class DeviceWork(dist.Work):
     """NCCL's work. For a synchronous call it returns none, as the kernel is on the caller's stream."""
 
     def __init__(self, work: Any, target: torch.device) -> None:
         super().__init__()
-        self._work, self._target = work, target
-        self._event: torch.Event | None = None
+        self._work, self._target, self.completion = work, target, Completion(work)
         if work is None:
             self.wait()
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         if self._work is not None:
             self._work.wait(timeout)
-        if self._event is None:
-            self._event = torch.accelerator.current_stream(self._target).record_event()
+        if not self.completion.is_recorded:
+            self.completion.record(torch.accelerator.current_stream(self._target).record_event())
         return True
 
     def is_completed(self) -> bool:
-        # After an error NCCL calls a work completed while its kernel still spins. The event does not.
-        return bool(self._event.query() if self._event else self._work.is_completed())
+        return self.completion.is_completed()
 
     def get_future(self) -> Any:
         return self._work.get_future()
@@ -47,24 +61,26 @@ class DeviceWork(dist.Work):
 
 
 class InFlight:
-    """The device works that have not completed, for any thread."""
+    """The device works that are not known to have completed."""
 
     def __init__(self) -> None:
-        self._works: deque[DeviceWork] = deque()
-        self._completed = 0
+        self._works: deque[Completion] = deque()
         self._lock = threading.Lock()
 
-    def add(self, work: DeviceWork) -> None:
-        self.oldest()  # a finished work would keep its tensors
-        self._works.append(work)
+    def __bool__(self) -> bool:
+        """Asks the device nothing, so that any thread may."""
+        return bool(self._works)
 
-    def oldest(self) -> int:
-        """Return the number of the oldest work in flight, counted from 1; 0 if there is none."""
-        with self._lock, device.selected():
-            while self._works and self._works[0].is_completed():
-                self._works.popleft()
-                self._completed += 1
-            return self._completed + 1 if self._works else 0
+    def add(self, work: DeviceWork) -> None:
+        self.prune()
+        self._works.append(work.completion)
+
+    def prune(self) -> None:
+        """Forget those that have completed."""
+        if self._works:
+            with self._lock, device.selected():
+                while self._works and self._works[0].is_completed():
+                    self._works.popleft()
 
     def clear(self) -> None:
         with self._lock:

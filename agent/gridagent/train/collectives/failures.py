@@ -14,7 +14,6 @@ connections are watched while any is in flight, and results count only after `co
 vote once for the whole step, and after it for each collective.
 """
 
-import contextlib
 import functools
 import math
 import re
@@ -125,6 +124,7 @@ class FailureHandler:
                 self.wait(event.synchronize)
         finally:
             event.query()  # raises an error of our own device as such
+        self.guarded.prune()
         if self.grace_s and self._disconnected():  # a peer that aborts may feed our kernel garbage
             self.fail(_LOST_IN_COLLECTIVE)
         if self.failure:
@@ -177,19 +177,15 @@ class FailureHandler:
         """Detect a peer's death that gloo does not report."""
         before: set[object] = set()
         since_s: dict[object, float] = {}
-        oldest = 0
         while True:
             time.sleep(_POLL_S)
             now_s, pending = time.monotonic(), self._waits.pending()
             lasting, before = before & pending, pending
-            oldest_before, oldest = oldest, 0
-            with contextlib.suppress(RuntimeError):  # the device's own error is for the training thread
-                oldest = self.guarded.oldest()
-            stuck = oldest and oldest == oldest_before
-            disconnected = (lasting or stuck) and self._disconnected()
+            is_queued = bool(self.guarded)  # asking the device could hang
+            disconnected = (lasting or is_queued) and self._disconnected()
             since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
             late = any(now_s - since_s[key] > self.grace_s for key in since_s.keys() & self._waits.pending())
-            if late or (stuck and disconnected):
+            if late or (is_queued and disconnected):
                 self.fail(_LOST_IN_COLLECTIVE)
 
     def is_step_aborted(self) -> bool:
@@ -205,6 +201,7 @@ class FailureHandler:
         """Wrap work that was just started."""
         guarded = TolerantWork(self, work, method, args)
         if isinstance(work, DeviceWork):
+            self.unguarded.prune()
             self.guarded.add(work)
         with self._lock:
             self._works.add(guarded)
@@ -224,7 +221,8 @@ class FailureHandler:
         with self._lock:
             if self.failure:
                 return
-            if self.unguarded.oldest():
+            self.unguarded.prune()
+            if self.unguarded:
                 nccl.end_process(why)
             self.guarded.clear()
             self.failure, self.failed_s = why, time.monotonic()
@@ -366,9 +364,9 @@ def _destroy_groups(dropped: list[Any], aborted: threading.Event, notice_s: floa
     """Destroy dropped groups. `notice_s`: the time that peers get to see it before NCCL is aborted."""
     if any(nccl.backends_of(dropped)):
         sockets.sever(sockets.for_groups(dropped))
-        nccl.dump_flight_recorder()
         time.sleep(notice_s)
         nccl.abort(dropped)
+        nccl.dump_flight_recorder()  # it asks the device, which answers again now
     aborted.set()
     dropped.clear()  # gloo shuts down with its last reference
 

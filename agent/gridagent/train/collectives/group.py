@@ -36,7 +36,7 @@ from gridagent.train.collectives.device_work import DeviceWork
 from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
 from gridagent.train.collectives.inner import default_cuda_backend, inner_group, leave_together
 from gridagent.train.collectives.no_compile import untraced
-from gridagent.train.collectives.startup import Recording
+from gridagent.train.collectives.startup import Phase, Recording
 
 #: Every collective of `ProcessGroup` in torch 2.9 to 2.14, forwarded one by one.
 COLLECTIVES = (
@@ -176,6 +176,10 @@ class ForwardingGroup(ProcessGroup):
         registry = self.registry
         registry.calls += 1
         registry.methods.add(method)
+        if registry.recording.phase is Phase.FIRST_STEP:
+            registry.first_step_bytes += sum(
+                tensor.nbytes for tensor in tensors_in(args[:1]) if not tensor.is_sparse
+            )
         if registry.gate_closed:
             registry.wait_open()
         if method == "barrier" and self.has_nccl:
@@ -236,7 +240,9 @@ class ForwardingGroup(ProcessGroup):
                 raise
             failures.fail(f"{method}: {error}")
             return failures.finished(method, args)
-        return self._remember(method, work if work is None else failures.guard(work, method, args))
+        guarded = work if work is None else failures.guard(work, method, args)
+        self._remember(method, work if isinstance(work, DeviceWork) else guarded)
+        return guarded
 
     def start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a collective on the inner group and return its work. Neither guards nor records it."""
@@ -263,7 +269,7 @@ class ForwardingGroup(ProcessGroup):
         while pending and pending[0][1].is_completed():
             pending.popleft()
         if work is not None:
-            pending.append((method, work))
+            pending.append((method, work.completion if isinstance(work, DeviceWork) else work))
         return work
 
     def build(self, store: Store, timeout: timedelta) -> ProcessGroup:
@@ -421,6 +427,7 @@ class GroupRegistry:
         self._groups: dict[str, weakref.ref[ForwardingGroup]] = {}
         self.calls = 0  #: rises with every collective
         self.methods: set[str] = set()  #: the collectives used since the session began
+        self.first_step_bytes = 0  #: of the results of the collectives in the session's first step
         self.created = 0  #: rises with every group that is made or destroyed
         self.gate_closed = False
         self._gate = threading.Condition()
@@ -478,6 +485,8 @@ class GroupRegistry:
         group.has_nccl = request.cuda_backend == default_cuda_backend() == "nccl"
         if group.has_nccl and (given := request.options) is not None:
             group.settings = nccl.Settings(name, ranks, given.is_high_priority_stream, given.config)
+        if group.has_nccl:
+            nccl.choose_algorithms()
         if group.has_nccl and not self._watching:
             self._watching = True
             threading.Thread(target=self._watch_nccl, name="gridagent-nccl", daemon=True).start()

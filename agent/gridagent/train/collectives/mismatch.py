@@ -88,12 +88,13 @@ class MismatchWatch:
             time.sleep(max(_POLL_S, _BACK_OFF * waited_s, poll_interval_s(groups[0].size() if groups else 1)))
             del groups
             with contextlib.suppress(RuntimeError, ValueError, LookupError):  # the groups are being replaced
-                if (now := (self._position(), self._registry.calls, self._waiting())) != last or now[
-                    2
-                ] is None:
+                if (now := (self._position(), self._registry.calls)) != last:
                     last, since_s = now, time.monotonic()
-                elif time.monotonic() - since_s >= _WAITED_S and (text := self._ask(now[0][0], now[2])):
-                    self._found(text)
+                elif time.monotonic() - since_s >= _WAITED_S:  # only now: `_waiting` asks the device
+                    if (waiting := self._waiting()) is None:
+                        since_s = time.monotonic()
+                    elif text := self._ask(now[0][0], waiting):
+                        self._found(text)
 
     def _waiting(self) -> Waiting | None:
         _, step, is_voting = self._position()

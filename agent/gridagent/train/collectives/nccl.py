@@ -1,6 +1,7 @@
 """Create, connect, watch and abort NCCL backends. On ROCm, RCCL has the same name and class."""
 
 import contextlib
+import faulthandler
 import os
 import sys
 import threading
@@ -16,6 +17,7 @@ from torch.distributed import ProcessGroup, Store
 
 from gridagent.train import device
 from gridagent.train.collectives.keyed_store import KeyedStore
+from gridagent.wire.session import COMMUNICATOR_BYTES
 
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 #: What switches torch's own error handling on, and its default.
@@ -23,8 +25,11 @@ _SWITCHES = {_HANDLING: "3", "TORCH_NCCL_DESYNC_DEBUG": "0"}
 #: With these, torch's threads poll the store. A `KeyedStore` needs the GIL, which they must not ask for while
 #: the interpreter exits.
 _POLLERS = {"TORCH_NCCL_DUMP_ON_TIMEOUT": "1", "TORCH_NCCL_PROPAGATE_ERROR": "0"}
+#: After an error torch's watchdog sleeps four times this long for its own dump, and no collective can start.
+_SLEEP, _SLEEP_DEFAULT_MS, _SLEEP_MS = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "15000", "10"
+_ALGORITHMS, _DETERMINISTIC_ALGORITHMS = "NCCL_ALGO", "^NVLS"
 _DUMP_S = 2.0
-_creating = threading.Lock()
+_creating, _emptied = threading.Lock(), threading.Event()
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +58,21 @@ def create(store: Store, rank: int, size: int, timeout: timedelta, settings: Set
         before = {name: _setting(name) for name in _SWITCHES}
         if isinstance(getattr(store, "_underlying_non_prefix_store", store), KeyedStore):
             before |= {name: os.environ.get(name, default) for name, default in _POLLERS.items()}
-        os.environ.update(dict.fromkeys(before, "0"))
+        before[_SLEEP] = os.environ.get(_SLEEP, _SLEEP_DEFAULT_MS)
+        os.environ.update(dict.fromkeys(before, "0") | {_SLEEP: _SLEEP_MS})
+        if torch.are_deterministic_algorithms_enabled() and _ALGORITHMS not in os.environ:
+            os.environ[_ALGORITHMS] = ""  # all of them, where torch would choose: see `choose_algorithms`
+            _emptied.set()
         try:
             return dist.ProcessGroupNCCL(store, rank, size, options)
         finally:
             os.environ.update(before)  # never unset: that would race with getenv in NCCL's threads
+
+
+def choose_algorithms() -> None:
+    """Do what torch does when the script makes a group. A later generation must not do it again."""
+    if torch.are_deterministic_algorithms_enabled() and (_ALGORITHMS not in os.environ or _emptied.is_set()):
+        os.environ[_ALGORITHMS] = os.environ.get(_ALGORITHMS) or _DETERMINISTIC_ALGORITHMS
 
 
 def _setting(name: str) -> str:
@@ -83,14 +98,21 @@ def first_error(inners: Iterable[Any]) -> str:
 
 def abort(inners: Iterable[Any]) -> None:
     """Abort the groups' communicators, which ends their kernels and frees their device memory."""
-    if backends := list(backends_of(inners)):
+
+    def abort_one(backend: Any) -> None:
         with device.selected():
-            backends[0]._group_start()  # one by one they can wait for each other: pytorch issue 119797
-            try:
-                for backend in reversed(backends):
-                    backend.abort()
-            finally:
-                backends[0]._group_end()
+            backend.abort()
+
+    # An abort waits for the device, where another communicator's kernel may spin: pytorch issue 119797.
+    # NCCL's groups are no help, since torch aborts in a thread of its own.
+    threads = [
+        threading.Thread(target=abort_one, args=(backend,), name="gridagent-abort", daemon=True)
+        for backend in backends_of(inners)
+    ]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
 
 
 def abort_in_background(inners: list[Any]) -> None:
@@ -99,8 +121,22 @@ def abort_in_background(inners: list[Any]) -> None:
         threading.Thread(target=abort, args=(inners,), name="gridagent-abort", daemon=True).start()
 
 
-def prove(inner: Any, *, eager: bool) -> None:
-    """Connect a group and reduce a device tensor over it. May block forever, or raise `RuntimeError`.
+def make_room(communicators: int) -> str:
+    """Free the allocator's cache, if NCCL needs that memory. Describe a shortage, or return ""."""
+    needed_bytes = communicators * COMMUNICATOR_BYTES
+    if (device.free_bytes() or 0) >= 2 * needed_bytes:
+        return ""
+    if (spare_bytes := device.spare_bytes() or 0) >= needed_bytes:  # else training would run out instead
+        torch.accelerator.empty_cache()
+        return ""
+    return (
+        f"training leaves {spare_bytes >> 20} MiB of its GPU's memory, and new communicators may take"
+        f" {needed_bytes >> 20} MiB"
+    )
+
+
+def connect(inner: Any, *, eager: bool) -> None:
+    """Connect a group without a kernel. May block forever, or raise `RuntimeError`.
 
     Args:
         eager: the script gave a `device_id`. torch then also runs single sends on this communicator.
@@ -108,6 +144,12 @@ def prove(inner: Any, *, eager: bool) -> None:
     if eager:
         for backend in backends_of([inner]):
             backend.eager_connect_single_device(device.current())
+    else:  # NCCL discards an empty collective
+        inner.allreduce([torch.empty(0, device=device.current())]).wait()
+
+
+def prove(inner: Any) -> None:
+    """Reduce a device tensor over a group. May block forever, or raise `RuntimeError`."""
     total = torch.full((1,), inner.rank() + 1, dtype=torch.int64, device=device.current())
     inner.allreduce([total]).wait()
     if (found := total.item()) != (expected := inner.size() * (inner.size() + 1) // 2):
@@ -147,5 +189,6 @@ def end_process(why: str) -> None:
             file=sys.stderr,
             flush=True,
         )
+    faulthandler.dump_traceback_later(2 * _DUMP_S, exit=True)  # the dump may hang, and it holds the GIL
     dump_flight_recorder()
     os.abort()

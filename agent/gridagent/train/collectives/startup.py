@@ -93,12 +93,20 @@ class Recording:
     @property
     def outcomes(self) -> list[bytes]:
         """Of the training runs that the job has ended: see `train/runs.py`."""
-        return [part for result in self._results.get(_OUTCOMES, ()) if result for part in result.parts]
+        return self._runs().parts
 
-    @outcomes.setter
-    def outcomes(self, outcomes: list[bytes]) -> None:
+    @property
+    def present_key(self) -> str:
+        """Of the run that follows those."""
+        return self._runs().layout
+
+    def _runs(self) -> Result:
+        return next(filter(None, self._results.get(_OUTCOMES, ())), Result([]))
+
+    def note_runs(self, outcomes: list[bytes], present_key: str = "") -> None:
+        """Set both."""
         with self._lock:
-            self._results[_OUTCOMES] = [Result(outcomes)]
+            self._results[_OUTCOMES] = [Result(outcomes, present_key)]
             self.size_bytes += len(outcomes[-1]) + _OVERHEAD_BYTES
 
     def next_run(self) -> None:
@@ -146,7 +154,8 @@ class Recording:
 
     def miss(self, site: Site, tensors: list[Tensor]) -> None:
         """Note that a call of the script's set-up has no recorded result. `tensors`: what it fills."""
-        if self.phase is Phase.SETUP and not site.by_torch:
+        # Between two runs a spare's results are wrong anyway, and the rank's state replaces them.
+        if self.phase is Phase.SETUP and not (site.by_torch or self.run):
             self._missed.append((site.where, _storages(tensors)))
 
     def unverified(self, modules: Iterable[nn.Module]) -> list[str]:

@@ -117,6 +117,8 @@ def _train(
         vars(trainer.state).update(outcome["state"])
         output = module.TrainOutput(*outcome["output"])
 
+    if not why:
+        runs.begin(trainer.args.output_dir)
     handler = trainer.callback_handler
     with wrapped(handler, "on_train_begin", begin), wrapped(handler, "on_epoch_begin", leave):
         with contextlib.suppress(Restart):

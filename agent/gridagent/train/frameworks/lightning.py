@@ -100,6 +100,7 @@ class _Adapter:
             NOTICES.warn_no_handover(why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
+        runs.begin((trainer.default_root_dir, getattr(trainer.checkpoint_callback, "dirpath", None)))
         outcome = Outcome(trainer, self.package.callbacks, Counters(_counters(trainer), _LOADER_ATTRIBUTES))
         if not runs.has_ended():
             run = self._run = _FitRun(self, trainer)

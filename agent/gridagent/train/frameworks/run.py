@@ -134,9 +134,8 @@ class Run:
         """
         if is_wanted(os.environ):
             refuse(package, "use Session in a loop of your own")
-        if outcomes := CONTEXT.registry.recording.outcomes:
-            objects = {**objects, runs.EARLIER_RUNS: {"outcomes": outcomes}}
         self.session = session = _AdaptedSession(model=model, **objects, start_hooks=start_hooks.OBSERVED)
+        runs.join_later_run(session.state)
         self.muted = not session.is_owner  #: suppress side effects that the rank has already had
         self._is_started = session.is_owner
         session.state.earlier_entries |= {

@@ -173,7 +173,8 @@ class Driver:
         for source in [order.me] if me.role == "source" else dead_sources(order.me, order.members):
             self._state_source.offer(self._channels, source.rank, self._boundary)
         if me.role != "source":
-            self._next.build(rendezvous, self._me, plan.new, self._adopters, order.join_deadline_s)
+            training = None if order.standing or me.role == "target" else self._runtime
+            self._next.build(rendezvous, self._me, plan.new, self._adopters, order.join_deadline_s, training)
         if not self.live:
             raise HandoverError("the handover was dropped during the join")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()

@@ -1,10 +1,7 @@
 """The process groups and the store of the next generation, kept beside those of the current one."""
 
 import os
-import threading
-import time
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import Future, wait
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -19,13 +16,13 @@ from gridagent.train.collectives import nccl
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.collectives.keyed_store import KeyedStore
 from gridagent.train.context import CONTEXT
-from gridagent.train.errors import HandoverError
+from gridagent.train.handover.devices import DeviceConnection
 from gridagent.train.handover.rendezvous import Rendezvous, connect_store, host_store
+from gridagent.train.runtime import Runtime
 from gridagent.train.step.shrink import ShrunkGroup
 
 #: Shares of the join's deadline: for building the groups once all members have arrived, and connecting NCCL.
 _BUILD_SHARE, _CONNECT_SHARE = 1 / 2, 5 / 6
-_POLL_S = 0.05
 
 
 def make_room_for_handover(rank: int, coordinated: int) -> str:
@@ -74,10 +71,12 @@ class NextGeneration:
         parties: Iterable[str],
         adopters: Mapping[int, int],
         join_deadline_s: float,
+        training: Runtime | None = None,
     ) -> None:
         """Wait until all `parties` have arrived, and build the groups with them. Runs beside training.
 
         `adopters` maps each rank that the generation goes without to the rank that does its work.
+        `training`: this process's, if it holds a rank that trains meanwhile.
         """
         registry, store = CONTEXT.registry, rendezvous.store
         self._broadcasts = rendezvous.check_in(me, parties)
@@ -94,35 +93,9 @@ class NextGeneration:
         for group in registry.groups():
             self._inners[group.key].set_timeout(group.timeout)
         if device.current():
-            self._connect_devices(rendezvous.abort_reason, _CONNECT_SHARE * join_deadline_s)
-
-    def _connect_devices(self, abort_reason: Callable[[], str], timeout_s: float) -> None:
-        """Connect and prove NCCL now: at its first use no way would lead back. Raises `HandoverError`."""
-        groups = [(group, self._inners[group.key]) for group in CONTEXT.registry.groups() if group.has_nccl]
-        outcome: Future[str] = Future()
-        abandoned = threading.Event()
-
-        def connect() -> None:  # in a thread, because nothing interrupts NCCL while it connects
-            try:
-                with device.after(None, "proofs"):
-                    for group, inner in groups:
-                        # A communicator takes device memory, and a spare cannot know which ones the job uses.
-                        users = torch.tensor([int(group.used_nccl or group.eager)], device="cpu")
-                        inner.allreduce([users]).wait()
-                        if users.item() and not abandoned.is_set():
-                            nccl.prove(inner, eager=group.eager)
-                outcome.set_result("")
-            except Exception as error:
-                outcome.set_result(str(error).partition("\n")[0] or repr(error))
-
-        threading.Thread(target=connect, name="gridagent-connect", daemon=True).start()
-        until_s, why = time.monotonic() + timeout_s, ""
-        while not why and not wait([outcome], _POLL_S).done:
-            why = abort_reason() or ("it timed out" if time.monotonic() > until_s else "")
-        if why := why or outcome.result():
-            abandoned.set()
-            nccl.abort_in_background([inner for _, inner in groups])
-            raise HandoverError(f"NCCL does not work among the new members: {why}. Check the spare's fabric")
+            DeviceConnection(self._inners, training).run(
+                rendezvous.abort_reason, _CONNECT_SHARE * join_deadline_s
+            )
 
     def gather(self, epoch: int, boundary: int, timeout_s: float) -> str:
         """Switch to the new groups and verify that all members are at the same (generation, S).

@@ -538,7 +538,7 @@ class Attempts:
         """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
         runtime, failures = self._runtime, self._failures
         assert failures is not None
-        until_s = time.monotonic() + hold_s()
+        until_s = time.monotonic() + hold_s(CONTEXT.startup_s)
         why = failures.failure
         if not self.enabled:
             requeue(runtime, f"a job that shrank under an older gridagent cannot lose another rank ({why})")
@@ -572,7 +572,8 @@ class Attempts:
                 if runtime.frozen:  # its rank was handed over, and the release is late
                     until_s = time.monotonic() + hold_s()
                     continue
-                requeue(runtime, f"the process groups were not rebuilt within {hold_s():g} s ({why})")
+                waited_s = hold_s(CONTEXT.startup_s)
+                requeue(runtime, f"the process groups were not rebuilt within {waited_s:g} s ({why})")
             if job is not None:
                 job()
             elif self._apply or not failures.failure:

@@ -68,7 +68,7 @@ class Snapshot:
 class Baseline:
     """All methods but `start` need the script's stack to be entered."""
 
-    def __init__(self, root: Scope, around: Surroundings, sends_parameters: bool = False) -> None:
+    def __init__(self, root: Scope, around: Surroundings) -> None:
         self._around, self._chunks, self.index = around, Chunks(), Index()
         self._note_registered()
         encoder = Encoder(around, self.index, Chunks(), encoding.START, is_start=True)
@@ -78,9 +78,6 @@ class Baseline:
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
         self.index.taken = set(self.nodes)
-        for name, node in self.nodes.items() if sends_parameters else ():
-            if isinstance(node.value, nn.Parameter) and self.records[name][4][1] == encoding.DIGEST:
-                node.has_changed = True
         self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
         self._sort(())
@@ -91,6 +88,12 @@ class Baseline:
             data = encode((Process.this(), self.records, self.blobs))
             self._start = hashlib.blake2b(data, digest_size=12).hexdigest(), data
         return self._start
+
+    def send_parameters(self) -> None:
+        """Treat the large parameters as changed, so that they travel."""
+        for name, node in self.nodes.items():
+            if isinstance(node.value, nn.Parameter) and self.records[name][4][1] == encoding.DIGEST:
+                node.has_changed, self._hot[node] = True, None
 
     def _note_registered(self) -> None:
         owners = {at: owner for at, owner in self.index.owners.items() if owner[0][0] == encoding.NODE}

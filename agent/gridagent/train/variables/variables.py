@@ -81,8 +81,7 @@ class Variables:
         self.load_again: Callable[[], None] | None = None  #: repeats the last `load`
         self.stuck: list[Stuck] = []  #: what cannot move, as of the last close look
         self.renamed: dict[str, str] = {}  #: paths that loads have replaced by the rank's
-        #: The script has ended a training run, so a new process cannot build its parameters at start-up.
-        self.has_trained_before = False
+        self._has_trained_before = False
         self._registered, self._around, self._root = registered, Surroundings(), _Roots(self.roots)
         self._follows_script = self._has_own_loop = False
         self._baseline: Baseline | None = None
@@ -96,6 +95,12 @@ class Variables:
         self.roots["(working directory)"] = WorkingDirectory()
         if installed_too:
             self._around.stack.adopt_caller()
+
+    def send_parameters(self) -> None:
+        """Note that the script has ended a training run, whose models a new process cannot build."""
+        self._has_trained_before = True
+        if self._baseline is not None:
+            self._baseline.send_parameters()
 
     def step_ended(self) -> bool:
         """Take the baseline after the first step, and a close look now and then. Return whether it looked."""
@@ -137,7 +142,9 @@ class Variables:
         try:
             if self._baseline is None:
                 self._around.registered, self._around.parameters = self._registered(), {}
-                self._baseline = Baseline(self._root, self._around, self.has_trained_before)
+                self._baseline = Baseline(self._root, self._around)
+                if self._has_trained_before:
+                    self._baseline.send_parameters()
                 self._hooks = self._read_hooks()
             yield self._baseline
         finally:
@@ -215,7 +222,7 @@ class Variables:
             return
         origin, start, blobs = _read_start(sent.blobs[sent.start])
         is_partial = changes_only or sent.changes_only
-        all_arrays = self.has_trained_before and not sent.changes_only
+        all_arrays = self._has_trained_before and not sent.changes_only
         wanted = Wanted(start, sent.records(), large, blobs | sent.blobs, {}, origin, is_partial, all_arrays)
         with self._entered() as baseline:
             self._around.registered = self._registered()

@@ -94,7 +94,7 @@ def test_after_a_skipped_run_no_library_changes_the_jobs_files_or_leaves_weights
     for name in kept:
         (tmp_path / name).write_text("rank")
     outputs.hold(Protected.FROM_LIBRARIES)
-    for name in ("config.json", "cache.arrow", "draft", "new.ckpt"):
+    for name in ("config.json", "cache.arrow", "draft", "new.ckpt", "score.json"):
         library["write"](tmp_path / name)
     shutil.move(tmp_path / "draft", tmp_path / "last.ckpt")
     (tmp_path / "moved.txt").rename(tmp_path / "elsewhere.txt")

@@ -1,0 +1,96 @@
+"""Connect NCCL among the next generation's members, and prove it before anything is paused.
+
+Connecting launches no kernel, and runs beside training. The proof does, and NCCL demands one order of all
+communicators' kernels on all devices. So the ranks wait for it at a boundary that they share.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, wait
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from gridagent.train import device
+from gridagent.train.collectives import nccl
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import HandoverError
+from gridagent.train.runtime import Runtime
+
+_POLL_S = 0.05
+_FABRIC = "Check the spare's fabric"
+
+
+class DeviceConnection:
+    """`inners`: the new groups by key. `runtime`: of a rank that trains meanwhile, else None."""
+
+    def __init__(self, inners: Mapping[str, Any], runtime: Runtime | None) -> None:
+        self._groups = [(group, inners[group.key]) for group in CONTEXT.registry.groups() if group.has_nccl]
+        world = inners[CONTEXT.registry.groups()[0].key]
+        self._world, self._runtime = getattr(world, "survivors_group", world), runtime
+        self._boundary, self._shortage = 0, ""
+        self._agreed, self._arrived, self._over = threading.Event(), threading.Event(), threading.Event()
+
+    def run(self, abort_reason: Callable[[], str], timeout_s: float) -> None:
+        """Do it now: at NCCL's first use no way would lead back. Raises `HandoverError`."""
+        outcome: Future[str] = Future()
+
+        def connect() -> None:  # in a thread, because nothing interrupts NCCL while it connects
+            try:
+                with device.after(None, "proofs"):
+                    self._connect_and_prove()
+                outcome.set_result("")
+            except Exception as error:
+                outcome.set_result(" ".join(str(error).splitlines()[:2]) or repr(error))
+
+        threading.Thread(target=connect, name="gridagent-connect", daemon=True).start()
+        until_s, why = time.monotonic() + timeout_s, ""
+        while not why and not wait([outcome], _POLL_S).done:
+            why = abort_reason() or ("it timed out" if time.monotonic() > until_s else "")
+        if why := why or outcome.result():
+            nccl.abort_in_background([inner for _, inner in self._groups])
+        for event in (self._over, self._agreed, self._arrived):
+            event.set()
+        if why:
+            advice = self._shortage and f"On rank {dist.get_rank()}, {self._shortage}"
+            raise HandoverError(f"NCCL does not work among the new members: {why}. {advice or _FABRIC}")
+
+    def _connect_and_prove(self) -> None:
+        # A communicator takes device memory, and a spare cannot know which ones the job uses.
+        used = [pair for pair in self._groups if _largest(pair[1], pair[0].used_nccl or pair[0].eager)]
+        self._shortage = nccl.make_room(len(used))
+        for group, inner in used:
+            if not self._over.is_set():
+                nccl.connect(inner, eager=group.eager)
+        self._wait_for_boundary()
+        for _, inner in used:
+            if not self._over.is_set():
+                nccl.prove(inner)
+
+    def _wait_for_boundary(self) -> None:
+        if (runtime := self._runtime) is not None:
+            runtime.at_each_boundary(self._hold_training)  # first, so that it cannot pass the step read next
+        self._boundary = _largest(self._world, runtime.step + 1 if runtime else 0)
+        self._agreed.set()
+        if runtime is not None:
+            self._arrived.wait()
+        _largest(self._world, 0)  # a kernel that waited for the others would hold up a standby
+
+    def _hold_training(self, step: int) -> bool:
+        """In the training thread. Return whether it is done with."""
+        self._agreed.wait()
+        if step < self._boundary and not self._over.is_set():
+            return False
+        device.synchronize_all()
+        self._arrived.set()
+        return self._over.wait()
+
+
+def _largest(inner: Any, value: int) -> int:
+    """Return the largest of the members' values, over gloo."""
+    options: Any = dist.AllreduceOptions()
+    options.reduceOp, found = dist.ReduceOp.MAX, torch.tensor([int(value)], device="cpu")
+    getattr(inner, "survivors_group", inner).allreduce([found], options).wait()
+    return int(found.item())
