@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+_PREFETCHED = "_gridagent_prefetched"
 _bound: torch.device | None = None
 
 
@@ -112,6 +113,26 @@ def on_stream(stream: torch.Stream | None) -> Iterator[None]:
 def _side_stream(device: torch.device, _purpose: str) -> torch.Stream:
     # Streams come from shared pools, and DDP's callbacks cycle through all those of normal priority.
     return torch.Stream(device, priority=-1)
+
+
+def prefetched(copy: Tensor) -> Tensor:
+    """Start to bring a small copy, which is never written to, onto the host, for `on_host`. Return it."""
+    if not copy.is_cpu and _bound and not is_capturing():
+        stream = torch.accelerator.current_stream(copy.device)
+        vars(copy)[_PREFETCHED] = copy.to("cpu", non_blocking=True), stream.record_event(), stream
+    return copy
+
+
+def on_host(tensor: Tensor) -> Tensor:
+    """Return a tensor's values on the host. All that were `prefetched` together take one wait."""
+    if (found := vars(tensor).get(_PREFETCHED)) is None:
+        return tensor.cpu()
+    values: Tensor
+    values, event, stream = found
+    if event is not None and not event.query():
+        stream.synchronize()
+    vars(tensor)[_PREFETCHED] = values, None, None
+    return values
 
 
 def pinned(size_bytes: int) -> Tensor:

@@ -355,6 +355,7 @@ class Session:
         `loss` and `grad_norm` (floats or tensors of one element) are reported to the console; a CUDA
         tensor costs a synchronisation, so pass None on most steps if that matters.
         """
+        loss, grad_norm = self._prefetched(loss), self._prefetched(grad_norm)
         if self.attempts.used:
             self.attempts.end_step(self._look_at_variables)
             self.sharing.check_step()
@@ -392,6 +393,10 @@ class Session:
             self.loops.resume(self.runtime.step, restored=True)
         self._preemptions.watch()
         self.attempts.between_steps()
+
+    def _prefetched(self, value: Any) -> Any:
+        is_needed = self.runtime.link is not None and type(value) is torch.Tensor and not value.is_cpu
+        return device.prefetched(value.detach()) if is_needed else value
 
     def _look_at_variables(self) -> None:
         if self.runtime.link is None:
@@ -670,4 +675,4 @@ def _bind_device(state: RankState) -> None:
 def _number(value: Any) -> float | None:
     if value is None:
         return None
-    return float(value.detach()) if isinstance(value, torch.Tensor) else float(value)
+    return float(device.on_host(value).detach()) if isinstance(value, torch.Tensor) else float(value)

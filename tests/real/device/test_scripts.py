@@ -1,6 +1,7 @@
 """Users' scripts on GPUs write the same with a swap, a kill, a standby or a restore as without gridctl."""
 
 from contextlib import closing
+from statistics import median
 
 import pytest
 
@@ -48,3 +49,15 @@ def test_a_rank_with_side_streams_moves(fleet):
     with script(fleet, Script(JOBS / "gpu_side_stream.py")) as it:
         it.swap(rank=1)
         it.assert_identical()
+
+
+def test_recovery_adds_few_waits_for_the_device_to_a_step(fleet, gpus):
+    gpus.need_simulation()
+
+    def waits(run):
+        return median(map(int, (run.folder / "out/waits-0.log").read_text().split()))
+
+    with script(fleet, Script(JOBS / "counted_waits.py", auto=True, world=2)) as it:
+        it.assert_identical()
+        # Up to three for the vote, two at the step's end, and one for each collective of Trainer's logging.
+        assert waits(it.run) - waits(fleet.runs[-1]) <= 7

@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from gridagent.errors import GridagentError
+from gridagent.train import device
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.variables.baseline import Snapshot
@@ -58,13 +59,16 @@ class Sample:
         """Equal for equal batches; "" if the batch cannot be compared."""
         whole = hashlib.blake2b(digest_size=12)
         for part in (part for mark in self._marks for part in mark):
-            whole.update(memory_of(part.cpu()) if isinstance(part, Tensor) else ascii(part).encode())
+            whole.update(
+                memory_of(device.on_host(part)) if isinstance(part, Tensor) else ascii(part).encode()
+            )
         return whole.hexdigest() if self._marks else ""
 
 
 def _sampled(tensor: Tensor) -> Mark:
     stride = tensor.numel() // _SAMPLE_ELEMENTS | 1  # odd: it does not stay in one channel or column
-    return tensor.dtype, tuple(tensor.shape), tensor.detach().reshape(-1)[::stride].clone().contiguous()
+    sample = tensor.detach().reshape(-1)[::stride].clone().contiguous()
+    return tensor.dtype, tuple(tensor.shape), device.prefetched(sample)
 
 
 def tensor_addresses(found: list[Mark]) -> set[int]:

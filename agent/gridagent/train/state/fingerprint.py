@@ -16,6 +16,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from gridagent.train import device
 from gridagent.train.state.packing import memory_of
 
 _log = logging.getLogger("gridagent.train")
@@ -74,7 +75,7 @@ def fingerprint(layout: bytes, rng: bytes, buffers: Iterable[Tensor], objects: I
     digest = hashlib.sha256(layout)
     digest.update(rng)
     for buffer in buffers:
-        digest.update(memory_of(buffer.detach().cpu().contiguous()))
+        digest.update(memory_of(device.on_host(buffer).detach().contiguous()))
     held = list(objects)
     try:
         digest.update(_encode(held))

@@ -72,7 +72,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     def from_tensor(cls, tensor: Tensor) -> "Part":
         """Copy a tensor's bytes."""
         dtype = str(tensor.dtype).removeprefix("torch.")
-        return cls(dtype, tuple(tensor.shape), bytes(memory_of(tensor.cpu().contiguous())))
+        return cls(dtype, tuple(tensor.shape), bytes(memory_of(device.on_host(tensor).contiguous())))
 
     def tensor(self) -> Tensor:
         """Return a new tensor with these bytes."""

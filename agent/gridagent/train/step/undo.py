@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.train import device
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.inventory import (
     Entry,
@@ -85,7 +86,8 @@ class Buffers:
     def copy(self) -> BufferCopy:
         """Copy the current values."""
         flats = [
-            torch.cat([self.live(index).reshape(-1) for index in indices]) for indices in self._small.values()
+            device.prefetched(torch.cat([self.live(index).reshape(-1) for index in indices]))
+            for indices in self._small.values()
         ]
         return BufferCopy(flats, [self._clone(index) for index in self._large])
 
@@ -137,7 +139,9 @@ class Buffers:
         found: set[int] = set()
         for indices, before, after in zip(self._small.values(), first.flats, second.flats, strict=True):
             # A peer's copy is on the host. Each comparison on a device would wait for it.
-            if not known.issuperset(indices) and not torch.equal(old := before.cpu(), new := after.cpu()):
+            if known.issuperset(indices):
+                continue
+            if not torch.equal(old := device.on_host(before), new := device.on_host(after)):
                 parts = zip(self._parts(indices, old), self._parts(indices, new), strict=True)
                 found |= {index for (index, a), (_, b) in parts if not torch.equal(a, b)}
         for index, before, after in zip(self._large, first.large, second.large, strict=True):
@@ -181,7 +185,9 @@ class SavedObject:
         assert isinstance(packed.data, bytes)
         tensors = [entry.data for entry in rest if isinstance(entry.data, Tensor)]
         copies = [
-            tensor.clone() if tensor.numel() * tensor.element_size() <= SMALL_BYTES else None
+            device.prefetched(tensor.clone())
+            if tensor.numel() * tensor.element_size() <= SMALL_BYTES
+            else None
             for tensor in tensors
         ]
         return cls(packed.data, tensors, copies, [_mark(tensor) for tensor in tensors])
@@ -193,7 +199,7 @@ class SavedObject:
     def copies_equal(self, other: "SavedObject") -> bool:
         """Return whether the small tensors are equal."""
         return len(self.copies) == len(other.copies) and all(
-            ours is theirs or (ours is not None and theirs is not None and _equal(ours, theirs))
+            ours is theirs or (ours is not None and theirs is not None and _equal_on_host(ours, theirs))
             for ours, theirs in zip(self.copies, other.copies, strict=True)
         )
 
@@ -237,6 +243,10 @@ def save_trees(state: RankState) -> dict[str, SavedObject]:
 def _equal(first: Tensor, second: Tensor) -> bool:
     alike = (first.dtype, first.shape, first.device) == (second.dtype, second.shape, second.device)
     return alike and torch.equal(first, second)
+
+
+def _equal_on_host(first: Tensor, second: Tensor) -> bool:
+    return first.device == second.device and _equal(device.on_host(first), device.on_host(second))
 
 
 class Window:

@@ -85,7 +85,7 @@ def digest(data: Tensor) -> str:
 
 def to_bytes(data: Tensor) -> bytes:
     """Return a tensor's values."""
-    return bytes(memory_of(data.cpu().contiguous()))
+    return bytes(memory_of(device.on_host(data).contiguous()))
 
 
 def from_bytes(layout: Layout, values: bytes | Tensor) -> Tensor:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.utils.data import Dataset
 
+from gridagent.train import device
 from gridagent.train.variables import arrays, kinds, process, values
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
@@ -292,7 +293,7 @@ class Encoder:
             self._owners.setdefault(data.untyped_storage().data_ptr(), ((NODE, name), data))
         if data.nbytes <= min(self._bytes_left, (START if is_old else self._limits).array_bytes):
             self._bytes_left -= data.nbytes
-            return [layout, INLINE, data.clone()]
+            return [layout, INLINE, device.prefetched(data.clone())]
         if self._is_start:
             return [layout, DIGEST, arrays.digest(data)]
         if data.is_cpu and data.nbytes > self._limits.host_bytes:
