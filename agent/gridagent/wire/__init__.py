@@ -81,6 +81,8 @@ from gridagent.wire.protection import (
 )
 from gridagent.wire.session import (
     BACKEND_MEMORY_BYTES,
+    COMMUNICATOR_BYTES,
+    READ_BY_DRIVER,
     UNREGISTERED_CONTROL,
     VARIABLES_LOST,
     Answer,
@@ -115,11 +117,13 @@ from gridagent.wire.session import (
 __all__ = [
     "BACKEND_MEMORY_BYTES",
     "CHECKPOINT_TIERS",
+    "COMMUNICATOR_BYTES",
     "DEFAULT_TENANT",
     "INTRODUCED_S",
     "MEMORY_KEPT",
     "MICRO_BATCHES_MAX",
     "PARTS",
+    "READ_BY_DRIVER",
     "TIERS",
     "UNREGISTERED_CONTROL",
     "VARIABLES_LOST",

@@ -41,6 +41,7 @@ from gridctl.model.rehearsals import (
     STEPS,
     STEPS_MAX,
     STEPS_MIN,
+    AssumptionResult,
     Preview,
     Rehearsal,
     RehearsalRequest,
@@ -210,7 +211,7 @@ def _run_locally(request: RehearsalRequest, confirm: Callable[[Preview], Gate]) 
     nodes, machine = divide(gpus := find_gpus()), socket.gethostname()
     request = replace(request, nodes=list(nodes))
     gate = confirm(Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
-    results = []
+    results: list[AssumptionResult] = []
     for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():
         print_notice(f"assumption {len(results) + 1} of {len(ASSUMPTIONS)} {result.line}")
         results.append(result)

@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from gridagent.wire import SessionReport
-from gridagent.wire.session import COMMUNICATOR_BYTES
+from gridagent.wire import COMMUNICATOR_BYTES, SessionReport
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy

@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.script import script_args
-from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
-from gridagent.wire.session import READ_BY_DRIVER
+from gridagent.wire import READ_BY_DRIVER, WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
 from gridctl.runbook import attestation

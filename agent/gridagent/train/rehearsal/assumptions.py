@@ -180,7 +180,8 @@ class Checks:
         _expect(self._ones().item() == 1, "the device does not work after the abort")
 
     def _backend(self, group: Any = None) -> Any:
-        return (group or dist.group.WORLD)._get_backend(self._device)
+        world: Any = dist.group.WORLD
+        return (group or world)._get_backend(self._device)
 
     def _ones(self, count: int = 1) -> Tensor:
         return torch.ones(count, device=self._device)
