@@ -17,7 +17,7 @@ TEST_PACKAGES := gnome-keyring dbus gcc g++ libc6-dev python3-dev prometheus pro
 # From conda-forge: Debian has no API server.
 KUBERNETES := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 kubernetes-helm=4
 # DeepSpeed, and what it needs besides torch and the packages of the tests.
-DEEPSPEED := deepspeed==0.20.3 einops hjson msgpack ninja packaging tqdm psutil py-cpuinfo pydantic==2.14.4 pydantic-core==2.50.5 annotated-types typing-inspection
+DEEPSPEED := deepspeed einops hjson msgpack ninja packaging tqdm psutil py-cpuinfo pydantic==2.14.4 pydantic-core==2.50.5 annotated-types typing-inspection
 # Public training code for `make matrix`, and what it needs besides the packages of the tests.
 PUBLIC := trl==1.20.0 peft==0.22.0 sentence-transformers==6.3.0 timm==1.0.32 diffusers==0.43.0 datasets torchvision==0.28.0 \
 	pandas pyarrow scikit-learn pillow dill multiprocess joblib narwhals threadpoolctl xxhash cloudpickle
