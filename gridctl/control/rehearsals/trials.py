@@ -19,6 +19,7 @@ from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.rehearsals import Rehearsal, TrialResult
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.swap.cost import COPY_STEPS
 from gridctl.runbook.swap.selection import status_of
 
 #: By then DDP has rebuilt its buckets, and the session has checked the script.
@@ -27,7 +28,9 @@ _DISTURBED_AT = 8
 STEPS_BEFORE_WATCH = 35
 _CUTOVER_STEPS = 4
 #: Step of a run -> the least time between two training steps while it lasts. In others the job waits.
-_TRAINS_DURING_S = {"shadow": 0.0, "join": 1.0}
+_TRAINS_DURING_S = {"prove": 1.0, "shadow": 0.0, "join": 1.0}
+#: Shadow steps need the state's copy, and up to three tries. Then the spare computes, which needs none.
+_PROOF_TRIES = 3
 
 
 class Trial:
@@ -150,12 +153,13 @@ class Trial:
     async def _follow(self, name: str, expected: str = "done") -> Run:
         """Wait for the run's end, and give the job the training steps that the run needs."""
         job, allowed_s = self.job, 0.0
+        proved_at = job.wait_at + COPY_STEPS + _PROOF_TRIES * self._fleet.policy.proofs.steps
         last = self._rehearsal.steps - self._fleet.policy.watch_steps - _CUTOVER_STEPS
         while (run := self._fleet.state.run(name)).state == "running":
             step = next((step.name for step in run.steps if step.state == "started"), "")
             job.waits_for = f"run {name} {step and f'in step {step}'}".rstrip()
             due = step in _TRAINS_DURING_S and time.monotonic() - allowed_s >= _TRAINS_DURING_S[step]
-            if due and job.wait_at < last and job.is_waiting():
+            if due and job.wait_at < (min(last, proved_at) if step == "prove" else last) and job.is_waiting():
                 allowed_s = time.monotonic()
                 await job.allow(job.wait_at + 1)
             await asyncio.sleep(POLL_S)
