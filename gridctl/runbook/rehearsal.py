@@ -118,8 +118,8 @@ def start_orders(
         name: Start(rehearsal.id, job, count, node_rank, rehearsal.world_size, master, resume)
         for node_rank, name in enumerate(rehearsal.nodes[:-1])
     }
-    if spares := {"swap": count, "aborted-swap": count, "kill": 1}.get(trial):
-        orders[rehearsal.nodes[-1]] = Start(rehearsal.id, job, spares)
+    if trial in ("swap", "aborted-swap", "kill"):
+        orders[rehearsal.nodes[-1]] = Start(rehearsal.id, job, count)
     return orders
 
 

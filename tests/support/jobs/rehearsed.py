@@ -1,9 +1,9 @@
 """A user's script for rehearsals. It seeds only torch. usage: rehearsed.py ddp|fsdp|hidden
 
-hidden: a buffer that no loss depends on follows a counter that stays behind in a handover.
+hidden: a buffer that no loss depends on gets, in the last steps, a count from the process's environment.
 """
 
-import itertools
+import os
 import sys
 
 import torch
@@ -28,7 +28,6 @@ if sys.argv[1] == "fsdp":
 else:
     model = nn.parallel.DistributedDataParallel(layers)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-counter = itertools.count()
 
 session = Session(model=model, optimizer=optimizer, loader=loader)
 for epoch in session.epochs(10):
@@ -38,7 +37,8 @@ for epoch in session.epochs(10):
             optimizer.zero_grad()
             loss = (model(x) - y).square().mean()
             loss.backward()
-            if sys.argv[1] == "hidden":
-                layers.seen.fill_(next(counter))
+            os.environ["SEEN"] = str(int(os.environ.get("SEEN", "0")) + 1)
+            if sys.argv[1] == "hidden" and session.step > 47:
+                layers.seen.fill_(int(os.environ["SEEN"]))
             optimizer.step()
             session.end_step(loss=loss)
