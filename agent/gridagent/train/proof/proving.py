@@ -47,6 +47,7 @@ class _Leading:
     order: Prove
     transport: Transport
     leader: Leader
+    delay_steps: int  #: between the copy's end and the recording
     recorder: Recorder | None = None
 
 
@@ -104,7 +105,9 @@ class Proofs:
                 CONTEXT.registry.tape = self._leading = None
             return
         leading.leader.step_ended()
-        if leading.leader.settled.is_set():
+        if leading.leader.settled.is_set() and leading.delay_steps and not leading.leader.drop_reason:
+            leading.delay_steps -= 1
+        elif leading.leader.settled.is_set():
             leading.leader.detach(about="attempts" * self._attempts.enabled)
             state, skipped = self._runtime.state, self.replaying.skipped_files
             if not leading.leader.drop_reason:
@@ -197,14 +200,15 @@ class Proofs:
     def _lead(self, order: Prove, transport: Transport, until_s: float) -> Proof:
         runtime, attempts, channel = self._runtime, self._attempts, transport.channel
         channel.send_value(why := self._obstacle())
-        recorded_bytes, is_wanted = 0, not why
+        recorded_bytes, delay_steps, is_wanted = 0, 0, not why
         if order.recovery:
             runtime.at_boundary(functools.partial(self._check_recovery, order), order.ttl_s)
         if is_wanted:
             read = functools.partial(preview.rank_preview, runtime, self._feeds)
             preview.offer(channel, self._feeds, lambda more: read(with_variables=more))
         while is_wanted:
-            recorded_bytes += self._record(order, transport, until_s)
+            recorded_bytes += self._record(order, transport, until_s, delay_steps)
+            delay_steps += 1  # a try may take just as long as the script's period of evaluation
             channel.settimeout(max(1.0, until_s - time.monotonic()))
             is_wanted = channel.receive_value(bool)
         no_recovery = recovery.why_no_recovery(attempts) if order.recovery else ""
@@ -228,7 +232,7 @@ class Proofs:
 
         buddy.check = check
 
-    def _record(self, order: Prove, transport: Transport, until_s: float) -> int:
+    def _record(self, order: Prove, transport: Transport, until_s: float, delay_steps: int) -> int:
         """Copy the state, record some steps, and return the recording's size."""
         made: queue.SimpleQueue[_Leading] = queue.SimpleQueue()
 
@@ -237,7 +241,7 @@ class Proofs:
                 raise HandoverError("another proof of this rank is under way")
             self._runtime.state.variables.look_closely()
             leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
-            self._leading = _Leading(order, transport, leader)
+            self._leading = _Leading(order, transport, leader, delay_steps)
             made.put(self._leading)
 
         self._runtime.at_boundary(begin, max(1.0, until_s - time.monotonic()))
