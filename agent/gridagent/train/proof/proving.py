@@ -208,7 +208,7 @@ class Proofs:
             preview.offer(channel, self._feeds, lambda more: read(with_variables=more))
         while is_wanted:
             recorded_bytes += self._record(order, transport, until_s, delay_steps)
-            delay_steps += 1  # a try may take just as long as the script's period of evaluation
+            delay_steps += order.steps + 1  # else each try would meet the script's next evaluation
             channel.settimeout(max(1.0, until_s - time.monotonic()))
             is_wanted = channel.receive_value(bool)
         no_recovery = recovery.why_no_recovery(attempts) if order.recovery else ""
