@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 import gridctl
-from gridagent.redact import redacted, redacted_text
+from gridagent.redact import redacted
 from gridctl.model.rehearsals import Rehearsal
 
 _PERSONAL = ("who", "reason", "local", "script")
@@ -30,7 +30,7 @@ def report_of(rehearsal: Rehearsal) -> dict[str, Any]:
 
     def clean(value: Any) -> Any:
         if isinstance(value, str):
-            text = _ADDRESS.sub("ADDRESS", _FOLDERS.sub(".../", redacted_text(value)))
+            text = _ADDRESS.sub("ADDRESS", _FOLDERS.sub(".../", value))
             return named.sub(lambda found: names[found[0]], text)
         if isinstance(value, dict):
             return {key: clean(item) for key, item in value.items()}

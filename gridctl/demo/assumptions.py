@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -10,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from gridagent.wire.rehearsal import ASSUMPTIONS
+from gridctl.demo.fleet import free_port
 from gridctl.model.rehearsals import AssumptionResult
 
 #: For two processes to import torch and connect NCCL, and for the check.
@@ -28,9 +28,7 @@ def check_assumptions(gpus: Sequence[str], env: Mapping[str, str]) -> Iterator[A
 
 def run_ranks(argv: Sequence[str], env: Mapping[str, str], deadline_s: float) -> tuple[str, str]:
     """Run two ranks. Return an `AssumptionResult`'s state, and the last line of the rank that decides it."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = str(probe.getsockname()[1])
-    until_s = time.monotonic() + deadline_s
+    port, until_s = str(free_port()), time.monotonic() + deadline_s
     with contextlib.ExitStack() as stack:
         logs, ranks = [stack.enter_context(tempfile.TemporaryFile()) for _ in range(2)], []
         for rank, log in enumerate(logs):

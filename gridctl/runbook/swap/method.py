@@ -84,6 +84,7 @@ def memory_notes(selection: Selection, reports: Sequence[SessionReport]) -> Iter
         if report.device_spare_bytes is not None and report.device_spare_bytes < needed_bytes:
             yield (
                 f"training leaves {report.device_spare_bytes >> 20} MiB of the GPU of rank {report.rank}, and"
-                f" new communicators may take {needed_bytes >> 20} MiB: if so, the run rolls back"
+                f" new communicators may take {needed_bytes >> 20} MiB. If they do not fit, the swap"
+                " rolls back"
             )
             return
