@@ -17,7 +17,7 @@ from collections.abc import Callable
 from io import FileIO
 from typing import Any
 
-from gridagent import framing, wire
+from gridagent import framing, headway, wire
 from gridagent.errors import GridagentError
 from gridagent.users.allowance import STEPS_MAX
 from gridagent.users.names import own_uid
@@ -55,6 +55,7 @@ class Link:
             maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX
         )
         self._commands: list[threading.Thread] = []
+        self._headways: dict[int, headway.Headway] = {}  #: of the running commands, by id
         self.connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-link", daemon=True)
 
@@ -172,7 +173,7 @@ class Link:
         unframer = framing.Unframer(at_agent=False)
         incoming = select.poll()
         incoming.register(sock, select.POLLIN)
-        flushed_s = time.monotonic()
+        flushed_s = reported_s = time.monotonic()
         files: deque[FileIO] = deque()  # each arrives with the first byte of its answer
         while not self.is_closed:
             try:
@@ -192,6 +193,14 @@ class Link:
             if time.monotonic() - flushed_s >= _FLUSH_S:
                 flushed_s = time.monotonic()
                 self.flush()
+            if time.monotonic() - reported_s >= wire.REPORT_S:
+                reported_s = time.monotonic()
+                self._report_progress()
+
+    def _report_progress(self) -> None:
+        for number, running in self._headways.copy().items():
+            if text := running.news():
+                self.send(wire.Advanced(id=number, text=text))
 
     def _dispatch(self, message: Any) -> None:
         if isinstance(message, wire.Answer):
@@ -211,6 +220,8 @@ class Link:
 
     def _execute(self, command: wire.Command) -> None:
         handler = self.handlers.get(command.kind)
+        self._headways[command.id] = headway.Headway(command)
+        headway.CURRENT.set(self._headways[command.id])
         try:
             if handler is None:
                 raise LinkError(f"this process cannot run the command {command.kind} in its current state")
@@ -219,6 +230,8 @@ class Link:
             text = str(error) or type(error).__name__
             self.send(wire.Reply(id=command.id, ok=False, error=text))
             return
+        finally:
+            del self._headways[command.id]
         self.send(wire.Reply(id=command.id, ok=True, value=value))
 
 

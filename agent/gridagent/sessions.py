@@ -30,6 +30,7 @@ from gridagent.users.claims import flaw_in
 from gridagent.users.rights import guest_uid, peer_of
 from gridagent.wire import (
     WIRE_VERSION,
+    Advanced,
     Answer,
     Ask,
     Command,
@@ -43,6 +44,7 @@ from gridagent.wire import (
     RankStatus,
     Reply,
     SpareStatus,
+    allowed_s,
     plain,
 )
 from gridagent.wire.rehearsal import is_rehearsal
@@ -102,6 +104,7 @@ class Sessions:
         # Not from 1: a late reply to a dead agent must not match a command of its successor.
         self._next_id = time.time_ns()
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
+        self._advancing: dict[tuple[str, int], Callable[[str], None]] = {}  #: by session and command
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_warning = ""
         self._warned_s: dict[int, float] = {}  #: by guest
@@ -205,18 +208,39 @@ class Sessions:
             remove(folder_of(self._path), session.id)
         return True
 
-    async def command(self, session: str, kind: str, args: dict[str, Any], deadline_s: float) -> Any:
+    async def command(
+        self,
+        session: str,
+        kind: str,
+        args: dict[str, Any],
+        deadline_s: float,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> Any:
         """Send a command to a session and return the value of its reply.
 
+        With `on_progress`, the session's progress extends the deadline, and is passed on.
         Raises `SessionLost` if its process ends first, `OpFailed` if it refuses, fails or times out.
         """
         target = self.get(session)
         self._next_id += 1
-        command = Command(id=self._next_id, kind=kind, args=args, deadline_s=deadline_s)
+        command = Command(
+            id=self._next_id, kind=kind, args=args, deadline_s=deadline_s, extends=bool(on_progress)
+        )
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._waiting[command.id] = (session, kind, future)
+        loop = asyncio.get_running_loop()
+        began_s, limit_s = loop.time(), deadline_s
+
+        def advanced(text: str) -> None:
+            nonlocal limit_s
+            if on_progress and not timeout.expired():
+                limit_s = allowed_s(deadline_s, loop.time() - began_s)
+                timeout.reschedule(began_s + limit_s + GRACE_S)
+                on_progress(text)
+
+        self._advancing[session, command.id] = advanced
         try:
-            async with asyncio.timeout(deadline_s + GRACE_S):
+            async with asyncio.timeout(deadline_s + GRACE_S) as timeout:
                 while target.writer is None and not future.done():  # until it reconnects or is marked lost
                     await asyncio.wait([future], timeout=SWEEP_S / 5)
                 if target.writer and not future.done():
@@ -225,9 +249,9 @@ class Sessions:
         except ConnectionError:
             raise OpFailed(f"the connection to session {session} broke while sending {kind}") from None
         except TimeoutError:
-            raise OpFailed(f"session {session} did not answer {kind} within {deadline_s:.1f} s") from None
+            raise OpFailed(f"session {session} did not answer {kind} within {limit_s:.1f} s") from None
         finally:
-            del self._waiting[command.id]
+            del self._waiting[command.id], self._advancing[session, command.id]
         if not reply.ok:
             raise OpFailed(reply.error or f"session {session} failed at {kind} and gave no reason")
         try:
@@ -411,6 +435,8 @@ class Sessions:
                 detail = {"handover": message.handover, "phase": message.phase}
                 detail["detail"] = _builtin(message.detail)
                 self._spool.append("phase", {**_session_fields(session), **detail}, message.t_unix_s)
+            case Advanced() if advanced := self._advancing.get((session.id, message.id)):
+                advanced(message.text)
             case Reply():
                 waiting = self._waiting.get(message.id)
                 if waiting and waiting[0] == session.id and not waiting[2].done():

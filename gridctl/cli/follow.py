@@ -19,6 +19,8 @@ from gridctl.model.plans import Plan
 from gridctl.model.runbooks import REJOIN, RESET
 from gridctl.model.runs import ENDS, Run, StepRun
 
+#: A step's progress is printed once in this time.
+_PROGRESS_S = 10.0
 POLL_S = 0.2
 
 STEPS = (
@@ -106,6 +108,10 @@ def _report_news(run: Run, reported: dict[str, str]) -> None:
         if step.state != "planned" and reported.get(step.name) != step.state:
             reported[step.name] = step.state
             print_notice(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
+        period = f"{step.name} {time.monotonic() // _PROGRESS_S}"
+        if step.progress and reported.get("period") != period and reported.get("progress") != step.progress:
+            reported.update(period=period, progress=step.progress)
+            print_notice(f"{step.name}: {step.progress}")
     if run.awaits_control and "control" not in reported:
         reported["control"] = ""
         print_notice("Two processes contradict the third. Waiting for the controller's conclusion.")

@@ -69,6 +69,7 @@ class JournalState:
         self.plans: dict[str, Plan] = {}
         self.previews: dict[str, Plan] = {}  #: the newest plans of dry runs, which are not journaled
         self.runs: dict[str, tuple[str, Progress]] = {}  #: run -> (plan id, progress)
+        self.advancing: dict[str, tuple[str, str]] = {}  #: run -> a step, and how far it is; not journaled
         self.driven: set[str] = set()  #: runs that this process is driving
         self.continuity = Continuity()
         self.notice_seqs: dict[tuple[str, ...], int] = {}  #: (route, thread, receiver) -> its last "sent"
@@ -187,7 +188,8 @@ class JournalState:
             raise Refused("unknown-run", f"unknown run {run}: see `gridctl run list`")
         plan, state = self.runs[run]
         driven = run in self.driven or self.continuity.goes_on(run)
-        found = self.attestations.with_sequel(progress.view(run, self.plans[plan], state, driven=driven))
+        found = progress.view(run, self.plans[plan], state, driven=driven, advancing=self.advancing.get(run))
+        found = self.attestations.with_sequel(found)
         found = self.proofs.with_conclusion(found)
         return msgspec.structs.replace(found, gives_way=True) if self.gives_way(run) else found
 

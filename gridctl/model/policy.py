@@ -133,7 +133,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     shares_per_rank_max: Annotated[int, usable(1, 16)] = 2
     #: a swap of a rank with more state than this uses a hot standby, even if that costs the job more
     shadow_above_bytes: Annotated[int, usable(0, 10**15)] = 10**15
-    #: a spare has this long to start the script; 0: it follows from how long the ranks took
+    #: a spare has this long to start the script, or longer while it advances; 0: from the ranks' start-up
     startup_s: Annotated[float, usable(0, 3600)] = 0.0
     #: state may travel through the job's own backend (NCCL), which does not encrypt
     allow_unencrypted_transport: bool = False

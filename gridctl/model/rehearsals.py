@@ -14,7 +14,8 @@ from gridctl.model.plans import DryCall, Gate
 #: What is typed to confirm a rehearsal.
 CONFIRMATION = "rehearse"
 NODES_MIN = 3
-STEPS, STEPS_MIN, STEPS_MAX = 50, 40, 2000
+#: The default covers all tries of a proof, at any size of the state.
+STEPS, STEPS_MIN, STEPS_MAX = 75, 40, 2000
 DEADLINE_S, DEADLINE_S_MAX = 1800.0, 86_400.0
 #: Trial -> what it does, in the order in which they run.
 TRIALS = {

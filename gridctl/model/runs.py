@@ -55,6 +55,7 @@ class StepRun(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     ended_unix_s: float = 0.0
     values: list[Any] = []
+    progress: str = ""  #: how far a running step has come, if it reports that
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):

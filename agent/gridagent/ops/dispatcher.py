@@ -7,19 +7,21 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridagent.errors import OpFailed, Refused
 from gridagent.ops import Effect
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import Entry, OpLog, args_digest
+from gridagent.ops.progress import EXTENDING, Progress
 from gridagent.telemetry.spool import Spool
-from gridagent.wire import OpRequest, OpStatus
+from gridagent.wire import OPERATION_S_MAX, OpRequest, OpStatus
 
 #: A run that is inactive on this node for this long loses its hold on it.
 HOLD_S = 900.0
-DEADLINE_S_MAX = 3600.0
-#: Extra time after the deadline, so that an effect can report its own, more specific timeout.
-GRACE_S = 5.0
+#: The caller of an operation that progress extends gets its status after this long, and asks again.
+_STATUS_S = 2.0
 
 #: How many ended runs are remembered, to refuse their late calls.
 ENDED_RUNS_MAX = 256
@@ -123,6 +125,7 @@ class Dispatcher:
         self._effects = {"run.end": RunEnd(), **effects}
         self._allow_damage = allow_damage
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._progress: dict[str, Progress] = {}  #: of the running operations
         self._hold = Hold()
         self._stopping = False
         now_unix_s = time.time()
@@ -141,19 +144,20 @@ class Dispatcher:
         `jobs` are all jobs that it affects. Raises `Refused`, in which case nothing was done.
         """
         known = self._log.entries.get(request.id)
+        wait_s = _STATUS_S if request.extends else OPERATION_S_MAX
         if known:
             first = (known.request.kind, known.request.run, known.sha256)
             if first != (request.kind, request.run, args_digest(request)):
                 raise Refused(
                     "bad-request", f"the id {request.id} was used for another operation; use a new id"
                 )
-            return await self.wait(request.id, DEADLINE_S_MAX)
+            return await self.wait(request.id, wait_s)
         self._check(request, jobs)
         entry = self._log.accept(request, actor)
         self._hold.update(entry)
         self._publish_status(entry, actor)
         self._tasks[request.id] = asyncio.ensure_future(self._execute(entry, actor))
-        return await self.wait(request.id, DEADLINE_S_MAX)
+        return await self.wait(request.id, wait_s)
 
     async def wait(self, op: str, wait_s: float) -> OpStatus:
         """Return an operation's status once it has ended or `wait_s` has passed. Raises `Refused`."""
@@ -163,6 +167,8 @@ class Dispatcher:
         task = self._tasks.get(op)
         if task:
             await asyncio.wait([task], timeout=wait_s)
+        if entry.request.extends and (progress := self._progress.get(op)):
+            return replace(entry.status, left_s=progress.left_s, progress=progress.text)
         return entry.status
 
     async def stop(self, timeout_s: float) -> None:
@@ -179,8 +185,8 @@ class Dispatcher:
             raise Refused("unknown-op", f"this agent version does not support operation {request.kind!a}")
         if not (request.id and request.run):
             raise Refused("bad-request", "an operation needs an id and a run")
-        if not 0 < request.deadline_s <= DEADLINE_S_MAX or math.isnan(request.deadline_s):
-            raise Refused("bad-request", f"deadline_s must be between 0 and {DEADLINE_S_MAX:.0f}")
+        if not 0 < request.deadline_s <= OPERATION_S_MAX or math.isnan(request.deadline_s):
+            raise Refused("bad-request", f"deadline_s must be between 0 and {OPERATION_S_MAX:.0f}")
         if request.args.get("damage") and not self._allow_damage:
             raise Refused(
                 "forbidden",
@@ -198,15 +204,18 @@ class Dispatcher:
         request = entry.request
         value: Any = None
         error = ""
+        progress = self._progress[request.id] = Progress(request.deadline_s)
+        EXTENDING.set(progress if request.extends else None)
         try:
-            async with asyncio.timeout(request.deadline_s + GRACE_S):
+            async with progress.timeout:
                 value = await self._effects[request.kind].run(request)
         except TimeoutError:
-            error = f"{request.kind} timed out after {request.deadline_s:.1f} s"
+            error = f"{request.kind} timed out after {progress.allowed_s:.1f} s"
         except (OpFailed, OSError) as failure:
             error = str(failure) or type(failure).__name__
         except Exception as failure:
             error = f"{request.kind} failed inside the agent: {failure!r}; please report it"
+        del self._progress[request.id]
         self._log.end(entry, actor, error=error, value=value)
         self._hold.update(entry, ended=True)
         self._publish_status(entry, actor)

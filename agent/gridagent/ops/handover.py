@@ -19,6 +19,7 @@ from gridagent.open_files import make_room
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.oplog import OpLog
+from gridagent.ops.progress import EXTENDING
 from gridagent.redact import is_secret
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
@@ -162,7 +163,8 @@ class Relay:
             raise OpFailed(f"the coordinator's agent {why}")
         self._handovers.remember(request)
         session = arguments(request, _ToSession).session
-        return await self._sessions.command(session, *_command(request), request.deadline_s)
+        on_progress = progress.advanced if (progress := EXTENDING.get()) else None
+        return await self._sessions.command(session, *_command(request), request.deadline_s, on_progress)
 
 
 class SpecialiseSpare(Relay):

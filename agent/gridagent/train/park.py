@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import torch
 
-from gridagent import wire
+from gridagent import headway, wire
 from gridagent.agent_link import LinkError
 from gridagent.environment import become_rank_of, release_exit_status
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
@@ -43,8 +43,6 @@ from gridagent.train.step.process_age import process_age_s
 from gridagent.wire.rejoin import Rejoin
 from gridagent.wire.runner import MAX_RESTARTS, runner_of
 
-#: The longest that any command may take. The plan has its own deadline.
-_WARM_TIMEOUT_S = 3600.0
 _SETTLE_S = 2.0
 
 
@@ -71,7 +69,7 @@ def main(wanted_gpu: str = "") -> int:
             start_runner(_loan(CONTEXT.spare.launch, wanted_gpu))
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
         requests.put(CONTEXT.spare)
-        CONTEXT.warm.wait(_WARM_TIMEOUT_S)
+        _await_warm_up()
         if CONTEXT.failed or CONTEXT.session is None:
             raise LinkError(f"the script ended during warm-up: {CONTEXT.failed or 'it created no Session'}")
         report: wire.SessionReport = CONTEXT.session.runtime.at_boundary(CONTEXT.session.report)
@@ -114,6 +112,17 @@ def main(wanted_gpu: str = "") -> int:
         link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
 
 
+def _await_warm_up() -> bool:
+    """Return whether the script got warm, or ended, in time. The agent enforces the plan's deadline."""
+
+    def gauge() -> str:
+        session = CONTEXT.session
+        return f"{headway.files_read()}, {f'at step {session.step}' if session else 'starting'}"
+
+    headway.current().watch(gauge)
+    return CONTEXT.warm.wait(wire.OPERATION_S_MAX)
+
+
 def _loan(launch: wire.LaunchSpec, wanted_gpu: str) -> Loan:
     gpu = CONTEXT.seat.gpu
     return Loan(runner_of(CONTEXT.session_id), launch, wanted_gpu, gpu.index if gpu else -1)
@@ -143,7 +152,7 @@ def _rejoin(order: Rejoin, run: Callable[[wire.Specialise], None]) -> Any:
         handover=order.handover, launch=launch, epoch=0, step=0, gpu_by_local_rank=order.gpu_by_local_rank
     )
     run(CONTEXT.spare)
-    if not CONTEXT.warm.wait(_WARM_TIMEOUT_S) or CONTEXT.failed or CONTEXT.session is None:
+    if not _await_warm_up() or CONTEXT.failed or CONTEXT.session is None:
         raise LinkError(f"the script did not reach its first step: {CONTEXT.failed or 'it took too long'}")
     return {"step": CONTEXT.session.step}
 

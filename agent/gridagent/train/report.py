@@ -184,6 +184,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             short_join=True,
             structure=parts.proofs.structure,
             late_groups=parts.proofs.late_groups,
+            proving=parts.proofs.is_leading,
             stops=True,
             preemption=runtime.preemption,
             auto_resume=resumes_by_itself(),

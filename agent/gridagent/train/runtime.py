@@ -52,6 +52,7 @@ class Runtime:
         self.takeovers = 0
         self.repeats_effects = False  #: the dead process had already run the code after the last step
         self.frozen = False  #: this process gave its rank away and waits to be released
+        self.in_cutover = False  #: a handover's deadlines limit how long the training thread waits
         self.aborted = False  #: the training thread is blocked in an aborted step
         self.absent: list[int] = []  #: ranks that the job continues without
         self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares

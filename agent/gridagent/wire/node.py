@@ -69,6 +69,8 @@ class OpStatus(Message):
     t_unix_s: float
     error: str = ""
     value: Any = None
+    left_s: float = 0.0  #: of a running one that `extends`: until its deadline, as that stands now
+    progress: str = ""  #: and how far it has come
 
 
 class SourceStatus(Message):
@@ -143,6 +145,7 @@ class NodeStatus(Message):
     starting: dict[str, str] = {}  #: token -> job, of processes that wait for a `StartAnswer`
     memory_bytes: int = 0  #: of the host; 0: an older agent
     request_bytes_max: int = 1 << 20
+    reads_some_shards: bool = False  #: it knows `Release.ranks`
 
 
 class LeaseRequest(Message):
@@ -204,6 +207,8 @@ class OpRequest(Message):
     job: str = ""
     args: dict[str, Any] = {}
     deadline_s: float = 60.0
+    #: Progress may extend the deadline (`wire/deadlines.py`). The caller asks again while it is `accepted`.
+    extends: bool = False
 
 
 class ResetReport(Message):

@@ -1,11 +1,23 @@
 """Shadow steps: a spare computes a rank's steps beside it, and the two are compared."""
 
 from gridagent.wire.message import Message
-from gridagent.wire.session import Member
+from gridagent.wire.session import COPY_STEPS, Member
 
 IDENTICAL, NOISE, DIFFERS, NOT_CHECKED = "identical", "noise", "differs", "not-checked"
 #: State that is left behind may first show in the second step, as an optimizer's moments do.
 STEPS_MIN = 2
+#: Recordings of one proof: an evaluation may cut one short.
+TRIES_MAX = 3
+
+
+def delay_steps(steps: int, earlier_tries: int) -> int:
+    """Return the steps between a try's copy and its recording, or each would meet the next evaluation."""
+    return earlier_tries * (steps + 1)
+
+
+def rank_steps_max(steps: int) -> int:
+    """Return the most steps that a rank must take for a proof of `steps` steps, with all its tries."""
+    return sum(COPY_STEPS + delay_steps(steps, n) + steps for n in range(TRIES_MAX))
 
 
 class Prove(Message):

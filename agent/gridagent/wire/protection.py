@@ -113,6 +113,7 @@ class Protection(Message):
     #: steps.
     structure: str = ""
     late_groups: list[str] = []  #: made after its first step; its donor may be in none of them
+    proving: bool | None = None  #: a proof needs more of its steps, as of its last hello; None: unknown
     stops: bool = False  #: it and its agent follow `Preempt` and `Seal`
     preemption: Preemption | None = None
     auto_resume: bool = False  #: the job's next start restores its newest checkpoint by itself

@@ -67,6 +67,13 @@ class Phase(Message, tag="phase"):
     detail: dict[str, Any] = {}
 
 
+class Advanced(Message, tag="advanced"):
+    """A command has made progress. Sent only for one that `extends`: an older agent would reject it."""
+
+    id: int
+    text: str  #: how far it has come
+
+
 class Reply(Message, tag="reply"):
     """Answer to a `Command`."""
 
@@ -110,7 +117,7 @@ class Farewell(Message, tag="farewell"):
     digests: dict[str, str] = {}
 
 
-FromSession = Hello | Progress | Phase | Reply | Ask | Farewell
+FromSession = Hello | Progress | Phase | Advanced | Reply | Ask | Farewell
 
 
 # agent -> training process
@@ -150,6 +157,7 @@ class Command(Message, tag="command"):
     kind: str
     args: dict[str, Any] = {}
     deadline_s: float = 30.0
+    extends: bool = False  #: see `OpRequest`
 
 
 class Answer(Message, tag="answer"):
@@ -292,6 +300,10 @@ class Startup(Message):
     ttl_s: float = 30.0
 
 
+#: The steps over which a standby gets its first copy.
+COPY_STEPS = 12
+
+
 class Shadow(Message):
     """A warm spare begins to follow a rank as its hot standby. Both get this command."""
 
@@ -322,6 +334,7 @@ class ChairOffer(Message):
     store_port: int
     nonce: str
     takes_timings: bool = False  #: members may say when they blocked; an older coordinator would reject it
+    extends: bool = False  #: members may say that they can wait longer, and report progress; likewise
     collects: bool = False  #: the coordinator reads the members' keys in the store for all of them
     keyed: bool = False  #: its entries are authenticated; members get the key over their encrypted channels
 
@@ -389,7 +402,7 @@ class HandoverCut(Message):
     handover: str
     lead_steps: int = 3  #: boundary S = the coordinator's step + this
     arm_deadline_s: float = 20.0  #: all must have armed and reached S by then, else abort
-    cut_deadline_s: float = 10.0  #: from the first rank at S to the outcome, else abort
+    cut_deadline_s: float = 10.0  #: from the first rank at S to the outcome, else abort; progress extends it
     resume_deadline_s: float = 10.0  #: from commit to the first step after it, else the old members continue
 
 

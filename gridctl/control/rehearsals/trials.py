@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import CutReport, Schedule
+from gridagent.wire.proof import rank_steps_max
 from gridctl.assess.rehearsal import pause_s
 from gridctl.control.checkpoints.restore import restore
 from gridctl.control.fleet.state import FleetState
@@ -19,7 +20,6 @@ from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.rehearsals import Rehearsal, TrialResult
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.swap.cost import COPY_STEPS
 from gridctl.runbook.swap.selection import status_of
 
 #: By then DDP has rebuilt its buckets, and the session has checked the script.
@@ -29,8 +29,6 @@ STEPS_BEFORE_WATCH = 35
 _CUTOVER_STEPS = 4
 #: Step of a run -> the least time between two training steps while it lasts. In others the job waits.
 _TRAINS_DURING_S = {"prove": 1.0, "shadow": 0.0, "join": 1.0}
-#: Shadow steps need the state's copy, and up to three tries. Then the spare computes, which needs none.
-_PROOF_TRIES = 3
 
 
 class Trial:
@@ -153,13 +151,16 @@ class Trial:
     async def _follow(self, name: str, expected: str = "done") -> Run:
         """Wait for the run's end, and give the job the training steps that the run needs."""
         job, allowed_s = self.job, 0.0
-        proved_at = job.wait_at + COPY_STEPS + _PROOF_TRIES * self._fleet.policy.proofs.steps
         last = self._rehearsal.steps - self._fleet.policy.watch_steps - _CUTOVER_STEPS
+        proved_at = job.wait_at + rank_steps_max(self._fleet.policy.proofs.steps)
         while (run := self._fleet.state.run(name)).state == "running":
             step = next((step.name for step in run.steps if step.state == "started"), "")
             job.waits_for = f"run {name} {step and f'in step {step}'}".rstrip()
             due = step in _TRAINS_DURING_S and time.monotonic() - allowed_s >= _TRAINS_DURING_S[step]
-            if due and job.wait_at < (min(last, proved_at) if step == "prove" else last) and job.is_waiting():
+            # While a spare starts or computes, steps would only be taken from the proof's next try.
+            asked = any(rank.protection.proving is not False for rank in job.ranks)
+            needed = step != "prove" or (asked and job.wait_at < proved_at)
+            if due and needed and job.wait_at < last and job.is_waiting():
                 allowed_s = time.monotonic()
                 await job.allow(job.wait_at + 1)
             await asyncio.sleep(POLL_S)

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import OpRequest, OpStatus
+from gridagent.wire import EXTENSIBLE, OpRequest, OpStatus, cap_s
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
@@ -30,7 +30,9 @@ from gridctl.runbook.engine.events import (
     Halted,
     Observe,
     Observed,
+    OpAdvanced,
     OpEnded,
+    Postpone,
     Record,
     Send,
     Stop,
@@ -82,6 +84,7 @@ class Driver:
             while not self._handle(event):
                 event = await self._events.get()
         finally:
+            self._fleet.state.advancing.pop(self.state.run, None)
             if self._timer:
                 self._timer.cancel()
             for task in self._tasks:
@@ -111,6 +114,9 @@ class Driver:
                 self._fleet.state.append(kind, data)
             case Arm(token, after_s):
                 self._arm(Deadline(token), after_s)
+            case Postpone(token, after_s):
+                if self._timer and asyncio.get_running_loop().time() + after_s > self._timer.when():
+                    self._arm(Deadline(token), after_s)
             case Send(op, call):
                 task = self._spawn(self._send_unless_lost(op, call))
                 self._calls.add(task)
@@ -240,6 +246,7 @@ class Driver:
         return OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
 
     async def _call_with_retries(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
+        cap_at_s = time.monotonic() + cap_s(call.deadline_s)
         while True:
             request = OpRequest(
                 id=op,
@@ -251,11 +258,22 @@ class Driver:
                 job=call.job,
                 args=args,
                 deadline_s=call.deadline_s,
+                extends=call.kind in EXTENSIBLE,
             )
             try:
                 status = await self._fleet.agents.operate(call.url, request)
                 if status.state != "accepted":
                     return status
+                if status.progress:
+                    left_s = min(status.left_s, cap_at_s - time.monotonic())
+                    until_s = max(until_s, time.monotonic() + left_s + SLACK_S)
+                    self.post(OpAdvanced(op, left_s))
+                    self._fleet.state.advancing[self.state.run] = (
+                        self.state.step,
+                        f"{call.node}: {status.progress}",
+                    )
+                if status.left_s > 0:  # the agent has waited, and a pause here would delay the result
+                    continue
             except AgentUnreachable:
                 if time.monotonic() >= until_s:
                     raise

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import msgspec
 
 from gridagent.wire import (
+    OPERATION_S_MAX,
     Member,
     OpRequest,
     OpStatus,
@@ -22,7 +23,6 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan, Request
 from gridctl.ports.agents import AgentError
-from gridctl.runbook.swap.deadlines import CALL_S_MAX
 from gridctl.runbook.swap.sources import Copy
 
 DESCRIBE_S = 15.0
@@ -70,7 +70,7 @@ async def describe(fleet: FleetState, member: Member) -> SessionReport:
     node = fleet.nodes.get(member.node)
     ranks = node.status.ranks if node and node.status else []
     step_s = next((rank.step_s_median for rank in ranks if rank.session == member.session), 0.0)
-    deadline_s = min(DESCRIBE_S + 2 * step_s, CALL_S_MAX)  # it answers between two steps
+    deadline_s = min(DESCRIBE_S + 2 * step_s, OPERATION_S_MAX)  # it answers between two steps
     status = await query(fleet, member.url, "job.describe", {"session": member.session}, deadline_s)
     if status.state != "done":
         raise Refused(

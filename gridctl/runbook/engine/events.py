@@ -43,6 +43,14 @@ class OpEnded:
 
 
 @dataclass(frozen=True)
+class OpAdvanced:
+    """An operation has made progress, and its agent now gives it `left_s` more."""
+
+    op: str
+    left_s: float
+
+
+@dataclass(frozen=True)
 class Watched:
     """Steps of the job before and after the swap."""
 
@@ -82,7 +90,9 @@ class Halted:
     text: str
 
 
-Event = Started | Observed | OpEnded | Watched | WatchPending | Deadline | RollbackRequested | Halted
+Event = (
+    Started | Observed | OpEnded | OpAdvanced | Watched | WatchPending | Deadline | RollbackRequested | Halted
+)
 
 
 @dataclass(frozen=True)
@@ -124,6 +134,14 @@ class Arm:
 
 
 @dataclass(frozen=True)
+class Postpone:
+    """Like `Arm`, unless the present deadline is later."""
+
+    token: str
+    after_s: float
+
+
+@dataclass(frozen=True)
 class Drop:
     """Stop waiting for the calls in flight."""
 
@@ -133,4 +151,4 @@ class Stop:
     """Nothing more to do for this driver: the run has ended or is held."""
 
 
-Effect = Record | Send | Observe | Watch | Arm | Drop | Stop
+Effect = Record | Send | Observe | Watch | Arm | Postpone | Drop | Stop

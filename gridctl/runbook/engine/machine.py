@@ -25,7 +25,9 @@ from gridctl.runbook.engine.events import (
     Halted,
     Observe,
     Observed,
+    OpAdvanced,
     OpEnded,
+    Postpone,
     Record,
     RollbackRequested,
     Send,
@@ -85,6 +87,9 @@ def advance(state: RunState, event: Event) -> Advance:
             return _rollback_requested(state, event)
         case OpEnded() if event.op in state.pending:
             return _op_ended(state, event)
+        case OpAdvanced() if event.op in state.pending and state.stage == "calls":
+            margin_s = _step(state.plan, state.step).deadline_s - _call(state, event.op).deadline_s
+            return state, [Postpone(_token(state), event.left_s + margin_s)]
         case Observed() if state.stage in ("precheck", "verify", "settle"):
             return _observed(state, event)
         case Watched() if state.stage == "calls":

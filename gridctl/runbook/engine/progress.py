@@ -120,13 +120,16 @@ def _view(steps: dict[str, StepRun], data: dict[str, Any], t_unix_s: float) -> d
     return {**steps, name: view}
 
 
-def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
-    """Return the run as clients show it."""
+def view(
+    run: str, plan: Plan, progress: Progress, *, driven: bool, advancing: tuple[str, str] | None = None
+) -> Run:
+    """Return the run as clients show it. `advancing`: a step, and how far it has come."""
     interrupted = progress.state == "running" and not driven
     steps, proofs = [], run_proofs(plan, progress.steps)
     for step in plan.steps:
         seen = progress.steps.get(step.name) or StepRun(name=step.name, text="", state="planned")
-        steps.append(msgspec.structs.replace(seen, text=step.text))
+        news = advancing[1] if advancing and (advancing[0], seen.state) == (step.name, "started") else ""
+        steps.append(msgspec.structs.replace(seen, text=step.text, progress=news))
     return Run(
         id=run,
         plan=plan.id,

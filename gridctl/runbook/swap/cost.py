@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.wire import SessionReport
+from gridagent.wire import COPY_STEPS, SessionReport
 from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.fabric import slowest
 from gridctl.assess.forecast import DAY_H, Forecast
@@ -22,8 +22,6 @@ LEAD_STEPS = 3
 WARMUP_STEPS = 3
 #: In a stalled job, only as many as DDP needs to find its buckets: all ranks wait for each extra step.
 WARMUP_STEPS_STALLED = 2
-#: The steps over which a standby gets its first copy. Gradients follow what is copied: half of them in all.
-COPY_STEPS = 12
 #: The steps in which a temporary standby is hot: while its cost is measured, the join, and the lead.
 _HOT_STEPS = 3 + LEAD_STEPS
 
@@ -66,6 +64,7 @@ def estimate_cost(
     if transfer and following:
         transfer = replace(transfer, standby_step_s=predictor.standby_step_s(transfer.transport, step_bytes))
         slowed_s = predictor.state_bytes / transfer.bytes_per_s
+        # Gradients follow what is copied: half of them in all.
         slowed_s += (COPY_STEPS / 2 + _HOT_STEPS) * transfer.standby_step_s
         steps += COPY_STEPS
     if selection.proves:

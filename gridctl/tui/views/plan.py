@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gridagent.plural import plural
+from gridagent.wire import EXTENSIBLE
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan, Step, format_amount
 from gridctl.model.runs import ENDS, Run, StepRun
@@ -112,7 +113,8 @@ def _gpus(gpus: list[int]) -> str:
 def _steps(plan: Plan, width: int) -> Iterator[str]:
     for number, step in enumerate(plan.steps, 1):
         yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), width)
-        yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", width)
+        longer = ", or longer while it advances" * any(call.kind in EXTENSIBLE for call in step.calls)
+        yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}{longer}", width)
         if step.commits:
             text = "POINT OF NO RETURN: the run can be aborted only before this step"
             yield from hanging(" " * 17, text, width)

@@ -32,3 +32,12 @@ def test_a_target_that_stops_in_mid_transfer_does_no_harm(
 @pytest.mark.parametrize("then", ["dies", "hangs"])
 def test_a_standby_that_stops_does_no_harm(crashing: CrashFleet, transport: str, then: str) -> None:
     transports.standby_stops(crashing, WIDE, transport, then)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("slow_s", "stops"), [(85, False), (60, True)], ids=["arrives", "stops"])
+def test_a_slow_transfer_has_time_while_it_advances(
+    crashing: CrashFleet, transport: str, slow_s: int, stops: bool
+) -> None:
+    """85 s outlast the first deadlines of the coordinator, the members, the agent and the controller."""
+    transports.transfer_is_slow(crashing, Job("wide", ("4000",), world=2), transport, slow_s, stops=stops)

@@ -1,10 +1,12 @@
 """Drills for either transport and any device. Each job must end bit-identical to its undisturbed run."""
 
 import signal
+import time
 from dataclasses import replace
 from pathlib import Path
 
 from gridctl.model.plans import Gate
+from gridctl.model.runs import Run, StepRun
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
@@ -61,6 +63,35 @@ def target_stops_in_mid_transfer(fleet: CrashFleet, job: Job, transport: str, th
         it.hold()
         target.kill()
         assert it.ended(run.id).state in ("aborted", "rolled-back")
+        assert it.finish() == 0
+
+
+def transfer_is_slow(fleet: CrashFleet, job: Job, transport: str, slow_s: int, *, stops: bool) -> None:
+    """A swap whose transfer outlasts its deadline. If the target `stops` after that, it is rolled back."""
+    job = replace(job, env=(*job.env, ("GRIDAGENT_DAMAGE", f"slow={slow_s}")))
+    with drill(fleet, job, policy=POLICY) as it:
+        plan, target = it.plan(node="n2", transport=transport), it.run.left[0].process
+        first_s = next(step for step in plan.steps if step.name == "cut").calls[0].args["cut_deadline_s"]
+        assert first_s < slow_s
+        run = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
+
+        def cutover() -> StepRun:
+            return next(step for step in it.client.get("run", run.id, Run).steps if step.name == "cut")
+
+        assert "MB moved" in wait_for("the run shows progress", lambda: cutover().progress)
+        if stops:
+            late_unix_s = time.time() + first_s
+            wait_for("the first deadline passes", lambda: time.time() > late_unix_s)
+            assert cutover().state == "started"
+            target.send_signal(signal.SIGSTOP)
+        wait_for("the cutover ends", lambda: cutover().state != "started")
+        report = cutover().values[0]
+        if stops:
+            assert (report["outcome"], report["reason"]) == ("abort", "deadline passed in phase PREPARED")
+            target.kill()
+        else:
+            assert report["cut_ms"] > 1e3 * first_s
+        assert it.ended(run.id).state == ("aborted" if stops else "done")
         assert it.finish() == 0
 
 

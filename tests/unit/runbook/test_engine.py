@@ -8,7 +8,15 @@ from gridagent.wire import Blocker
 from gridctl.model.runs import ENDS
 from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine import progress
-from gridctl.runbook.engine.events import Halted, OpEnded, RollbackRequested, Started
+from gridctl.runbook.engine.events import (
+    Arm,
+    Halted,
+    OpAdvanced,
+    OpEnded,
+    Postpone,
+    RollbackRequested,
+    Started,
+)
 from gridctl.runbook.engine.machine import RunState, advance
 from support.samples.runbook_world import FakeFleet, fleet, plan_for, rank, spare
 
@@ -286,3 +294,14 @@ def test_after_any_crash_the_journal_leads_to_an_end_and_nothing_is_done_twice(
     assert last == found.state
     for step in found.started:
         assert states(fake, step)[-1] not in ("started", "undoing")
+
+
+def test_progress_postpones_a_step_by_its_margin_only_while_the_call_is_pending() -> None:
+    step = next(step for step in PLAN.steps if step.name == "specialise")
+    earlier = {other.name: [] for other in PLAN.steps[: PLAN.steps.index(step)]}
+    state = RunState(run="r1", plan=PLAN, checks=CHECKS, progress=progress.Progress(done=earlier))
+    state, effects = advance(state, START)
+    (armed,) = [effect for effect in effects if isinstance(effect, Arm)]
+    margin_s = step.deadline_s - step.calls[0].deadline_s
+    assert advance(state, OpAdvanced("r1.specialise.0", 50.0))[1] == [Postpone(armed.token, 50.0 + margin_s)]
+    assert advance(state, OpAdvanced("r1.preflight.0", 50.0))[1] == []

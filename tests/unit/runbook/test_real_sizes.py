@@ -7,12 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec import convert, structs
 
-from gridagent.ops.dispatcher import DEADLINE_S_MAX
-from gridagent.wire import HandoverCut
+from gridagent.wire import COPY_STEPS, OPERATION_S_MAX, HandoverCut
 from gridctl.errors import Refused
 from gridctl.model.policy import Policy
 from gridctl.model.proofs import ProofPolicy
-from gridctl.runbook.swap.cost import COPY_STEPS, WARMUP_STEPS
+from gridctl.runbook.swap.cost import WARMUP_STEPS
 from support.samples.shapes import GB, LINKS_GBIT, SHAPES, fleet_of, plan_of
 
 SMALL = SHAPES[0]
@@ -31,7 +30,7 @@ def call_of(plan, name):
 def assert_in_time(plan, shape):
     cost, cut = plan.cost, convert(call_of(plan, "cut").args, HandoverCut)
     slowed_step_s = shape.step_s + cost.transfer.standby_step_s
-    assert all(0 < call.deadline_s <= DEADLINE_S_MAX for step in plan.steps for call in step.calls)
+    assert all(0 < call.deadline_s <= OPERATION_S_MAX for step in plan.steps for call in step.calls)
     assert call_of(plan, "preflight").deadline_s > 2 * shape.step_s
     assert call_of(plan, "specialise").deadline_s > 2 * (shape.startup_s + WARMUP_STEPS * shape.step_s)
     assert call_of(plan, "join").deadline_s > 3 * slowed_step_s

@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.ops.dispatcher import DEADLINE_S_MAX
-from gridagent.wire import CutReport, Transferred, plain
+from gridagent.wire import OPERATION_S_MAX, CutReport, Transferred, plain
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
@@ -82,7 +81,7 @@ SIZES = st.integers(2 * 10**7, 10**12)
 def test_a_steady_link_is_predicted_exactly(sizes: list[int], size: int, rate: float, fixed_s: float) -> None:
     plan = planned([ran("tcp", rate, earlier, fixed_s) for earlier in sizes], size, allowed=False)
     assert plan.cost.pause_s == pytest.approx(fixed_s + size / rate)
-    assert all(call.deadline_s <= DEADLINE_S_MAX for step in plan.steps for call in step.calls)
+    assert all(call.deadline_s <= OPERATION_S_MAX for step in plan.steps for call in step.calls)
 
 
 def test_one_disturbed_run_does_not_spoil_the_prediction() -> None:

@@ -136,6 +136,10 @@ class Channels:
         """Like `state`, but return the transport: the channel alone, unless another was opened."""
         return self._transports.setdefault(rank, Streams(self.state(rank, timeout_s)))
 
+    def moved_bytes(self, rank: int) -> int:
+        """Return how much of a rank's state has passed this end."""
+        return transport.moved_bytes if (transport := self._transports.get(rank)) else 0
+
     def send(self, party: str, body: dict[str, Any]) -> None:
         """Send to a party if it is connected; a member sends to the coordinator. Raises `ChannelError`."""
         self._star.send(party, body)

@@ -12,7 +12,9 @@ import threading
 import time
 from typing import Any, Protocol
 
-from gridagent import wire
+from msgspec.structs import replace
+
+from gridagent import headway, wire
 from gridagent.train.collectives.keyed_store import new_secret
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
@@ -21,6 +23,7 @@ from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.events import (
     COORDINATOR,
     Cancel,
+    CannotExtend,
     CaptureDone,
     CaptureFailed,
     ContinueNew,
@@ -40,6 +43,7 @@ from gridagent.train.handover.events import (
     Record,
     Recorded,
     Refuse,
+    RestoreAdvanced,
     RestoreDone,
     RestoreFailed,
     Send,
@@ -51,7 +55,17 @@ from gridagent.train.handover.events import (
     Tick,
 )
 from gridagent.train.handover.membership import NextGeneration, make_room_for_handover
-from gridagent.train.handover.messages import Entry, Party, Plan, Report, TransactionError, from_wire, to_wire
+from gridagent.train.handover.messages import (
+    Armed,
+    Entry,
+    Party,
+    Plan,
+    Receiving,
+    Report,
+    TransactionError,
+    from_wire,
+    to_wire,
+)
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
@@ -115,6 +129,8 @@ class Driver:
         self._report: Report | None = None
         self._log = CutoverLog()
         self._sends_timings = False
+        self._may_extend = False  #: the coordinator knows of extensions
+        self._arrived_bytes: dict[str, int] = {}  #: by target, as reported to the coordinator
 
     # --------------------------------------------------------------------------------- preparation
 
@@ -125,7 +141,7 @@ class Driver:
         self._records = RecordFile(folder, self.handover)
         self._channels.store_secret = new_secret() if keyed else b""
         self._channels.listen()
-        return self._next.host(self._channels.store_secret)
+        return replace(self._next.host(self._channels.store_secret), extends=True)
 
     def _make_room(self, coordinated: int) -> None:
         if why := make_room_for_handover(self._runtime.rank, coordinated):
@@ -145,6 +161,7 @@ class Driver:
         me = Party(order.me.role, order.me.rank)
         self._me = me.id
         self._frozen_s, self._sends_timings = order.frozen_s, order.store.takes_timings
+        self._may_extend = order.store.extends
         registry, link = CONTEXT.registry, CONTEXT.link
         assert link is not None
         self._damage = Damage(order.damage or damage_from_environment(link))
@@ -216,11 +233,15 @@ class Driver:
             raise HandoverError(
                 f"handover {self.handover}: this process is not the coordinator, or has not joined"
             )
+        rest_s, command = order.arm_deadline_s + 2 * order.resume_deadline_s, headway.current()
+        # The outcome must still reach the agent and the controller before their own caps.
+        cap_s = wire.cap_s(command.deadline_s) - rest_s if command.extends else 0.0
+        command.watch(lambda: headway.moved(sum(self._arrived_bytes.copy().values())))
         if self._coordinator is None:
             old = self._member.plan
             plan = Plan(
                 old.handover, old.epoch_from, old.members,
-                order.arm_deadline_s, order.cut_deadline_s, order.resume_deadline_s, order.lead_steps,
+                order.arm_deadline_s, order.cut_deadline_s, order.resume_deadline_s, order.lead_steps, cap_s,
             )  # fmt: skip
             others = len(plan.members) - 1 - len(self._dead_sources)
             if (connected := self._channels.wait_star(others, order.arm_deadline_s)) < others:
@@ -230,7 +251,7 @@ class Driver:
             self.post("chair", Start(now))
             for party in self._lost_parties:  # lost before the coordinator's machine existed
                 self.post("chair", Lost(party))
-        bound_s = order.arm_deadline_s + order.cut_deadline_s + 2 * order.resume_deadline_s
+        bound_s = rest_s + max(order.cut_deadline_s, cap_s)
         if not self._done.wait(bound_s):
             raise HandoverError(f"handover {self.handover} did not finish within {bound_s:.0f} s")
         assert self._report is not None
@@ -249,11 +270,14 @@ class Driver:
             self._log.measured(body["metrics"])
             return
         self._log.member_blocked(body.pop("blocked_after_s", {}))
+        can_wait = body.pop("extends", False)
         try:
             message = from_wire(body)
         except TransactionError:
             self._on_lost(party)
             return
+        if isinstance(message, Armed) and not can_wait:
+            self.post("chair", CannotExtend())
         self._log.heard(message)
         self.post(self._machine_for(party), Received(message, party))
 
@@ -279,6 +303,8 @@ class Driver:
                     self._feed(name, Tick())
             else:
                 self._feed(name, event)
+            # Only now: what ends the wait of the training thread has been posted to it.
+            self._runtime.in_cutover = self._member is not None and self._member.deadline() is not None
             self._end_if_final()
 
     def _idle(self) -> bool:
@@ -306,6 +332,8 @@ class Driver:
         if machine is None:
             return
         phase = machine.phase
+        if isinstance(event, Received) and isinstance(event.msg, Receiving):
+            self._arrived_bytes[event.party] = event.msg.arrived_bytes
         if isinstance(machine, Member) and isinstance(event, Received):
             # The order matters: set the flag first, so that a thread that ends its step from now on
             # takes the lock. Then read its step under the lock.
@@ -378,6 +406,10 @@ class Driver:
                 runtime.jobs.put(lambda: self._capture(name))
             case StartRestore():
                 runtime.jobs.put(self._restore)
+                if self._may_extend:
+                    threading.Thread(
+                        target=self._report_arrivals, name="gridagent-arrivals", daemon=True
+                    ).start()
             case StartGather(epoch):
                 runtime.jobs.put(lambda: self._gather(epoch))
             case ContinueOld():
@@ -386,6 +418,16 @@ class Driver:
                 runtime.cancel_stop(lambda: self._enter(epoch))
             case ContinueReturned(epoch):
                 runtime.cancel_stop(lambda: self._return(epoch))
+
+    def _report_arrivals(self) -> None:
+        """As target, tell the coordinator while state arrives. The training thread is busy receiving."""
+        assert self._member is not None
+        before_bytes = 0
+        while self.live and self._member.phase == Phase.GO:
+            time.sleep(wire.REPORT_S)
+            if (now_bytes := self._channels.moved_bytes(self._runtime.rank)) > before_bytes:
+                before_bytes = now_bytes
+                self.post("member", RestoreAdvanced(now_bytes))
 
     def _record(self, entry: Entry) -> None:
         assert self._records is not None
@@ -412,6 +454,8 @@ class Driver:
             body = to_wire(msg)
             if name == "member" and self._sends_timings:
                 body["blocked_after_s"] = self._log.blocked_after_s()
+            if isinstance(msg, Armed) and self._may_extend:
+                body["extends"] = True
             try:
                 self._channels.send(channel, body)
             except ChannelError:

@@ -67,6 +67,11 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True)
+class CannotExtend:
+    """Coordinator: a member is of an older version, and would not wait beyond the first deadline."""
+
+
+@dataclass(frozen=True, slots=True)
 class Cancel:
     """Coordinator: the operator requests an abort. Ignored once an outcome was decided."""
 
@@ -97,6 +102,13 @@ class CaptureFailed:
     """Source: the state could not be captured or sent."""
 
     why: str
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreAdvanced:
+    """Target: more of the state has arrived."""
+
+    arrived_bytes: int  #: in all
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +144,7 @@ class Refuse:
     why: str
 
 
-CoordinatorEvent: TypeAlias = Start | Received | Lost | Recorded | Cancel | Tick
+CoordinatorEvent: TypeAlias = Start | Received | Lost | Recorded | CannotExtend | Cancel | Tick
 MemberEvent: TypeAlias = (
     Received
     | Lost
@@ -140,6 +152,7 @@ MemberEvent: TypeAlias = (
     | ReachedBoundary
     | CaptureDone
     | CaptureFailed
+    | RestoreAdvanced
     | RestoreDone
     | RestoreFailed
     | GatherDone

@@ -47,6 +47,7 @@ class Plan:
     cut_deadline_s: float
     resume_deadline_s: float
     lead_steps: int
+    cut_cap_s: float = 0.0  #: the coordinator's: progress extends `cut_deadline_s` to at most this
 
     def __post_init__(self) -> None:
         old = [p.rank for p in self.members if p.role in (SURVIVOR, SOURCE)]
@@ -118,6 +119,13 @@ class Go(Message):
 
 
 @dataclass(frozen=True, slots=True)
+class Extend(Message):
+    """Coordinator: state still arrives, so the outcome may take `left_ms` from now."""
+
+    left_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Abort(Message):
     """Coordinator: no rank moves; continue in generation e."""
 
@@ -168,6 +176,13 @@ class AtBoundary(Message):
     """Member: it is blocked before step `boundary`, and bound by the coordinator's decision from now on."""
 
     boundary: int
+
+
+@dataclass(frozen=True, slots=True)
+class Receiving(Message):
+    """Target: more of the state has arrived."""
+
+    arrived_bytes: int  #: in all
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +238,7 @@ _SENDER_ROLES: Final[
     Armed: (SURVIVOR, SOURCE, TARGET),
     TooLate: (SURVIVOR, SOURCE, TARGET),
     AtBoundary: (SURVIVOR, SOURCE),
+    Receiving: (TARGET,),
     Captured: (SOURCE,),
     Restored: (TARGET,),
     Failed: (SOURCE, TARGET),
@@ -230,7 +246,7 @@ _SENDER_ROLES: Final[
     NotReady: (SURVIVOR, TARGET),
 }
 _KINDS: Final[dict[str, type[Message]]] = {
-    kind.__name__: kind for kind in (*_SENDER_ROLES, Arm, Go, Abort, Commit, Run, Return, Dead, Entry)
+    kind.__name__: kind for kind in (*_SENDER_ROLES, Arm, Go, Extend, Abort, Commit, Run, Return, Dead, Entry)
 }
 
 

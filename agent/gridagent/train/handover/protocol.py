@@ -15,12 +15,15 @@ The rules:
 * After Commit a source trains again only in generation e+2 (Return).
 
 A member's hard deadlines are the coordinator's plus one `resume_deadline_s` of slack, so a member exits on
-its own only if its coordinator is gone or stalled. Every attribute of a machine is immutable: a shallow
-copy is a snapshot (tests/support/protocol/model.py explores all interleavings that way).
+its own only if its coordinator is gone or stalled. That holds after an extension too: while a target
+reports arriving state, the coordinator alone moves the deadline, and tells all members. Every attribute
+of a machine is immutable: a shallow copy is a snapshot (tests/support/protocol/model.py explores all
+interleavings that way).
 """
 
 from gridagent.train.handover.events import (
     Cancel,
+    CannotExtend,
     CaptureDone,
     CaptureFailed,
     ContinueNew,
@@ -42,6 +45,7 @@ from gridagent.train.handover.events import (
     Record,
     Recorded,
     Refuse,
+    RestoreAdvanced,
     RestoreDone,
     RestoreFailed,
     Send,
@@ -64,6 +68,7 @@ from gridagent.train.handover.messages import (
     Commit,
     Dead,
     Entry,
+    Extend,
     Failed,
     Go,
     Message,
@@ -71,6 +76,7 @@ from gridagent.train.handover.messages import (
     Party,
     Plan,
     Ready,
+    Receiving,
     Restored,
     Return,
     Run,
@@ -79,6 +85,10 @@ from gridagent.train.handover.messages import (
     fold_records,
     sender_roles,
 )
+from gridagent.wire.deadlines import allowed_s
+
+#: An extension is a message to every member, so it must gain this share of the first deadline.
+_EXTENSION_SHARE = 1 / 8
 
 # --------------------------------------------------------------------------------------------------
 # The coordinator
@@ -100,7 +110,8 @@ class Coordinator:
         self._entries: tuple[Entry, ...] = ()  # durable
         self._writing: Entry | None = None
         self._due_s: float | None = None
-        self._cut_due_s: float | None = None
+        self._cut_due_s: float | None = None  # before any extension
+        self._cut_cap_s = plan.cut_cap_s
 
     def deadline(self) -> float | None:
         """Return when the next Tick is due, or None if there is no deadline."""
@@ -124,6 +135,8 @@ class Coordinator:
                 return self._on_lost(party)
             case Recorded(entry) if entry == self._writing:
                 return self._recorded(entry, now_s)
+            case CannotExtend():
+                self._cut_cap_s = 0.0
             case Cancel(reason) if self.phase < Phase.DECIDED:
                 return self._fail(f"cancelled: {reason}")
             case Tick() if self._due_s is not None and now_s >= self._due_s:
@@ -137,6 +150,8 @@ class Coordinator:
         role = self.plan.roles[party]
         if role not in sender_roles(msg):
             return self._fail(f"{party} sent {type(msg).__name__}, which is invalid for a {role}")
+        if isinstance(msg, Receiving):
+            return self._extend(now_s)
         rank = int(party.partition(":")[2])
         match msg:
             case Armed():
@@ -156,6 +171,18 @@ class Coordinator:
             case Failed(found=found):
                 return self._fail(f"{party}: {'; '.join(found[:1])}", found)
         return self._advance(now_s)
+
+    def _extend(self, now_s: float) -> list[Effect]:
+        if self.phase != Phase.PREPARED or self._due_s is None or self._cut_due_s is None:
+            return []
+        first_s = self.plan.cut_deadline_s
+        began_s = self._cut_due_s - first_s
+        due_s = began_s + min(self._cut_cap_s, allowed_s(first_s, now_s - began_s))
+        # Once the deadline has passed, a member may have given up.
+        if now_s >= self._due_s or due_s < self._due_s + _EXTENSION_SHARE * first_s:
+            return []
+        self._due_s = due_s
+        return self._broadcast(Extend(self.plan.handover, int(1e3 * (due_s - now_s)) + 1))
 
     def _advance(self, now_s: float) -> list[Effect]:
         if self.phase == Phase.ARMED and self._armed.bit_count() == len(self.plan.roles):
@@ -290,7 +317,7 @@ class Member:
                 return self._refuse(why)
             case Tick() if self._due_s is not None and now_s >= self._due_s:
                 return self._on_deadline()
-            case CaptureDone() | CaptureFailed() | RestoreDone() | RestoreFailed():
+            case CaptureDone() | CaptureFailed() | RestoreAdvanced() | RestoreDone() | RestoreFailed():
                 return self._state_moved(event)
             case GatherDone() if self.phase == Phase.COMMITTED and self.me.role != SOURCE:
                 self.phase = Phase.READY
@@ -305,6 +332,8 @@ class Member:
                 return self._arm(boundary, begun, now_s)
             case Go() if self.phase in (Phase.ARMED, Phase.STANDING):
                 return self._go(now_s)
+            case Extend(left_ms=left_ms) if self.phase in (Phase.GO, Phase.PREPARED):
+                self._due_s = max(self._due_s or 0.0, now_s + left_ms / 1e3 + self.plan.resume_deadline_s)
             case Abort(reason=reason) if self.phase < Phase.COMMITTED:
                 return self._resume_old(Phase.ABORTED, reason)
             case Commit(epoch=epoch) if self.phase == Phase.PREPARED and epoch == self.plan.epoch_from + 1:
@@ -373,6 +402,8 @@ class Member:
         if self.phase != expected or self._moved:
             return []
         handover = self.plan.handover
+        if isinstance(event, RestoreAdvanced):
+            return [Send(Receiving(handover, event.arrived_bytes))]
         self._moved = True
         match self.me.role, event:
             case "source", CaptureDone(digest):

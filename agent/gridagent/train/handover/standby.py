@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent import wire
+from gridagent import headway, wire
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
@@ -49,8 +49,9 @@ class Standbys:
         """
         request = msgspec.convert(args, wire.Shadow)
         source, target = request.members
-        until_s = time.monotonic() + request.ttl_s
+        until_s, command = time.monotonic() + request.ttl_s, headway.current()
         channels = Channels(request.handover, request.members, until_s, lambda *_: None, lambda _: None)
+        command.watch(lambda: headway.moved(channels.moved_bytes(source.rank)))
         if CONTEXT.session_id == target.session:
             return wire.plain(self._follow(request, channels))
         assert CONTEXT.link is not None
@@ -66,7 +67,7 @@ class Standbys:
                 lambda: self._lead(transport, target.session), request.ttl_s
             )
             began_s = time.monotonic()
-            while not leader.settled.wait(_POLL_S) and time.monotonic() < until_s:
+            while not leader.settled.wait(_POLL_S) and command.left_s(request.ttl_s) > 0:
                 if self._attempts.broken:  # the recovery waits for this run's end
                     raise HandoverError("the job stalled before the hot standby was in sync")
             if not leader.settled.is_set() or leader.drop_reason:
@@ -78,9 +79,8 @@ class Standbys:
             raise
         if request.standby:  # a swap reports the cost with its cutover
             now_s = time.monotonic()
-            self._await_measurement(
-                leader, min(now_s + max(_MEASURE_S, now_s - began_s), (now_s + until_s) / 2)
-            )
+            wait_s = min(max(_MEASURE_S, now_s - began_s), command.left_s(request.ttl_s) / 2)
+            self._await_measurement(leader, now_s + wait_s)
         return wire.plain(leader.measured())
 
     def _await_measurement(self, leader: Leader, until_s: float) -> None:
@@ -148,7 +148,7 @@ class Standbys:
         finally:
             channels.stop_listening()
         self.follower.start()
-        self.follower.settled.wait(order.ttl_s)
+        headway.current().wait(self.follower.settled, order.ttl_s)
         if (status := self.follower.status).state != "hot":
             raise HandoverError(f"the hot standby did not sync: {status.why or 'too few steps ran'}")
         return status

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent import wire
+from gridagent import headway, wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
@@ -32,12 +32,12 @@ from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError
-from gridagent.wire.proof import Proof, Prove
+from gridagent.wire.proof import Proof, Prove, delay_steps
 
 PURPOSE = "proof"
 _POLL_S = 0.01
-#: The rest of the command's time is for its reply.
-_TTL_SHARE = 0.9
+#: This much of the command's time is for its reply.
+_REPLY_SHARE = 0.1
 
 
 @dataclass
@@ -148,13 +148,14 @@ class Proofs:
         """Handle the command, and return a `Proof`. Raises `HandoverError`."""
         order = msgspec.convert(args, Prove)
         source, target = order.members
-        until_s = time.monotonic() + _TTL_SHARE * order.ttl_s
+        until_s = time.monotonic() + _left_s(order)
         if CONTEXT.session_id == order.donor:
-            self._wait(lambda: order.handover in self._rebuilt, until_s)
+            self._wait(lambda: order.handover in self._rebuilt, order)
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
         channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+        headway.current().watch(lambda: headway.moved(channels.moved_bytes(source.rank)))
         is_target = CONTEXT.session_id == target.session
         try:
             if is_target:
@@ -166,7 +167,7 @@ class Proofs:
                 channels.call(CONTEXT.link, target, PURPOSE, source)
             channels.state(source.rank, MEET_TIMEOUT_S)
             transport = channels.open_transport(source.rank, "tcp", sends=not is_target)
-            proof = self._run(order, transport, until_s, is_target=is_target)
+            proof = self._run(order, transport, is_target=is_target)
             return wire.plain(msgspec.structs.replace(proof, rank=source.rank))
         except (ChannelError, TransferError) as error:
             raise HandoverError(f"the shadow steps broke off: {error}") from None
@@ -182,7 +183,7 @@ class Proofs:
             raise HandoverError("this process was not asked to compute a rank's steps")
         return channels.meet(request)
 
-    def _run(self, order: Prove, transport: Transport, until_s: float, *, is_target: bool) -> Proof:
+    def _run(self, order: Prove, transport: Transport, *, is_target: bool) -> Proof:
         if is_target == self._runtime.is_owner and not (order.referee and not is_target):
             raise HandoverError("shadow steps go from a rank to a warm spare")
         if order.referee:
@@ -191,25 +192,25 @@ class Proofs:
             )
         channel = transport.channel
         if not is_target:
-            return self._lead(order, transport, until_s)
+            return self._lead(order, transport)
         if why := channel.receive_value(str):
             return self.replaying.not_checked(why)
         preview.follow(channel, self._check_loaders)
         return self.replaying.follow(order, transport)
 
-    def _lead(self, order: Prove, transport: Transport, until_s: float) -> Proof:
+    def _lead(self, order: Prove, transport: Transport) -> Proof:
         runtime, attempts, channel = self._runtime, self._attempts, transport.channel
         channel.send_value(why := self._obstacle())
-        recorded_bytes, delay_steps, is_wanted = 0, 0, not why
+        recorded_bytes, tries, is_wanted = 0, 0, not why
         if order.recovery:
             runtime.at_boundary(functools.partial(self._check_recovery, order), order.ttl_s)
         if is_wanted:
             read = functools.partial(preview.rank_preview, runtime, self._feeds)
             preview.offer(channel, self._feeds, lambda more: read(with_variables=more))
         while is_wanted:
-            recorded_bytes += self._record(order, transport, until_s, delay_steps)
-            delay_steps += order.steps + 1  # else each try would meet the script's next evaluation
-            channel.settimeout(max(1.0, until_s - time.monotonic()))
+            recorded_bytes += self._record(order, transport, delay_steps(order.steps, tries))
+            tries += 1
+            channel.settimeout(max(1.0, _left_s(order)))
             is_wanted = channel.receive_value(bool)
         no_recovery = recovery.why_no_recovery(attempts) if order.recovery else ""
         return Proof(recorded_bytes=recorded_bytes, no_recovery=no_recovery, structure=self.structure)
@@ -232,7 +233,7 @@ class Proofs:
 
         buddy.check = check
 
-    def _record(self, order: Prove, transport: Transport, until_s: float, delay_steps: int) -> int:
+    def _record(self, order: Prove, transport: Transport, delay: int) -> int:
         """Copy the state, record some steps, and return the recording's size."""
         made: queue.SimpleQueue[_Leading] = queue.SimpleQueue()
 
@@ -241,15 +242,16 @@ class Proofs:
                 raise HandoverError("another proof of this rank is under way")
             self._runtime.state.variables.look_closely()
             leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
-            self._leading = _Leading(order, transport, leader, delay_steps)
+            self._leading = _Leading(order, transport, leader, delay)
             made.put(self._leading)
 
-        self._runtime.at_boundary(begin, max(1.0, until_s - time.monotonic()))
+        self._runtime.at_boundary(begin, max(1.0, _left_s(order)))
         leading = made.get()
+        self._runtime.send_hello()  # a rehearsal's job takes steps only when they are needed
         try:
             self._wait(
                 lambda: leading.leader.drop_reason or (leading.recorder and leading.recorder.done.is_set()),
-                until_s,
+                order,
             )
         finally:
             if leading.recorder is not None:
@@ -260,10 +262,14 @@ class Proofs:
         leading.recorder.done.wait(MEET_TIMEOUT_S)
         return leading.recorder.sent_bytes
 
-    def _wait(self, is_done: Callable[[], object], until_s: float) -> None:
-        while not is_done() and time.monotonic() < until_s:
+    def _wait(self, is_done: Callable[[], object], order: Prove) -> None:
+        while not is_done() and _left_s(order) > 0:
             if self._attempts.broken:  # the recovery waits for this run's end
                 raise HandoverError("the job stalled during the shadow steps")
             if CONTEXT.session is None:
                 raise HandoverError("training has finished")
             time.sleep(_POLL_S)
+
+
+def _left_s(order: Prove) -> float:
+    return headway.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s

@@ -25,11 +25,11 @@ from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
 from gridagent.train.variables.variables import MISSED_MAX, describe
-from gridagent.wire.proof import DIFFERS, NOT_CHECKED, STEPS_MIN, Proof, Prove
+from gridagent.wire.proof import DIFFERS, NOT_CHECKED, STEPS_MIN, TRIES_MAX, Proof, Prove
 
-#: Recordings that an evaluation may cut short, and repeats of one that differs.
-_TRIES_MAX, _REPEATS_MAX = 3, 3
-_POLL_S, _INSTALL_S = 0.05, 3600.0
+#: Repeats of a recording that differs.
+_REPEATS_MAX = 3
+_POLL_S, _INSTALL_S = 0.05, wire.OPERATION_S_MAX
 _OWNER_ONLY = "a spare leaves out what the script does only if `session.is_owner`"
 
 
@@ -111,7 +111,7 @@ class Replaying:
     def follow(self, order: Prove, transport: Transport) -> Proof:
         """Take a rank's state and steps until they give a verdict. Raises `ChannelError`, `TransferError`."""
         earlier: Proof | None = None
-        for tries in range(1, _TRIES_MAX + 1):
+        for tries in range(1, TRIES_MAX + 1):
             case = self._take(order, transport)
             proof, first = self._judge(order, case)
             is_cut_short = proof.verdict == NOT_CHECKED and bool(
@@ -119,7 +119,7 @@ class Replaying:
             )
             # Code that only a rank runs, such as an evaluation, may have been in these steps alone.
             is_doubtful = proof.verdict == DIFFERS and self.asked_if_owner and not (order.keeps or earlier)
-            is_wanted = (is_cut_short or is_doubtful) and tries < _TRIES_MAX and not CONTEXT.failed
+            is_wanted = (is_cut_short or is_doubtful) and tries < TRIES_MAX and not CONTEXT.failed
             transport.channel.send_value(is_wanted)
             if not is_wanted:
                 break

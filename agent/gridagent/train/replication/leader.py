@@ -37,8 +37,8 @@ from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
-#: The first copy is spread over this many steps, with at least this many bytes in each.
-_COPY_STEPS, _COPY_BYTES_MIN = 12, 4 << 20
+#: The first copy is spread over `wire.COPY_STEPS` steps, with at least this many bytes in each.
+_COPY_BYTES_MIN = 4 << 20
 #: An unresponsive standby blocks training once: this many seconds, plus one per this many bytes of state.
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S, _TIMEOUT_DEVICE_BYTES_PER_S = 10.0, 100e6, 2e9
 #: The cost per step is the median of the newest steps: at least and at most this many.
@@ -65,7 +65,7 @@ class Leader:
         ] = {}  #: parameter -> its last gradient's step and bytes
         self._offered = self._stepping = ""  #: names of optimizers
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
-        self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
+        self._copy_bytes = max(_COPY_BYTES_MIN, -(-state_bytes // wire.COPY_STEPS))
         bytes_per_s = _TIMEOUT_DEVICE_BYTES_PER_S if device.current() else _TIMEOUT_BYTES_PER_S
         self._channel.settimeout(_TIMEOUT_S + state_bytes / bytes_per_s)
         self._members = {

@@ -572,6 +572,9 @@ class Attempts:
                 if runtime.frozen:  # its rank was handed over, and the release is late
                     until_s = time.monotonic() + hold_s()
                     continue
+                if runtime.in_cutover or not runtime.jobs.empty():  # a cutover has its own deadlines
+                    until_s = time.monotonic() + 1.0
+                    continue
                 waited_s = hold_s(CONTEXT.startup_s)
                 requeue(runtime, f"the process groups were not rebuilt within {waited_s:g} s ({why})")
             if job is not None:

@@ -43,6 +43,11 @@ class Backend:
     def __init__(self, streams: Streams, pair: Pair) -> None:
         self.channel = streams.channel
         self._streams, self._pair = streams, pair
+        self._carried_bytes = 0
+
+    @property
+    def moved_bytes(self) -> int:
+        return self._streams.moved_bytes + self._carried_bytes
 
     def send(
         self, entries: Sequence[Entry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
@@ -110,6 +115,7 @@ class Backend:
             if message.device != place.device:
                 place.copy_(message)
             sums[piece.index].append(grid_checksum(place))
+            self._carried_bytes += piece.nbytes
             done(piece)
 
         def carry_all() -> None:

@@ -4,13 +4,15 @@ Faults: `bit` (a bit flips after it was hashed), `moment` and `buffer` (one such
 (a foreign random state with matching hashes), `nan` (a NaN with matching hashes), `truncate` (half
 of a chunk is missing), `manifest` (a shape is wrong). `hold:PARTY@PHASE` stops the process with SIGSTOP when
 it enters a phase, so that a test can kill it right there; `hold:target@RECEIVING` is in mid-transfer.
+`slow=SECONDS` corrupts nothing: it throttles the source, so that the transfer takes that long.
 """
 
 import logging
 import os
 import signal
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -47,10 +49,14 @@ class Damage:
     def __init__(self, fault: str) -> None:
         self._fault, _, self._holds = fault.partition("hold:")
         self._fault = self._fault.rstrip(",")
-        if self._fault and self._fault.split("=")[0] not in FAULTS:
-            raise ValueError(f"unknown damage {fault!r}; one of {', '.join(FAULTS)}, or hold:PARTY@PHASE")
+        if self._fault and self._fault.split("=")[0] not in (*FAULTS, "slow"):
+            raise ValueError(
+                f"unknown damage {fault!r}; one of {', '.join(FAULTS)}, slow=SECONDS, or hold:PARTY@PHASE"
+            )
         self._fault, _, number = self._fault.partition("=")
         self._at_chunk = int(number or 0)  #: which chunk or message, for bit and truncate
+        self._slow_s, self._total_bytes = int(number or 0) * (self._fault == "slow"), 0
+        self._link = threading.Lock()  #: the streams share a throttled link
 
     def hold(self, party: str, phase: str) -> None:
         """Stop this process with SIGSTOP if a hold was requested for this party and phase."""
@@ -61,6 +67,8 @@ class Damage:
 
     def entries(self, entries: list[Entry]) -> list[Entry]:
         """Return the entries to stream in place of the true state."""
+        if self._slow_s:
+            self._total_bytes = sum(entry.nbytes for entry in entries)
         if self._fault == "rng":
             foreign = torch.Generator().manual_seed(666).get_state()
             return [replace(e, data=foreign) if e.name == "rng/torch" else e for e in entries]
@@ -87,6 +95,7 @@ class Damage:
 
     def chunk(self, views: Sequence[Buffer], number: int) -> Sequence[Buffer]:
         """Return what to send in place of a chunk of the encrypted streams."""
+        self._throttle(memoryview(view).nbytes for view in views)
         if number != self._at_chunk or self._fault not in ("bit", "truncate"):
             return views
         whole = bytearray().join(views)
@@ -95,11 +104,17 @@ class Damage:
 
     def message(self, message: Tensor, number: int) -> Tensor:
         """Return what to send in place of a message of the job's backend."""
+        self._throttle([message.nbytes])
         if number != self._at_chunk or self._fault != "bit":
             return message
         corrupted = message.clone()
         corrupted[len(corrupted) // 2].bitwise_xor_(1)
         return corrupted
+
+    def _throttle(self, sizes_bytes: Iterable[int]) -> None:
+        if self._total_bytes:
+            with self._link:
+                time.sleep(self._slow_s * sum(sizes_bytes) / self._total_bytes)
 
 
 NO_DAMAGE = Damage("")

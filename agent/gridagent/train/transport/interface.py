@@ -26,6 +26,10 @@ class Transport(Protocol):
 
     channel: EncryptedSocket  #: for the caller's messages between transfers
 
+    @property
+    def moved_bytes(self) -> int:
+        """How much of the entries this end has sent and received so far. Safe in any thread."""
+
     def send(
         self, entries: Sequence[Entry], algorithm: wire.Hash | None = None, damage: Damage = NO_DAMAGE
     ) -> list[str]: ...

@@ -7,6 +7,7 @@ chunk while that is in the cache; all three release the GIL, so the rate scales 
 import itertools
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
@@ -53,6 +54,11 @@ class Streams:
         self.fallback = ""  #: why it is used instead of the planned transport
         self._streams = [channel]
         self._widened = False
+        self._moved_bytes = Counter[int]()  #: by stream, as each has its own thread
+
+    @property
+    def moved_bytes(self) -> int:
+        return self._moved_bytes.copy().total()
 
     def widen(self, *, sends: bool) -> None:
         """Connect as many streams as both ends can use; keys are agreed on over the channel. Idempotent."""
@@ -100,6 +106,7 @@ class Streams:
             for number, (pieces, views) in enumerate(frames.read(entries, shares[at]), firsts[at]):
                 hashes.update(pieces, views)
                 self._streams[at].send_pieces(damage.chunk(views, number))
+                self._moved_bytes[at] += sum(piece.nbytes for piece in pieces)
 
         self._run(send_share, len(shares))
         return hashes.results()
@@ -118,6 +125,7 @@ class Streams:
             for pieces, views in frames.receive(stream, destinations, shares[at], read_back=bool(algorithm)):
                 hashes.update(pieces, views)
                 for piece in pieces:
+                    self._moved_bytes[at] += piece.nbytes
                     start = piece.start - piece.start % SEGMENT_BYTES
                     if arrived and piece.stop in (sizes[piece.index], start + SEGMENT_BYTES):
                         arrived(destinations[piece.index], Piece(piece.index, start, piece.stop))

@@ -272,4 +272,5 @@ def test_the_state_machines_import_no_io_modules() -> None:
                 imported |= {alias.name for alias in node.names}
     assert {name.partition(".")[0] for name in imported} <= allowed
     inside = {name for name in imported if name.startswith("gridagent")}
-    assert inside <= {"gridagent.errors", *(f"gridagent.train.handover.{name}" for name in machines)}
+    pure = {"gridagent.errors", "gridagent.wire.deadlines"}
+    assert inside <= {*pure, *(f"gridagent.train.handover.{name}" for name in machines)}

@@ -130,7 +130,7 @@ def test_a_number_in_the_spares_optimizer_is_replaced_by_a_tensor() -> None:
 
 def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "_COPY_BYTES_MIN", 1)
-    monkeypatch.setattr(leader, "_COPY_STEPS", 1000)
+    monkeypatch.setattr(leader.wire, "COPY_STEPS", 1000)
     with pair() as it:
         for table in (2, 1, 0):
             assert it.follower.status.state == "copying"
