@@ -227,6 +227,7 @@ class Daemon:
             boot_id=self._boot,
             memory_bytes=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
             request_bytes_max=BODY_BYTES_MAX,
+            reads_some_shards=True,
             version=__version__,
             now_unix_s=time.time(),
             addresses=config.all_addresses,

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from gridagent.plural import plural
-from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionReport, plain
+from gridagent.wire import OPERATION_S_MAX, Checkpointing, Holder, Member, Schedule, SessionReport, plain
 from gridagent.wire.preemption import Preempt
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
-from gridctl.runbook import tenant_domain
+from gridctl.runbook import protection, tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.replication import buddies
@@ -22,8 +22,9 @@ from gridctl.runbook.swap.selection import members_of, status_of
 _CLOCK_CHECKS, _CLOCK_CHECK_STEPS_MAX = 16, 20
 #: liberasurecode's limit.
 _FRAGMENTS_MAX = 32
-#: `checkpoint now` waits so long for a step boundary, and as long again for the writing.
-_NOW_S = 600.0
+#: `checkpoint now` waits so long for a step boundary, and as long again for the writing, plus a second for so
+#: many bytes of a rank.
+_NOW_S, _NOW_BYTES_PER_S = 600.0, 50e6
 
 
 def node_settings(
@@ -143,6 +144,7 @@ def build(
         raise Refused(
             "bad-request", f"checkpoint_object is not set in agent.toml of {join_names(unconfigured)}"
         )
+    protection.check_host_memory(job, nodes, sum(report.state_bytes.values()), "a restore")
     notes = [
         *domain,
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
@@ -161,7 +163,9 @@ def build(
     )
 
 
-def build_now(job: Job, new: Checkpointing, nodes: Mapping[str, Node], name: str) -> JobCommand:
+def build_now(
+    job: Job, new: Checkpointing, nodes: Mapping[str, Node], name: str, state_bytes: int = 0
+) -> JobCommand:
     """Build the command for one checkpoint. `new` is for a job that has no settings. Raises `Refused`."""
     members = members_of(job, nodes)
     if old := [rank for rank in job.ranks if not rank.protection.stops]:
@@ -181,10 +185,11 @@ def build_now(job: Job, new: Checkpointing, nodes: Mapping[str, Node], name: str
     order = plain(Preempt("save", name=name, wait_s=_NOW_S))
     places = {"a buddy's memory": "memory", "fragments": "erasure", "the object store": "object"}
     tiers = ["disk", *(text for text, tier in places.items() if getattr(schedule, f"{tier}_each"))]
+    deadline_s = min(2 * _NOW_S + state_bytes // _NOW_BYTES_PER_S, OPERATION_S_MAX)
     save = Step(
         name="save",
         text=f"at the next step boundary, write a checkpoint to {', '.join(tiers)}; training continues",
-        calls=[to_session(member, "job.preempt", job.name, order, 2 * _NOW_S) for member in members],
-        deadline_s=2 * _NOW_S + 15.0,
+        calls=[to_session(member, "job.preempt", job.name, order, deadline_s) for member in members],
+        deadline_s=deadline_s + 15.0,
     )
     return JobCommand(members=members, steps=[*first, save], notes=[])

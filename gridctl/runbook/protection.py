@@ -1,6 +1,7 @@
 """Decide which snapshots and checkpoints a job should take, and which spares it can use. Pure."""
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -22,12 +23,20 @@ from gridctl.runbook.swap.spares import choose
 OVERHEAD = 0.02
 #: A pause that was not measured: a fixed part, and a slow core that hashes, encrypts and writes.
 PAUSE_S, SNAPSHOT_BYTES_PER_S, CHECKPOINT_BYTES_PER_S = 0.02, 200e6, 1e9
+#: Assumed of a node: its disk, and its copy to the buddy, which passes through one process at either end.
+NODE_BYTES_PER_S = 1e9
+#: The share of the time for which advised checkpoints may keep the disk or the link busy.
+BUSY_SHARE = 0.25
+#: A job that stands still for longer may count as hung (`hang_min_s`).
+PAUSE_MAX_S = 60.0
 #: A forecast knows only faults of the hardware, so checkpoints are no rarer than this if they are cheap.
 CHECKPOINT_MAX_S = 1800.0
 #: A derived interval is changed only once it is off by more than this factor.
 DRIFT = 2.0
 #: Multiples of a rank's state that its node holds in memory, and the share of free memory they may take.
-SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 6, 1, 2, 0.5
+SNAPSHOT_COPIES, STAGING_COPIES, BUDDY_COPIES, MEMORY_SHARE = 6, 1, 3, 0.5
+#: Staging alone may take more: without it the job has no checkpoint at all.
+STAGING_SHARE = 0.8
 #: A job that may start again on other nodes sends every so many to the object store, and the one when it
 #: stops.
 OBJECT_EACH = 12
@@ -112,7 +121,7 @@ def period_s(job: Job, what: str) -> float:
 def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Request | None:
     """Return the request that gives a training job what is wanted; None if it has that.
 
-    `measures` are needed for `ADVISED` only. Raises `Refused` if the advice does not fit into memory.
+    `measures` are needed for `ADVISED` only. Raises `Refused` if the advice does not fit into memory or time.
     """
     settings = in_force(job, what)
     off: Setting = Cadence() if what == SNAPSHOTS else Schedule()
@@ -125,6 +134,8 @@ def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Re
     if value == ADVISED:
         assert measures is not None
         value = advised(job, what, measures)
+        if what == SNAPSHOTS and settings == {None} and (why := why_pause_harms(job, measures.state_bytes)):
+            raise Refused("not-possible", f"{why}, and checkpoints cost far less")
         setting = _within_memory(setting, measures) if settings == {None} else setting
         if (
             isinstance(setting, Schedule)
@@ -148,22 +159,52 @@ def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Re
 def advised(job: Job, what: str, measures: Measures) -> Interval:
     """Return snapshots as often as `OVERHEAD` allows, or Daly's interval for checkpoints within it."""
     if what == SNAPSHOTS:
-        pause_s = PAUSE_S + measures.state_bytes / SNAPSHOT_BYTES_PER_S
-        return Interval(math.ceil(pause_s / OVERHEAD / step_s(job)))
+        return Interval(math.ceil(snapshot_pause_s(job, measures.state_bytes) / OVERHEAD / step_s(job)))
     saved = [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]
     guess_s = measures.state_bytes / CHECKPOINT_BYTES_PER_S
     stall_s = PAUSE_S + max((saving.stall_s for saving in saved), default=guess_s)
-    write_s = max((saving.write_s for saving in saved), default=0.0)
+    part_bytes = max((saving.size_bytes for saving in saved), default=measures.state_bytes)
+    busy_s = max([ranks_per_node(job) * part_bytes / NODE_BYTES_PER_S, *(saving.write_s for saving in saved)])
     best_s = min(daly_s(measures.mtti_s, stall_s), CHECKPOINT_MAX_S)
-    return Interval(0, float(math.ceil(max(best_s, stall_s / OVERHEAD, DRIFT * write_s))))
+    return Interval(0, float(math.ceil(max(best_s, stall_s / OVERHEAD, busy_s / BUSY_SHARE))))
+
+
+def ranks_per_node(job: Job) -> int:
+    """Return the most ranks that the job has on one node."""
+    return max(Counter(rank.node for rank in job.ranks).values())
+
+
+def snapshot_pause_s(job: Job, state_bytes: int) -> float:
+    """Predict what a snapshot costs: the write, and what the next step does not hide of the buddy's copy."""
+    copy_s = ranks_per_node(job) * state_bytes / NODE_BYTES_PER_S
+    return PAUSE_S + state_bytes / SNAPSHOT_BYTES_PER_S + max(0.0, copy_s - step_s(job))
+
+
+def why_pause_harms(job: Job, state_bytes: int) -> str:
+    """Return why a snapshot's pause is too long; "" if it is not."""
+    if (pause_s := snapshot_pause_s(job, state_bytes)) <= PAUSE_MAX_S:
+        return ""
+    return f"each snapshot may pause the job for {pause_s:,.0f} s, which can be taken for a hang"
+
+
+def check_host_memory(job: Job, nodes: Mapping[str, Node], rank_bytes: int, what: str) -> None:
+    """Raise `Refused` if so much for each rank exceeds a node's memory. Agents check what is free."""
+    for name, count in Counter(rank.node for rank in job.ranks).items():
+        if (status := nodes[name].status) and 0 < status.memory_bytes < count * rank_bytes:
+            raise Refused(
+                "not-possible",
+                f"{what} would take {count * rank_bytes / 1e9:,.1f} GB of memory on {name}, which has"
+                f" {status.memory_bytes / 1e9:,.1f} GB: shard the state further, or save it in the script",
+            )
 
 
 def _within_memory(setting: Setting, measures: Measures) -> Setting:
     room_bytes, size_bytes = MEMORY_SHARE * measures.free_bytes, measures.state_bytes
     need_bytes = size_bytes * (SNAPSHOT_COPIES if isinstance(setting, Cadence) else STAGING_COPIES)
-    if need_bytes > room_bytes:
+    most_bytes = room_bytes if isinstance(setting, Cadence) else STAGING_SHARE * measures.free_bytes
+    if need_bytes > most_bytes:
         need = f"they need {need_bytes / 1e6:,.0f} MB of memory per rank"
-        raise Refused("not-possible", f"{need}, and may take {room_bytes / 1e6:,.0f} MB")
+        raise Refused("not-possible", f"{need}, and may take {most_bytes / 1e6:,.0f} MB")
     if isinstance(setting, Schedule) and need_bytes + BUDDY_COPIES * size_bytes > room_bytes:
         return replace(setting, memory_each=0)
     return setting

@@ -10,10 +10,23 @@ from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, p
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
-from gridctl.runbook import tenant_domain
+from gridctl.runbook import protection, tenant_domain
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import members_of
+
+#: So many nodes are asked for a rank's snapshots in the remote store, in case some cannot read it.
+_REMOTE_READERS = 8
+
+
+def remote_readers(job: Job, names: Sequence[str]) -> list[list[int]]:
+    """Return the ranks for which each node lists the remote store: all for all would be quadratic."""
+    places, found = {name: at for at, name in enumerate(names)}, [list[int]() for _ in names]
+    homes = {rank.rank: places.get(rank.node, rank.rank) for rank in job.ranks}
+    for rank in range(job.world_size):
+        for further in range(min(_REMOTE_READERS, len(names))):
+            found[(homes.get(rank, rank) + further) % len(names)].append(rank)
+    return found
 
 
 def buddies(names: Iterable[str], nodes: Mapping[str, Node], barred: Collection[str] = ()) -> dict[str, str]:
@@ -102,13 +115,15 @@ def build(
         raise Refused(
             "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
         )
+    size_bytes = sum(report.state_bytes.values())
+    protection.check_host_memory(job, nodes, protection.SNAPSHOT_COPIES * size_bytes, "snapshots")
     names = {member.node for member in members}
     older = sorted({rank.node for rank in job.ranks if not rank.protection.encrypts})
     before = job.replication or Replication(series, Cadence())
     wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
     encrypted = bool(wanted.escrow) and not older
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
-    size_mb = sum(report.state_bytes.values()) / 1e6
+    size_mb = size_bytes / 1e6
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
         f"a rank that dies without a replica or standby costs at most {plural(every, 'step')}",
@@ -121,6 +136,8 @@ def build(
         else f"snapshots are NOT encrypted: the agents or ranks on {join_names(older)} are too old",
     ]
     notes += tenant_domain.holder_notes("snapshots", job.tenant, names, nodes, encrypted=encrypted)
+    if why := protection.why_pause_harms(job, size_bytes):
+        notes.append(f"{why}: prefer `gridctl checkpoint start`")
     if near:
         notes.append(
             f"no buddy in another rack for {near} of {plural(len(buddy), 'node')}: losing a rack loses both"

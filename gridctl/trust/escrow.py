@@ -78,9 +78,16 @@ class Escrow:
         with self._changing():
             self.generations |= dict.fromkeys(older, "")
 
-    def release(self, shards: Sequence[Shard | SnapshotKey], terms: Terms) -> str:
-        """Return the shards' data keys, wrapped for `terms.offer`, as `Release.wrapped_keys`."""
-        return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.key_purpose(terms))
+    def release(
+        self, shards: Sequence[Shard | SnapshotKey], terms: Terms, known: dict[int, bytes] | None = None
+    ) -> str:
+        """Return the shards' data keys, wrapped for `terms.offer`, as `Release.wrapped_keys`.
+
+        `known` keeps the keys by rank, for further releases of the same checkpoint to the same tenant.
+        """
+        known = {} if known is None else known
+        known |= {shard.rank: self._data_key(shard) for shard in shards if shard.rank not in known}
+        return keys.wrap(terms.offer, b"".join(known[s.rank] for s in shards), keys.key_purpose(terms))
 
     def private_key(self, public: str, name: str) -> X25519PrivateKey:
         """Return the key that `name`, a checkpoint or a snapshot, needs."""

@@ -12,6 +12,8 @@ from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 
 T = TypeVar("T")
 _MISSING = "file not found"
+#: Each process that reads holds the manifests, at several times their size.
+_MANIFESTS_BYTES_MAX = 2 << 30
 
 
 class Readable(Protocol):
@@ -34,20 +36,25 @@ class Reader:
     def __init__(self, places: Places, release: Release, data_keys: list[bytes]) -> None:
         self.terms = release.terms
         self.flaws: dict[str, str] = {}  #: location -> its first fault, even if another copy made up for it
-        self._trust, self._shards, self._keys = places.trust, release.shards, data_keys
+        ranks = release.ranks or range(len(release.shards))
+        self._shards = dict(zip(ranks, release.shards, strict=True))
+        self._trust, self._keys = places.trust, dict(zip(ranks, data_keys, strict=False))
+        self.has_all = not release.ranks
         self._store = functools.cache(places.holder_store)
         self._unresponsive: dict[str, str] = {}  #: unresponsive locations, not tried again
-        self.manifests = [self._manifest(rank) for rank in range(len(release.shards))]
+        self._manifests_bytes = 0
+        self._manifests = {rank: self._manifest(rank) for rank in ranks}
+        self.manifests = list(self._manifests.values())
 
     def launch(self, rank: int) -> bytes:
         """Return the rank's launch spec as JSON."""
-        content = self.manifests[rank]
+        content = self._manifests[rank]
         return keys.decrypt(self._keys[rank], bytes.fromhex(content.launch), content.shard.path)
 
     def chunk(self, rank: int, index: int) -> bytes:
         """Return a decrypted chunk. The caller checks its hash."""
         keys.check_unexpired(self.terms)
-        content, tried = self.manifests[rank], list[str]()
+        content, tried = self._manifests[rank], list[str]()
         chunk, schedule = content.chunks[index], content.shard.order.schedule
         for tier in CHECKPOINT_TIERS:
             fragments = []
@@ -65,7 +72,7 @@ class Reader:
 
     def scrub(self) -> None:
         """Read every copy of every chunk, not only the nearest, and record faults in `flaws`."""
-        for rank, content in enumerate(self.manifests):
+        for rank, content in self._manifests.items():
             for chunk in content.chunks:
                 keys.check_unexpired(self.terms)
                 for tier in CHECKPOINT_TIERS:
@@ -73,13 +80,18 @@ class Reader:
 
     def _pieces(self, rank: int, chunk: Chunk, tier: str, tried: list[str]) -> Iterator[bytes]:
         for holder in self._shards[rank].places.get(tier, []):
-            path = chunk_path(self.manifests[rank].shard, chunk, tier, holder.node)
+            path = chunk_path(self._manifests[rank].shard, chunk, tier, holder.node)
             yield from self._read(
                 tier, holder, path, functools.partial(keys.decrypt, self._keys[rank]), tried
             )
 
     def _manifest(self, rank: int) -> Manifest:
         wanted, tried = self._shards[rank], list[str]()
+        if self._manifests_bytes > _MANIFESTS_BYTES_MAX:
+            raise CheckpointError(
+                f"the manifests of {len(self._shards)} ranks take over {_MANIFESTS_BYTES_MAX >> 30} GiB, too"
+                " much for one process: such a checkpoint can only be restored on the same ranks and mesh"
+            )
 
         def parse(content: bytes, path: str) -> Manifest:
             found, sha256, _ = manifest.read(content, path, self._trust)
@@ -89,6 +101,7 @@ class Reader:
                 rank,
             ):
                 raise CheckpointError("not the selected manifest")
+            self._manifests_bytes += len(content)
             return found
 
         for tier in CHECKPOINT_TIERS:

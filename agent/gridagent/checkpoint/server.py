@@ -25,11 +25,11 @@ from gridagent.home import Home
 from gridagent.launcher.spec import Launches
 from gridagent.users.claims import flaw_in
 from gridagent.users.rights import is_guest, peer_of
-from gridagent.wire import Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
+from gridagent.wire import NEEDS_ALL_SHARDS, Chunk, Holdings, Item, Manifest, Owner, Release, Schedule, Shard
 from gridagent.wire.lanes import Lane, Pacing, PathChange
 
 _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
-_GUEST_VERBS = frozenset({"begin", "put", "commit", "settle", "manifests", "chunk", "launch"})
+_GUEST_VERBS = frozenset({"begin", "put", "commit", "settle", "manifests", "released", "chunk", "launch"})
 GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX = 64, 32 << 20
 _RETRY_S = 0.1
 
@@ -158,6 +158,12 @@ class _ClientConnection:
 
     @_verb
     def manifests(self, offer: str, tenant: str) -> list[Manifest]:
+        if not self._reader(offer).has_all:
+            raise CheckpointError(f"this rank runs an older gridagent: {NEEDS_ALL_SHARDS}")
+        return list(self.released(offer, tenant))
+
+    @_verb
+    def released(self, offer: str, tenant: str) -> list[Manifest]:
         reader = self._reader(offer)
         if tenant != reader.terms.tenant:
             raise CheckpointError(

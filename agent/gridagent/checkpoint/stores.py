@@ -22,6 +22,7 @@ import msgspec
 from gridagent.checkpoint.keys import Bytes
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.fsync import sync_folder
+from gridagent.host_memory import MemoryClaim
 from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
 
 _NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"
@@ -32,6 +33,8 @@ FILE = re.compile(
 FILE_BYTES_MAX = RESPONSE_BYTES_MAX
 #: Space to leave free: the agent's journal may be on the same disk, and no rank can move without it.
 _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.05, 1 << 30
+#: More files than a bucket lists before the caller gives up. Each takes 1 kB of memory.
+_LISTED_MAX = 2_000_000
 
 
 class FileInfo(NamedTuple):
@@ -121,6 +124,22 @@ class OwnFolder(Folder):
     def __init__(self, root: Path, *, in_memory: bool = False) -> None:
         super().__init__(root)
         self._in_memory = in_memory  #: on a disk, another user's folder may hold a former agent's checkpoints
+
+    def put(self, path: str, content: Bytes) -> None:
+        if self._in_memory:
+            self.prepare(folder := path.rpartition("/")[0])
+            try:
+                MemoryClaim(len(content), "the buddy's copy", self.root)
+            except OSError:
+                self._remove_unfinished(folder)
+                raise
+        super().put(path, content)
+
+    def _remove_unfinished(self, folder: str) -> None:
+        """Free the chunks that are newer than any manifest: their writer gives up after an error."""
+        numbers = {path: int(m["number"]) for path in self.listed(folder) if (m := FILE.fullmatch(path))}
+        newest = max((number for path, number in numbers.items() if path.endswith(".manifest")), default=-1)
+        self.remove([path for path, number in numbers.items() if number > newest])
 
     def prepare(self, folder: str) -> None:
         if self._in_memory:
@@ -233,9 +252,13 @@ class Bucket:
             return bytes(found.bytes()) if found.meta["size"] <= FILE_BYTES_MAX else b""
 
     def listed(self, folder: str) -> dict[str, FileInfo]:
+        found: dict[str, FileInfo] = {}
         with _translate_errors():
-            found = self._store.list(folder or None).collect()
-        return {entry["path"]: FileInfo(entry["size"], entry["last_modified"].timestamp()) for entry in found}
+            for batch in self._store.list(folder or None):
+                found |= {e["path"]: FileInfo(e["size"], e["last_modified"].timestamp()) for e in batch}
+                if len(found) > _LISTED_MAX:
+                    raise OSError(f"{self} has over {_LISTED_MAX:,} files in {folder!a}: remove old series")
+        return found
 
     def remove(self, paths: Sequence[str]) -> None:
         """Delete objects; missing ones are ignored."""

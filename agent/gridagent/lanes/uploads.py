@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from gridagent.errors import OpFailed, Refused
+from gridagent.host_memory import MemoryClaim
 from gridagent.lanes.client import PeerClient, Request
 from gridagent.wire import Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
@@ -63,6 +64,7 @@ class Assembly:
 
     def __init__(self, number: int, snapshot: Snapshot, path: Path) -> None:
         self.number, self.snapshot, self.stored = number, snapshot, False
+        self._claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent)
         descriptor, draft = tempfile.mkstemp(".part", dir=path.parent)
         os.close(descriptor)  # an open file would outlast a purge
         self._draft, self._path = Path(draft), path
@@ -81,6 +83,11 @@ class Assembly:
             with self._draft.open("r+b") as file:
                 file.seek(at)
                 file.write(piece)
+            try:
+                self._claim.filled(len(piece))
+            except OSError:
+                self.discard()
+                raise
 
     def part_ended(self, start: int, end: int) -> None:
         """Count a part that has been written. Raises `Refused` or `OSError`."""

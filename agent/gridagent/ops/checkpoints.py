@@ -238,6 +238,7 @@ class Checkpoints:
             uids = [owner.uid for name in wanted.sessions if (owner := self._sessions.get(name).owner)]
             await self._call(connection, "admit", (uids,), type(None), deadline_s)
             args = {"vault": self.ensure_server(), "offer": terms.offer, "tenant": terms.tenant}
+            args |= {"verb": "released"} if wanted.release.ranks else {}
             loads = [self._sessions.command(session, "load", args, deadline_s) for session in wanted.sessions]
             found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
         else:

@@ -140,23 +140,21 @@ class SnapshotStore:
             os.chown(path, owner.uid, owner.gid)
             path.replace(self.open_shelf(wanted.series, owner) / path.name)
 
-    def listed(self, tier: str, series: str) -> list[Snapshot]:
-        """Return the snapshots of a series in a tier, oldest first."""
+    def listed(self, tier: str, series: str, ranks: Collection[int] | None = None) -> list[Snapshot]:
+        """Return the snapshots of a series in a tier, oldest first: of these ranks, or of all."""
         found: list[Snapshot] = []
         if tier != "remote" and not is_safe(self.roots[tier]):
             return found
         for path in (self.roots[tier] / series).glob("*.snapshot"):
-            if match := _FILE.fullmatch(path.name):
+            if (match := _FILE.fullmatch(path.name)) and (ranks is None or int(match[1]) in ranks):
                 rank, epoch, step = map(int, match.groups())
                 with contextlib.suppress(FileNotFoundError):
                     found.append(Snapshot(series, rank, epoch, step, tier, path.stat().st_size))
         return sorted(found, key=lambda snapshot: (snapshot.epoch, snapshot.step))
 
     def prune(self, newest: Snapshot, keep: int) -> None:
-        """Delete all but the newest `keep` snapshots of this rank in this tier."""
-        for old in [
-            snapshot for snapshot in self.listed(newest.tier, newest.series) if snapshot.rank == newest.rank
-        ][:-keep]:
+        """Delete all but the newest `keep` snapshots of this rank in this tier. A large one takes seconds."""
+        for old in self.listed(newest.tier, newest.series, {newest.rank})[:-keep]:
             self.path(old).unlink(missing_ok=True)
 
     def expect(self, series: str, senders: Collection[str]) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from gridagent import identity
 from gridagent.checkpoint.orders import Orders
 from gridagent.errors import OpFailed, Refused
+from gridagent.host_memory import MemoryClaim
 from gridagent.lanes.client import PeerClient
 from gridagent.lanes.pacing import Flow
 from gridagent.lanes.routes import Routes
@@ -39,6 +40,10 @@ class _SeriesArgs(msgspec.Struct):
     series: Series
 
 
+class _List(_SeriesArgs):
+    remote_ranks: set[int] | None = None  #: whose snapshots in the remote store are wanted; None: all
+
+
 class _Expect(_SeriesArgs):
     senders: list[str]
     tiers: list[str] = []  #: these must be usable
@@ -52,7 +57,7 @@ class _Fetch(msgspec.Struct):
 
 #: Operation kind -> the type of its args.
 KINDS: dict[str, type[msgspec.Struct]] = {
-    "snapshot.list": _SeriesArgs,
+    "snapshot.list": _List,
     "snapshot.expect": _Expect,
     "snapshot.fetch": _Fetch,
     "snapshot.free": _SeriesArgs,
@@ -93,17 +98,18 @@ class Snapshots:
                 with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
                     if node == self._node:
                         wanted = self.snapshot_store.path(snapshot, wanted=True)
-                        await asyncio.to_thread(_copy, file, snapshot.bytes, wanted)
+                        claim = MemoryClaim(snapshot.bytes, "the snapshot", wanted.parent)
+                        await asyncio.to_thread(_copy, file, snapshot.bytes, wanted, claim)
                     else:
                         await self._send(file, snapshot, Holder(node, url), request.deadline_s, wanted=True)
-            case _SeriesArgs(series) if request.kind == "snapshot.free":
-                self.snapshot_store.free(series)
-            case _SeriesArgs(series):
+            case _List(series, remote_ranks):
                 return [
                     plain(stored)
                     for tier in self.snapshot_store.roots
-                    for stored in await self._listed(tier, series)
+                    for stored in await self._listed(tier, series, remote_ranks if tier == "remote" else None)
                 ]
+            case _SeriesArgs(series):
+                await asyncio.to_thread(self.snapshot_store.free, series)
         return {}
 
     async def handle_request(self, session: Session, ask: Ask) -> Any:
@@ -128,14 +134,16 @@ class Snapshots:
     ) -> None:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
         snapshot = self._admit(sender, snapshot)
-        with atomic_write(self.snapshot_store.path(snapshot, wanted=wanted)) as file:
+        path = self.snapshot_store.path(snapshot, wanted=wanted)
+        claim = MemoryClaim(snapshot.bytes, "the snapshot", path.parent)
+        with atomic_write(path) as file:
             async for piece in pieces:
-                file.write(piece)
+                claim.filled(file.write(piece))
                 if file.tell() > snapshot.bytes:
                     break
             if file.tell() != snapshot.bytes:
                 raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
-        self.snapshot_store.prune(snapshot, MEMORY_KEPT)
+        await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT)
 
     async def receive_part(
         self, sender: str, snapshot: Snapshot, part: Part, pieces: AsyncIterable[bytes], *, wanted: bool
@@ -156,7 +164,7 @@ class Snapshots:
             at += len(piece)
         assembly.part_ended(part.offset, at)
         if assembly.stored:
-            self.snapshot_store.prune(snapshot, MEMORY_KEPT)
+            await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT)
         return Receipt(assembly.stored)
 
     def _admit(self, sender: str, snapshot: Snapshot) -> Snapshot:
@@ -183,10 +191,10 @@ class Snapshots:
         with contextlib.suppress(OSError):
             self.snapshot_store.sweep(written)
 
-    async def _listed(self, tier: str, series: str) -> list[Snapshot]:
+    async def _listed(self, tier: str, series: str, ranks: set[int] | None) -> list[Snapshot]:
         try:
             return await asyncio.wait_for(
-                asyncio.to_thread(self.snapshot_store.listed, tier, series), _LIST_S
+                asyncio.to_thread(self.snapshot_store.listed, tier, series, ranks), _LIST_S
             )
         except OSError:
             return []
@@ -206,7 +214,7 @@ class Snapshots:
         replication = self._replication(session, taken)
         path, cadence = self.snapshot_store.take_draft(taken, session.owner), replication.cadence
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
-        self.snapshot_store.prune(taken, MEMORY_KEPT)
+        await asyncio.to_thread(self.snapshot_store.prune, taken, MEMORY_KEPT)
         tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}
         for tier, steps in tiers.items():
             if taken.step % steps == 0:
@@ -279,8 +287,10 @@ class Snapshots:
             pool.shutdown(wait=False)
 
 
-def _copy(file: BinaryIO, size_bytes: int, path: Path) -> None:
+def _copy(file: BinaryIO, size_bytes: int, path: Path, claim: MemoryClaim | None = None) -> None:
     """Copy no more than `size_bytes`: the file's writer may still have it open."""
     with atomic_write(path) as out:
         while piece := file.read(min(_PIECE_BYTES, size_bytes - out.tell())):
             out.write(piece)
+            if claim:
+                claim.filled(len(piece))

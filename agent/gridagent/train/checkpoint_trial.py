@@ -60,12 +60,10 @@ def main(server: str, offer: str, tenant: str) -> None:
 
 def _read(connection: RpcConnection, offer: str, tenant: str) -> tuple[wire.Vitals, wire.LaunchSpec]:
     reader = CheckpointReader(connection, offer, tenant)
-    stored = (
-        (rank, i) for rank, manifest in enumerate(reader.manifests) for i in manifest.items if i.at >= 0
-    )
+    stored = ((rank, i) for rank, manifest in reader.manifests.items() for i in manifest.items if i.at >= 0)
     found = vitals(entry_of(item, reader.tensor(rank, item)) for rank, item in stored)
     # The node that saved an absent rank's shard may never have run that rank.
-    specs = (connection.call("launch", [offer, rank], bytes) for rank in range(len(reader.manifests)))
+    specs = (connection.call("launch", [offer, rank], bytes) for rank in reader.manifests)
     launch = next(filter(None, map(msgspec.json.Decoder(wire.LaunchSpec | None).decode, specs)), None)
     if launch is None:
         raise CheckpointError(

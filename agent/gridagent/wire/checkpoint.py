@@ -14,6 +14,8 @@ PARTS = ("parameters", "optimizer", "transient")
 #: Checkpoints kept per rank in a buddy's memory: other ranks may not have written the newest yet.
 MEMORY_KEPT = 2
 DEFAULT_TENANT = "default"
+#: In the error of a rank that cannot load from a release of some shards. It is then given all.
+NEEDS_ALL_SHARDS = "it needs the shards of all ranks"
 #: The name of a job, node or tenant; safe as a path component.
 Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
@@ -117,6 +119,7 @@ class Shard(Message):
     loss: str = ""  #: of the last step, as a Python literal: JSON has no NaN
     step_s: float = 0.0
     replicas: tuple[str, str] = ("", "")  #: digests of which tensors have replicas, and of their checksums
+    needs: list[int] | None = None  #: the other ranks that store some of its items; None: not recorded
     # Added by the node's checkpoint server:
     node: Name = "-"
     key_id: Series = "00000000"
@@ -194,6 +197,7 @@ class Release(Message):
     terms: Terms
     wrapped_keys: str  #: those of all shards, in their order
     shards: list[Sought]  #: by rank
+    ranks: list[int] = []  #: of `shards`, if they are not all; see `NodeStatus.reads_some_shards`
 
 
 class Vitals(Message):

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.plural import plural
-from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
+from gridagent.wire import NEEDS_ALL_SHARDS, Member, Resume, Schedule, Terms, Vitals, plain
 from gridctl.assess.checkpoints import (
     magnitude,
     may_retry,
@@ -34,7 +34,7 @@ from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks
 from gridctl.model.plans import Call, Gate
 from gridctl.model.policy import Policy
 from gridctl.rules.cluster import limits
-from gridctl.runbook import checkpointing, tenant_domain
+from gridctl.runbook import checkpointing, restoring, tenant_domain
 from gridctl.runbook.attestation import is_barred
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node, to_session
@@ -43,8 +43,6 @@ from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import members_of, refuse_if_fatal, status_of
 from gridctl.trust.escrow import Escrow
 
-#: Read timeout: a base time plus one second per `_READ_BYTES`, capped. Released keys are valid as long.
-_READ_S, _READ_BYTES, _READ_S_MAX = 600.0, 20e6, 3600.0
 _PROBE_S = 600.0
 _TRIES_MAX = 8
 
@@ -59,6 +57,7 @@ async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     )
     if why := reason_unusable(checkpoint, request.name, force=may_retry(checkpoint, marks)):
         return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
+    restoring.check_verifiable(checkpoint)
     if request.gate is None:
         raise Refused("not-confirmed", "releasing keys needs a confirmation that names the operator")
     node = _choose_sandbox(checkpoint, request.other, nodes, fleet.policy)
@@ -233,7 +232,10 @@ class _Restore:
         self.name = f"c-{secrets.token_hex(4)}"
         self._fleet, self._job, self._nodes, self._gate, self._epoch = fleet, job, nodes, gate, epoch
         self._members = members_of(job, nodes)
-        self._names = sorted({member.node for member in self._members})
+        self._on_node: dict[str, list[Member]] = {}
+        for member in self._members:
+            self._on_node.setdefault(member.node, []).append(member)
+        self._names = sorted(self._on_node)
 
     def audit(self, state: str, checkpoint: str, **more: Any) -> None:
         gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
@@ -254,8 +256,7 @@ class _Restore:
 
     async def _try(self, checkpoint: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
         try:
-            loads = await self._loads(checkpoint)
-            loaded = msgspec.convert(await self._operate_all(loads), list[list[Vitals]])
+            loaded = msgspec.convert(await self._load(checkpoint), list[list[Vitals]])
         except Refused as error:
             if error.code == REFUSAL:
                 self.audit("failed", checkpoint.id)
@@ -268,18 +269,31 @@ class _Restore:
             vitals += [Vitals(probe_loss=loss) for loss in await self._operate_all(probes)]
         return _judge(self._fleet, checkpoint, vitals), vitals
 
-    async def _loads(self, checkpoint: Checkpoint) -> list[Call]:
+    async def _load(self, checkpoint: Checkpoint) -> list[Any]:
+        """Load from each node's share. Only the ranks can tell that their mesh now needs more."""
+        shares = restoring.Shares(checkpoint, self._job.world_size)
+        try:
+            return await self._operate_all(await self._loads(checkpoint, shares))
+        except Refused as error:
+            if NEEDS_ALL_SHARDS not in error.text:
+                raise
+        return await self._operate_all(await self._loads(checkpoint, None))
+
+    async def _loads(self, checkpoint: Checkpoint, shares: restoring.Shares | None) -> list[Call]:
         """Release no key until all nodes are admitted."""
         fleet, who = self._fleet, self._gate.who
         allowed = fleet.tenancy.tenants.may_restore(self._job.tenant, checkpoint.tenant)
         tenant = checkpoint.tenant if allowed else self._job.tenant
         asked = (_terms(fleet, checkpoint, self._nodes[name], tenant, who, self.name) for name in self._names)
-        return [self._load(checkpoint, terms) for terms in await asyncio.gather(*asked)]
-
-    def _load(self, checkpoint: Checkpoint, terms: Terms) -> Call:
-        call = _release_keys(self._fleet, checkpoint, terms, self._gate, "load", self.name)
-        sessions = [member.session for member in self._members if member.node == terms.node]
-        return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
+        calls, known = [], dict[int, bytes]()
+        for terms in await asyncio.gather(*asked):
+            members = self._on_node[terms.node]
+            share = shares.of(self._nodes[terms.node], [m.rank for m in members]) if shares else checkpoint
+            call = _release_keys(fleet, share, terms, self._gate, "load", self.name, known)
+            sessions = [member.session for member in members]
+            calls.append(replace(call, job=self._job.name, args={**call.args, "sessions": sessions}))
+            await asyncio.sleep(0)  # the leases must be renewed meanwhile
+        return calls
 
     async def _commit(self, checkpoint: Checkpoint) -> None:
         job, order = self._job.name, checkpoint.shards[0].order
@@ -308,7 +322,7 @@ class _Restore:
                 "job.resume",
                 job,
                 plain(Resume(checkpoint.id, self._epoch, orders[m.node])),
-                _read_s(checkpoint),
+                restoring.read_s(checkpoint),
             )
             for m in self._members
         ]
@@ -330,10 +344,6 @@ def _check(fleet: FleetState, nodes: Sequence[Node], job: str) -> None:
     )
 
 
-def _read_s(checkpoint: Checkpoint) -> float:
-    return min(_READ_S + sum(checkpoint.bytes.values()) / _READ_BYTES, _READ_S_MAX)
-
-
 async def _terms(
     fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, who: str, run: str = ""
 ) -> Terms:
@@ -341,11 +351,19 @@ async def _terms(
     offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), who)
     asker = {"run": run, "who": who, "id": checkpoint.id}
     attestation = await admission.admit_key(fleet, node.name, offer, f"the keys of {checkpoint.id}", asker)
-    return Terms(offer, node.name, tenant, checkpoint.id, time.time() + _read_s(checkpoint), attestation)
+    return Terms(
+        offer, node.name, tenant, checkpoint.id, time.time() + restoring.read_s(checkpoint), attestation
+    )
 
 
 def _release_keys(
-    fleet: FleetState, checkpoint: Checkpoint, terms: Terms, gate: Gate, use: str, run: str = ""
+    fleet: FleetState,
+    checkpoint: Checkpoint,
+    terms: Terms,
+    gate: Gate,
+    use: str,
+    run: str = "",
+    known: dict[int, bytes] | None = None,
 ) -> Call:
     """Return the call that reads the checkpoint on a node. The key release is audited before it is sent."""
     node, tenant = fleet.nodes[terms.node], terms.tenant
@@ -353,12 +371,10 @@ def _release_keys(
     about = {"what": "key-release", **plain(terms)}
     about |= opening([of_key(run or checkpoint.id, checkpoint.job, terms)])
     with audited_release(fleet.state, checkpoint, gate, about, purpose):
-        wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms)
-    release = Release(
-        terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()})
-    )
+        wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms, known)
+        release = restoring.release_of(checkpoint, terms, wrapped, fleet.nodes)
     return to_node(
-        node, f"checkpoint.{use}", checkpoint.job, {"release": plain(release)}, _read_s(checkpoint)
+        node, f"checkpoint.{use}", checkpoint.job, {"release": plain(release)}, restoring.read_s(checkpoint)
     )
 
 

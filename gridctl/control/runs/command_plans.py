@@ -102,7 +102,8 @@ async def plan_checkpoint_now(inputs: Inputs, request: Request) -> Plan:
     request, job = resolve_request(request, inputs.nodes)
     report = await _saving_report(inputs, job, begins=True, needs_tenant=True)
     wanted = _settings(inputs, request, job, report)
-    command = checkpointing.build_now(job, wanted, inputs.nodes, secrets.token_hex(8))
+    size_bytes = sum(report.state_bytes.values())
+    command = checkpointing.build_now(job, wanted, inputs.nodes, secrets.token_hex(8), size_bytes)
     notes = [f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers]
     command = _attested(inputs, request, job, command)
     return _as_plan(inputs, request, msgspec.structs.replace(command, notes=notes))

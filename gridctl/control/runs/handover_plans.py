@@ -108,7 +108,7 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
     if why := tenant_domain.why_no_rollback(fleet.tenancy.tenants, job):
         raise Refused("other-tenant", why)
     replication = job.replication
-    copies = await snapshot_copies(fleet, replication.series, nodes) if replication else []
+    copies = await snapshot_copies(fleet, job, replication.series, nodes) if replication else []
     return await _plan_handover(inputs, request, StoredSnapshots(copies, because))
 
 

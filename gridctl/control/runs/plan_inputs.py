@@ -4,6 +4,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 
@@ -20,9 +21,10 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
 from gridctl.errors import Refused
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Plan, Request
 from gridctl.ports.agents import AgentError
+from gridctl.runbook.replication import remote_readers
 from gridctl.runbook.swap.sources import Copy
 
 DESCRIBE_S = 15.0
@@ -49,12 +51,13 @@ def new_id(prefix: str) -> str:
     return f"{prefix}-{secrets.token_hex(4)}"
 
 
-async def snapshot_copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
+async def snapshot_copies(fleet: FleetState, job: Job, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
     """Return the snapshots of a series on the nodes that answer."""
 
-    async def copies_on(node: Node) -> list[Copy]:
+    async def copies_on(node: Node, remote_ranks: list[int]) -> list[Copy]:
         try:
-            status = await query(fleet, node.url, "snapshot.list", {"series": series})
+            args = {"series": series, "remote_ranks": remote_ranks}
+            status = await query(fleet, node.url, "snapshot.list", args)
             return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):
             return []
@@ -62,7 +65,8 @@ async def snapshot_copies(fleet: FleetState, series: str, nodes: Mapping[str, No
     holders = [
         node for node in nodes.values() if node.reachable and node.status and series in node.status.series
     ]
-    return [copy for found in await asyncio.gather(*map(copies_on, holders)) for copy in found]
+    asked = map(copies_on, holders, remote_readers(job, [node.name for node in holders]))
+    return [copy for found in await asyncio.gather(*asked) for copy in found]
 
 
 async def describe(fleet: FleetState, member: Member) -> SessionReport:
@@ -85,7 +89,7 @@ async def describe(fleet: FleetState, member: Member) -> SessionReport:
 
 
 async def query(
-    fleet: FleetState, url: str, kind: str, args: dict[str, str], deadline_s: float = DESCRIBE_S
+    fleet: FleetState, url: str, kind: str, args: dict[str, Any], deadline_s: float = DESCRIBE_S
 ) -> OpStatus:
     """Run a read-only operation."""
     name = f"look-{secrets.token_hex(8)}"

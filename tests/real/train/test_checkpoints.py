@@ -1,5 +1,6 @@
 """Real jobs take checkpoints, lose all ranks, and resume, all through the command line."""
 
+import dataclasses
 import json
 import os
 import shutil
@@ -125,6 +126,22 @@ def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) 
         name = f"whole-{checkpoint.step}-0"
         assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
         assert (taken(it).world_size, it.job_view().state) == (world, "training")
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("before", "after"), [("hsdp", "hsdp"), ("fsdp", "hsdp")])
+def test_a_node_gets_all_keys_only_if_the_mesh_has_changed(fleet: CheckpointFleet, before, after) -> None:
+    with drill(fleet, Job(before, world=4), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        checkpoint = taken(it)
+        it.run.job = dataclasses.replace(it.run.job, kind=after)
+        requeue(it)
+        assert do(it, "restore", *YES)[0]["outcome"] == "restored"
+        wait_resumed(it, checkpoint.step)
+        records = [record.data for record in read(it.home.journal)]
+        counts = [len(record["key_ids"]) for record in records if record.get("what") == "key-release"]
+        assert max(counts[:4]) < 4
+        assert counts[4:] == [4] * 4 * (before != after)
 
 
 @pytest.mark.parametrize("how", ["collapsed", *in_full("nan", "unlike")])

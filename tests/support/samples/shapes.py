@@ -63,7 +63,7 @@ def fleet_of(shape, dead=-1):
     nodes = large_fleet(shape.gpus, dead, protection=protection, step_s_median=shape.step_s)
     for name, node in nodes.items():
         ranks, spares = on_gpus(node.status.ranks, name), on_gpus(node.status.spares, name)
-        sizes = {"memory_bytes": HOST_BYTES, "request_bytes_max": BODY_BYTES_MAX}
+        sizes = {"memory_bytes": HOST_BYTES, "request_bytes_max": BODY_BYTES_MAX, "reads_some_shards": True}
         nodes[name] = replace(node, status=replace(node.status, ranks=ranks, spares=spares, **sizes))
     return nodes
 

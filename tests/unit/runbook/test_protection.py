@@ -69,6 +69,7 @@ def test_advice_stays_within_the_overhead(size_bytes: int, step_s: float, mtti_s
     job, measures = job_with(step_s=step_s), Measures(state_bytes=size_bytes, mtti_s=mtti_s)
     steps = advised(job, SNAPSHOTS, measures).steps
     pause_s = protection.PAUSE_S + size_bytes / protection.SNAPSHOT_BYTES_PER_S
+    pause_s += max(0, size_bytes / protection.NODE_BYTES_PER_S - step_s)
     assert (steps - 1) * step_s * 0.0199 < pause_s < steps * step_s * 0.0201
     assert size_bytes / protection.CHECKPOINT_BYTES_PER_S < 0.02 * advised(job, CHECKPOINTS, measures).time_s
 
@@ -78,7 +79,7 @@ def test_advice_yields_to_memory() -> None:
         measures = Measures(state_bytes=100, mtti_s=1e6, free_bytes=200 * copies)
         return change(job_with(), what, Wanted(ADVISED, ""), measures)
 
-    assert [request(CHECKPOINTS, copies).schedule.memory_each for copies in (3, 2)] == [1, 0]
+    assert [request(CHECKPOINTS, copies).schedule.memory_each for copies in (4, 3)] == [1, 0]
     assert request(SNAPSHOTS, 6).cadence.memory_steps
     for what, copies in ((SNAPSHOTS, 5), (CHECKPOINTS, 0.5)):
         with pytest.raises(Refused, match="of memory per rank"):

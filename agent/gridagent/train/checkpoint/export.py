@@ -67,7 +67,7 @@ def _content(item: Item) -> tuple[Any, ...]:
 def _assemble(reader: ChunkReader, folder: Path, prefix: str) -> dict[Any, Tensor]:
     """Read the whole tensors whose names begin with `prefix`, and return them by `_content`."""
     wanted, end = {}, 0
-    for rank, manifest in enumerate(reader.manifests):
+    for rank, manifest in reader.manifests.items():
         for item in manifest.items:
             if item.name.startswith(prefix) and _content(item) not in wanted:
                 whole = replace(item, shape=list(global_shape(item)), offset=[])

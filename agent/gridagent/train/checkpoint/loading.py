@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.host_memory import MemoryClaim
 from gridagent.plural import plural
 from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
@@ -23,10 +24,12 @@ _BLOCK_ELEMENTS = 1 << 20
 
 
 class LoadedState:
-    """A rank's state in host memory. Raises `CheckpointError`, and `TransferError` for another model's."""
+    """A rank's state in host memory. Raises `CheckpointError`, `OSError`, `TransferError` (another model)."""
 
     def __init__(self, reader: CheckpointReader, state: RankState, rank: int, world_size: int) -> None:
-        source = rank % len(reader.manifests)
+        source = rank % reader.world_size
+        if world_size != reader.world_size or source not in reader.manifests:
+            reader.require_all("the job's ranks have changed")
         self.shard, self._state = reader.manifests[source].shard, state
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
         pieces = {}
@@ -35,7 +38,8 @@ class LoadedState:
             pieces[key_of(item, source)] = Piece(
                 local_item, torch.empty(local_item.shape, dtype=dtype_of(item), device="cpu")
             )
-        reader.load(pieces)
+        self.size_bytes = sum(piece.tensor.nbytes for piece in pieces.values())
+        reader.load(pieces, MemoryClaim(self.size_bytes, f"loading rank {rank}'s checkpoint"))
         self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
         self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
         for item, piece in zip(saved, pieces.values(), strict=True):
@@ -43,7 +47,7 @@ class LoadedState:
                 raise CheckpointError(f"{item.name} differs from what rank {source} saved")
         self.entries = with_device_rng(self.entries, state.rng_entries(), device.current())
         self._check_model()
-        if world_size != len(reader.manifests):
+        if world_size != reader.world_size:
             self._check_world(reader, saved)
         if rank != source:  # with another rank's loader and RNG it would train on the same batches
             own = {e.name: _copy(e) for e in partial.live_inventory(state) if self._is_rng_or_loader(e)}
@@ -84,7 +88,12 @@ class LoadedState:
         shapes = {entry.name: entry.shape for entry in self._state.inventory(loaders=False)}
         own = {i.name: i for i in saved if i.whole is None and partial.is_trained(self.entries[i.name])}
         differing = [
-            *(i.name for m in reader.manifests for i in m.items if own.get(i.name, i).digest != i.digest),
+            *(
+                i.name
+                for m in reader.manifests.values()
+                for i in m.items
+                if own.get(i.name, i).digest != i.digest
+            ),
             *(
                 name
                 for name, entry in self.entries.items()
@@ -94,7 +103,7 @@ class LoadedState:
         if differing:
             raise CheckpointError(
                 f"{differing[0]} differs between ranks and is not a DTensor of a module or an optimizer:"
-                f" resume on {plural(len(reader.manifests), 'rank')}"
+                f" resume on {plural(reader.world_size, 'rank')}"
             )
 
 

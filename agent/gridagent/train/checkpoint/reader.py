@@ -1,4 +1,4 @@
-"""A DCP `StorageReader` over all ranks' manifests. DCP's planner maps the stored pieces to this rank's."""
+"""A DCP `StorageReader` over ranks' manifests. DCP's planner maps the stored pieces to this rank's."""
 
 import bisect
 import math
@@ -12,10 +12,11 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.host_memory import MemoryClaim
 from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, global_shape
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of
-from gridagent.wire import Item, Manifest
+from gridagent.wire import NEEDS_ALL_SHARDS, Item, Manifest
 
 #: Timeout for one chunk, for which the server may have to try every location in turn.
 _CHUNK_S = 900.0
@@ -40,17 +41,26 @@ class ChunkReader(dcp.StorageReader):
     """Reads a checkpoint. `fetch` returns a decrypted chunk by rank and index. Raises `CheckpointError`."""
 
     def __init__(self, manifests: list[Manifest], fetch: Callable[[int, int], bytes]) -> None:
-        self.manifests, self._fetch = manifests, fetch
+        self.manifests, self._fetch = {manifest.shard.rank: manifest for manifest in manifests}, fetch
+        self.world_size = manifests[0].shard.world_size
         self.stored: dict[str, list[tuple[int, Item]]] = defaultdict(list)  #: by `key_of`: rank and item
-        for rank, manifest in enumerate(self.manifests):
+        for rank, manifest in self.manifests.items():
             for item in manifest.items:
                 if item.at >= 0 and item.bytes:
                     self.stored[key_of(item, rank)].append((rank, item))
         self._last: tuple[tuple[int, int], bytes] = ((-1, -1), b"")
 
-    def load(self, pieces: dict[str, Piece]) -> None:
+    def require_all(self, why: str) -> None:
+        """Raise `CheckpointError` if only some ranks' shards were released."""
+        if len(self.manifests) < self.world_size:
+            raise CheckpointError(f"{why}: {NEEDS_ALL_SHARDS}")
+
+    def load(self, pieces: dict[str, Piece], claim: MemoryClaim | None = None) -> None:
         """Fill every element of the pieces' tensors."""
         self._wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
+        self._claim = claim
+        for key in self._wanted.keys() - self.stored.keys():
+            self.require_all(f"another rank stores {key}")
         planner = _Planner(flatten_state_dict=False, flatten_sharded_tensors=False)
         try:
             dcp.load(dict(self._wanted), storage_reader=self, planner=planner, no_dist=True)
@@ -100,6 +110,7 @@ class ChunkReader(dcp.StorageReader):
             covered[read.dest_index.fqn] += math.prod(read.lengths)
         for key, piece in self._wanted.items():
             if covered[key] != piece.tensor.numel():
+                self.require_all(f"{key} is sharded differently now")
                 raise CheckpointError(
                     f"{covered[key]} of {piece.tensor.numel()} elements of {key} are stored"
                 )
@@ -109,7 +120,9 @@ class ChunkReader(dcp.StorageReader):
         reads = [(*self.stored[r.storage_index.fqn][r.storage_index.index or 0], r) for r in plan.items]
         for rank, item, read in sorted(reads, key=lambda entry: (entry[0], entry[1].at)):
             box = tuple(slice(at, at + n) for at, n in zip(read.storage_offsets, read.lengths, strict=True))
-            planner.resolve_tensor(read).copy_(self.tensor(rank, item)[box])
+            filled = planner.resolve_tensor(read).copy_(self.tensor(rank, item)[box])
+            if self._claim:
+                self._claim.filled(filled.nbytes)
         done: torch.futures.Future[None] = torch.futures.Future()
         done.set_result(None)
         return done
@@ -135,8 +148,8 @@ class ChunkReader(dcp.StorageReader):
 class CheckpointReader(ChunkReader):
     """Reads the checkpoint whose keys the checkpoint server holds under `offer`."""
 
-    def __init__(self, connection: RpcConnection, offer: str, tenant: str) -> None:
+    def __init__(self, connection: RpcConnection, offer: str, tenant: str, verb: str = "manifests") -> None:
         super().__init__(
-            connection.call("manifests", [offer, tenant], list[Manifest]),
+            connection.call(verb, [offer, tenant], list[Manifest], _CHUNK_S),
             lambda rank, index: connection.call("chunk", [offer, rank, index], bytes, _CHUNK_S),
         )

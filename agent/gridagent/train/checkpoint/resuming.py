@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 WARMUP_STEPS = 4
 #: Generous, because the requester has its own deadline.
 _COMMAND_S = 3600.0
+#: A rank that has loaded from its own disk waits for those that read from afar, at this rate.
+_SLOWEST_BYTES_PER_S = 20e6
 _SKIPPED = "with another command, only tensors are restored of what the script derived from earlier runs"
 
 
@@ -82,7 +84,8 @@ class Resuming:
         def work() -> wire.Vitals | None:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
             with contextlib.closing(RpcConnection(args["vault"])) as connection:
-                reader = CheckpointReader(connection, args["offer"], args.get("tenant", runtime.tenant))
+                tenant, verb = args.get("tenant", runtime.tenant), args.get("verb", "manifests")
+                reader = CheckpointReader(connection, args["offer"], tenant, verb)
                 if self._is_of_later_run(outcomes_in(reader), reader.manifests[0].shard):
                     return None
                 loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
@@ -175,7 +178,8 @@ class Resuming:
         try:
             while (job := self._runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
                 job()
-                until_s = time.monotonic() + hold_s()
+                others_s = self._loaded.size_bytes / _SLOWEST_BYTES_PER_S if self._loaded else 0.0
+                until_s = time.monotonic() + hold_s() + min(others_s, _COMMAND_S)
         except queue.Empty:
             requeue(self._runtime, f"no checkpoint was restored within {hold_s():g} s")
 

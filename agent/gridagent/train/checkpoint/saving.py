@@ -1,5 +1,6 @@
 """Save a session's checkpoints in the background, one at a time. A late or failed one is reported."""
 
+import contextlib
 import hashlib
 import importlib
 import logging
@@ -32,7 +33,10 @@ if TYPE_CHECKING:
 _log = logging.getLogger("gridagent.train")
 #: Training waits this long for the previous checkpoint, once for each; peers wait in a collective meanwhile.
 WAIT_TIMEOUT_S = 20.0
-_LAST_CHECKPOINT_TIMEOUT_S = 600.0
+#: The wait for a last checkpoint: this many seconds, plus one per this many bytes (ranks share a disk).
+_LAST_S, _LAST_BYTES_PER_S = 600.0, 50e6
+#: The first checkpoint also waits for its staging memory, a second per this many bytes.
+_RESERVE_BYTES_PER_S = 500e6
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
 #: Among the facts of a shard: see `run_keys.py`.
 RUN_KEY = "run"
@@ -70,6 +74,7 @@ class Saver:
         self._free.set()
         self._prepared = self._waited = False
         self._overlap = True
+        self._reserved_by_s = 0.0
         self._stall_s = 0.0
         self._urgent_at = (-1, -1)  #: generation and step
         self._urgent: Future[tuple[str, str]] = Future()
@@ -111,7 +116,7 @@ class Saver:
     def wait_until_stored(self) -> tuple[str, str]:
         """Wait for all copies of `save_now`. Return its name, or "" if it is not on disk, and any trouble."""
         try:
-            found = [s._urgent.result(_LAST_CHECKPOINT_TIMEOUT_S) for s in (self, *self._adopted.values())]
+            found = [s._urgent.result(self._last_s()) for s in (self, *self._adopted.values())]
         except TimeoutError:
             return "", "writing it takes too long"
         return min(name for name, _ in found), "; ".join(trouble for _, trouble in found if trouble)
@@ -145,8 +150,11 @@ class Saver:
         """Wait until the last checkpoint is on disk."""
         if not self._free.wait(WAIT_TIMEOUT_S):
             _log.warning("rank %d is waiting for its last checkpoint to be written", self._runtime.rank)
-            self._free.wait(_LAST_CHECKPOINT_TIMEOUT_S)
+            self._free.wait(self._last_s())
         self._release()
+
+    def _last_s(self) -> float:
+        return _LAST_S + (self.status.size_bytes if self.status else 0) / _LAST_BYTES_PER_S
 
     def _release(self) -> None:
         for saver in self._adopted.values():
@@ -163,12 +171,15 @@ class Saver:
 
         def reserve(size_bytes: int) -> None:
             try:
-                self._buffer_for(size_bytes)
+                with contextlib.suppress(OSError):  # each checkpoint tries again, and reports it
+                    self._buffer_for(size_bytes)
             finally:
+                self._reserved_by_s = 0.0
                 self._free.set()
 
         size_bytes = self._stager().size_bytes
         self._update_status(size_bytes=size_bytes)
+        self._reserved_by_s = time.monotonic() + size_bytes / _RESERVE_BYTES_PER_S
         thread = threading.Thread(target=reserve, args=(size_bytes,), daemon=True)
         self._free.clear()
         thread.start()
@@ -185,10 +196,9 @@ class Saver:
     def _buffer_for(self, size_bytes: int) -> "StagingBuffer":
         from gridagent.train.checkpoint.staging import StagingBuffer
 
-        buffer, self._buffer = self._buffer, None
-        self._buffer = buffer = (
-            buffer if buffer and len(buffer.view) >= size_bytes else StagingBuffer(size_bytes)
-        )
+        if not ((buffer := self._buffer) and len(buffer.view) >= size_bytes):
+            self._buffer = buffer = None  # first, so that both never take memory together
+            self._buffer = buffer = StagingBuffer(size_bytes)
         return buffer
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
@@ -211,7 +221,7 @@ class Saver:
         """Wait for the previous checkpoint (back-pressure). Raises `CheckpointError` if it takes too long."""
         if not (self._free.is_set() or self._waited):
             self._waited, began_s = True, time.monotonic()
-            self._free.wait(WAIT_TIMEOUT_S)
+            self._free.wait(WAIT_TIMEOUT_S + max(0.0, self._reserved_by_s - began_s))
             self._update_status(waited_s=time.monotonic() - began_s)
         if not self._free.is_set():
             raise CheckpointError("the previous checkpoint is still being written")

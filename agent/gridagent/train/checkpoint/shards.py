@@ -4,7 +4,7 @@ import functools
 import hashlib
 import warnings
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,6 +23,7 @@ from gridagent.train.state.optimizers import indexed, partitioned
 from gridagent.wire import Hash, Item
 
 CHUNK_BYTES = 8 << 20
+_Box = tuple[tuple[int, ...], tuple[int, ...], int, Sequence[int]]
 
 # Each rank plans by itself on purpose: a collective here could meet one of the training's, or a dead peer.
 warnings.filterwarnings("ignore", "torch.distributed is disabled, unavailable or uninitialized")
@@ -79,6 +80,7 @@ class Placement:
 
     def __init__(self, state: RankState, rank: int, world_size: int) -> None:
         self._rank, self._world_size = rank, world_size
+        self.needs: set[int] = set()  #: the other ranks that store an entry that was placed
         self._names = recorded_names(state)
         self._replicated = {
             id(parameter)
@@ -105,13 +107,15 @@ class Placement:
         item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes, **names)
         tensor, parameter = self._tensors.get(entry.name, (None, None))
         if box := self._box(tensor):
-            _, offset, replica, replicas = box
+            _, offset, replica, holders = box
             item = replace(item, whole=list(tensor.shape), offset=list(offset))
         elif id(parameter) in self._replicated and not is_sharded(tensor):
-            item, replica, replicas = replace(item, whole=item.shape), self._rank, self._world_size
+            item, replica, holders = replace(item, whole=item.shape), self._rank, range(self._world_size)
         else:
             return item, False, True
-        return item, replicas > 1, zlib.crc32(entry.name.encode()) % replicas == replica
+        if (storer := zlib.crc32(entry.name.encode()) % len(holders)) != replica:
+            self.needs.add(holders[storer])
+        return item, len(holders) > 1, storer == replica
 
     def local_item(self, saved: Item) -> Item:
         """Return this rank's part of a shared tensor. Optimizer state not yet made follows its parameter."""
@@ -128,7 +132,7 @@ class Placement:
         assert isinstance(entry.data, Tensor)
         return self._tensors[entry.name][0]._version, entry.data._version
 
-    def _box(self, tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...], int, int] | None:
+    def _box(self, tensor: Any) -> _Box | None:
         if not is_sharded(tensor) or tensor.device_mesh.size() != self._world_size:
             return None
         if any(placement.is_partial() for placement in tensor.placements):
@@ -137,13 +141,11 @@ class Placement:
 
 
 @functools.cache
-def _box(shape: Size, mesh: Any, placements: Any) -> tuple[tuple[int, ...], tuple[int, ...], int, int]:
-    """Return the local part's shape and offset, its replica index, and the number of replicas."""
-    replica, replicas = 0, 1
+def _box(shape: Size, mesh: Any, placements: Any) -> _Box:
+    """Return the local part's shape and offset, its replica index, and the ranks of all replicas."""
+    replica, place = 0, list(mesh.get_coordinate())
     for dim, placement in enumerate(placements):
         if placement.is_replicate():
-            replica, replicas = (
-                replica * mesh.size(dim) + mesh.get_coordinate()[dim],
-                replicas * mesh.size(dim),
-            )
-    return (*compute_local_shape_and_global_offset(shape, mesh, placements), replica, replicas)
+            replica, place[dim] = replica * mesh.size(dim) + place[dim], slice(None)
+    holders = mesh.mesh[tuple(place)].flatten().tolist()
+    return (*compute_local_shape_and_global_offset(shape, mesh, placements), replica, holders)

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.staging import AsyncStager
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.host_memory import STEP_BYTES, MemoryClaim
 from gridagent.memfd import memfd_create
 from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
@@ -41,9 +42,16 @@ class StagingBuffer:
 
     def __init__(self, size_bytes: int) -> None:
         size_bytes += CHUNK_BYTES // 8  # packed values grow
+        claim = MemoryClaim(size_bytes, "staging the checkpoint")
         self.file = memfd_create("gridagent-checkpoint")
-        weakref.finalize(self, os.close, self.file)
-        os.posix_fallocate(self.file, 0, size_bytes)
+        close = weakref.finalize(self, os.close, self.file)
+        try:
+            for at in range(0, size_bytes, STEP_BYTES):
+                os.posix_fallocate(self.file, at, min(STEP_BYTES, size_bytes - at))
+                claim.filled(STEP_BYTES)
+        except OSError:
+            close()  # now: the traceback keeps this object
+            raise
         mapped = mmap.mmap(self.file, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE)
         self.view, self._bytes = memoryview(mapped), torch.frombuffer(mapped, dtype=torch.uint8)
         self._bytes[:: mmap.PAGESIZE] = 0
@@ -73,6 +81,7 @@ class Stager(AsyncStager):
         self._replicated: set[str] = set()
         self._pieces: dict[str, Any] = {}
         placed = [placement.place(entry) for entry in entries]
+        self.needs = sorted(placement.needs)
         placed.sort(key=lambda placing: (PARTS.index(part_of(placing[0])), placing[0].bytes < SMALL_BYTES))
         for item, replicated, stored in placed:
             self.items[item.name] = replace(item, at=self.size_bytes) if stored else item

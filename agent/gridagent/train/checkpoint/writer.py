@@ -52,7 +52,7 @@ class CheckpointWriter(dcp.StorageWriter):
         items, self._connection = self._stager.items, self._connect()
         shared = [item for _, item in sorted(items.items()) if item.checksum]
         replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
-        shard = replace(self._shard, replicas=replicas)
+        shard = replace(self._shard, replicas=replicas, needs=self._stager.needs)
         self._connection.call("begin", [shard], type(None), files=[self._stager.buffer.file])
         planned = {write.index.fqn: write.index for write in plan.items}
         for chunk in self._chunks([item for item in items.values() if item.name in planned]):

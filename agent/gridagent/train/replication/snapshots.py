@@ -5,6 +5,7 @@ So a job is never more than K steps past a snapshot that survives the loss of a 
 """
 
 import contextlib
+import errno
 import logging
 import os
 import threading
@@ -21,6 +22,7 @@ from gridagent import wire
 from gridagent.agent_link import LinkError
 from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.host_memory import MemoryClaim
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests
@@ -38,19 +40,23 @@ _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 50e6
 class FileFrames:
     """Length-prefixed frames in a file."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, claim: MemoryClaim | None = None) -> None:
         self._file: Any = file
+        self._claim = claim or MemoryClaim(0, "")
 
     def send_pieces(self, pieces: Sequence[Buffer]) -> int:
         size = sum(memoryview(piece).nbytes for piece in pieces)
         self._file.writelines([size.to_bytes(4), *pieces])
+        self._claim.filled(size)
         return size
 
     def receive(self) -> bytearray:
         return bytearray(self._file.read(min(int.from_bytes(self._file.read(4)), FRAME_BYTES_MAX)))
 
     def receive_pieces(self, outs: Sequence[memoryview]) -> int:
-        return min(int.from_bytes(self._file.read(4)), sum(int(self._file.readinto(out)) for out in outs))
+        size = min(int.from_bytes(self._file.read(4)), sum(int(self._file.readinto(out)) for out in outs))
+        self._claim.filled(size)
+        return size
 
 
 class Snapshots:
@@ -82,7 +88,9 @@ class Snapshots:
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         try:
             with _draft(self._folder, taken) as file, self._encrypting(file, taken, replication) as content:
-                size_bytes = write(content, taken, partial.live_inventory(runtime.state))
+                entries = partial.live_inventory(runtime.state)
+                claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
+                size_bytes = write(content, taken, entries, claim)
         except Exception as error:  # memory is full, or a registered object's own code fails
             self._set_error(str(error))
             return
@@ -99,7 +107,8 @@ class Snapshots:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
         try:
             with _open(_folder(wanted.series), "wanted", wanted) as raw, _buffered(raw, "rb") as file:
-                head, entries = read(self._decrypting(file), wanted)
+                claim = MemoryClaim(os.fstat(raw.fileno()).st_size, "loading it")
+                head, entries = read(self._decrypting(file), wanted, claim)
             stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
             # A new process checks its shares once it has installed them.
             if self._runtime.is_owner and stored.keys() != self._runtime.state.shares.ended.keys():
@@ -141,19 +150,25 @@ class Snapshots:
             self._runtime.send_hello()
 
 
-def write(file: BinaryIO, taken: wire.Snapshot, entries: list[Entry]) -> int:
+def write(
+    file: BinaryIO, taken: wire.Snapshot, entries: list[Entry], claim: MemoryClaim | None = None
+) -> int:
     """Write a snapshot and return the size of its entries in bytes. Raises `OSError`."""
     head = Head("snapshot", taken.step, _name(taken), digests=digests(entries))
-    return partial.send(FileFrames(file), head, entries)
+    return partial.send(FileFrames(file, claim), head, entries)
 
 
-def read(file: BinaryIO, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
+def read(
+    file: BinaryIO, wanted: wire.Snapshot, claim: MemoryClaim | None = None
+) -> tuple[Head, dict[str, Entry]]:
     """Read a snapshot. Raises `StateError` if it is the wrong one, damaged, or of a diverged run."""
     try:
         head = partial.receive(FileFrames(file))
-        entries = partial.receive_entries(FileFrames(file), head)
+        entries = partial.receive_entries(FileFrames(file, claim), head)
         found = digests(list(entries.values()))
     except Exception as error:  # whatever damaged bytes lead to
+        if isinstance(error, OSError) and error.errno == errno.ENOMEM:
+            raise StateError(str(error)) from None
         raise StateError(f"it is damaged: {error}") from None
     if (head.about, head.step) != (_name(wanted), wanted.step):
         raise StateError(f"the file holds a different snapshot: {head.about[:80]!r}")
