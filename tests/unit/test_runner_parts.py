@@ -17,6 +17,7 @@ from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
 from gridagent.launcher.runner.child import Child
 from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.site.gridagent_warm import leading_imports
+from gridagent.launcher.runner.site.sitecustomize import is_waiting
 from gridagent.launcher.runner.tree import Tree
 from gridctl.demo.fleet import free_port
 from support.fleets.agents import wait_for
@@ -46,6 +47,41 @@ def test_a_traceback_is_read_under_any_launchers_prefix(prefix, error, kind):
     ignored = "Exception ignored in: <function>\n" + raised("OSError: closed")
     found = failure.describe(1, f"step 5\n{raised(error, prefix)}{ignored}".replace("\n", "\r\n"), 0.0)
     assert (found.kind, found.text, found.where) == (kind, error, "train.py:7")
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        ("CUDA error: device-side assert triggered", "exception"),
+        ("CUDA error: uncorrectable ECC error encountered", "device"),
+        ("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error", "connection"),
+        ("[Rank 1] Watchdog caught collective operation timeout", "connection"),
+    ],
+)
+def test_nccls_watchdog_also_reports_a_ranks_own_errors(error, kind):
+    output = (
+        "terminate called after throwing an instance of 'c10::DistBackendError'\n"
+        f"  what():  [PG 1 Rank 1] Process group watchdog thread terminated with exception: {error}\n"
+        "CUDA kernel errors might be asynchronously reported at some other API call\n"
+    )
+    assert failure.describe(-signal.SIGABRT, output, 0.0).kind == kind
+
+
+def test_nccl_that_runs_out_of_memory_has_lost_no_connection():
+    output = raised(
+        "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:94, unhandled cuda error"
+    )
+    output += (
+        "ncclUnhandledCudaError: Call to CUDA function failed.\nLast error:\nCuda failure 2 'out of memory'"
+    )
+    assert failure.describe(1, output, 0.0).kind == "out_of_memory"
+
+
+def test_a_group_that_a_recovery_has_aborted_is_not_waited_for():
+    assert all(is_waiting({"old": (5, 4)}) for _ in range(30))
+    assert not [is_waiting({"old": (5, 4), "new": (count, count)}) for count in range(30)][-1]
+    assert not is_waiting({"old": (5, 4), "new": (29, 29)})
+    assert all(is_waiting({"old": (5, 4), "new": (30, 29)}) for _ in range(30))
 
 
 def test_a_kill_is_not_blamed_on_an_exception_that_the_script_has_handled():

@@ -1,14 +1,17 @@
 """The settings that affect a process's numerics. A spare with other values cannot promise bit identity."""
 
+import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import nn
 
 from gridagent.train import device
+from gridagent.train.state.instances import instances
 
 _FP32_BACKENDS = ("cuda.matmul", "cudnn.conv", "cudnn.rnn", "mkldnn.matmul", "mkldnn.conv", "mkldnn.rnn")
 
@@ -49,15 +52,35 @@ def _older_setting(read: Callable[[], object]) -> str:
         return "see fp32_precision"
 
 
-def unverified_numerics() -> list[str]:
-    """Return the settings with which another process may round differently, even if it has the same."""
-    if device.current() and torch.backends.cudnn.benchmark:
-        return ["torch.backends.cudnn.benchmark is on, so a spare may choose other convolution algorithms"]
-    return []
+def unverified_numerics(modules: Iterable[nn.Module]) -> list[str]:
+    """Return why another process may compute differently, even if it has the same settings."""
+    found: list[str] = []
+    if not device.current():
+        return found
+    if torch.backends.cudnn.benchmark:
+        found.append(
+            "torch.backends.cudnn.benchmark is on, so a spare may choose other convolution algorithms"
+        )
+    parts = (part for module in modules for part in module.modules())
+    if torch.backends.cudnn.enabled and any(isinstance(part, nn.RNNBase) and part.dropout for part in parts):
+        found.append(
+            "cuDNN keeps the random state of an RNN's dropout, which cannot move: use nn.Dropout between"
+            " single layers"
+        )
+    return found
 
 
 def is_autotuned() -> bool:
-    """Return whether Inductor has picked kernels by timing them, so that a spare may pick others."""
+    """Return whether Inductor or Triton has picked kernels by timing them: a spare may pick others."""
+    if not device.current():
+        return False
     inductor, dynamo = (sys.modules.get(f"torch.{name}") for name in ("_inductor.config", "_dynamo.utils"))
-    has_compiled = bool(device.current() and dynamo and dynamo.counters.get("inductor"))
-    return has_compiled and not getattr(inductor, "deterministic", False)
+    if dynamo and dynamo.counters.get("inductor") and not getattr(inductor, "deterministic", False):
+        return True
+    return any(getattr(tuner, "cache", None) for tuner in _triton_tuners(len(sys.modules)))
+
+
+@functools.lru_cache(maxsize=1)
+def _triton_tuners(_modules: int) -> list[Any]:
+    """Imports make them, and the search takes long. One fills its cache only if it has had a choice."""
+    return instances("triton.runtime.autotuner", "Autotuner")

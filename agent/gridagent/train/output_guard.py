@@ -31,6 +31,7 @@ _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib
 _NAME_CHARS_MIN = 4
 _WEIGHTS = (".pt", ".pth", ".bin", ".ckpt", ".safetensors")
 _CACHES = re.compile(r"cache|/torchinductor_|/\.triton/|\.arrow$|\.lock$", re.IGNORECASE)
+_LOCK = re.compile(r"(^|[/.])lock$")
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -195,10 +196,12 @@ class Outputs:
 
     def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Skip the script's deletions: it may clear its output folder at start-up, or rotate checkpoints."""
+        # All later builds of a torch extension, on any node, would wait for a lock that stays.
+        is_guarded = (self.is_strict or self._from_libraries) and not (args and _LOCK.search(str(args[0])))
         if not (
             self.held
             and self._protected is not Protected.NONE
-            and (self.is_strict or self._from_libraries or _called_by_script(sys._getframe(1)))
+            and (is_guarded or _called_by_script(sys._getframe(1)))
         ):
             real(*args, **kwargs)
 

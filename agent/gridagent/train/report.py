@@ -82,7 +82,7 @@ def describe(
         unverified=[
             *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
-            *unverified_numerics(),
+            *unverified_numerics(runtime.state.modules.values()),
             *allocator.unverified(),
         ],
         untested=runtime.untested,

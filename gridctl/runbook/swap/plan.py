@@ -161,8 +161,8 @@ def _reported_doubts(selection: Selection, reports: Sequence[SessionReport]) -> 
             yield f"{report.untested} is not tested with the job's gridagent: {remedy}"
         if report.autotuned and selection.to_parked and not selection.proves:
             yield (
-                "Inductor picks kernels by timing them, so a spare may pick others: set"
-                " torch._inductor.config.deterministic"
+                "Inductor or Triton picks kernels by timing them, so a spare may pick others: set"
+                " torch._inductor.config.deterministic, and give each triton.autotune one configuration"
             )
 
 

@@ -58,6 +58,17 @@ def test_the_abort_needs_no_answer_from_the_device(gpus, tmp_path):
     passes(gpus.run(tmp_path, "death_during_a_read", 2, SIM_QUERIES="block"))
 
 
+def test_nor_does_the_watch_for_mismatched_collectives(gpus, tmp_path):
+    passes(results := gpus.run(tmp_path, "mismatch", 2, SIM_QUERIES="block"))
+    assert "wait in different collectives: ranks 0, 1 in allreduce" in results[0][1]
+
+
+@pytest.mark.parametrize("case", ["recording_on_a_full_gpu", "variable_on_a_full_gpu"])
+def test_copies_fit_into_what_training_leaves(gpus, tmp_path, case):
+    gpus.need_simulation()
+    passes(gpus.run(tmp_path, case, SIM_MEMORY_MIB="320"))
+
+
 def test_communicators_are_aborted_together(gpus, tmp_path):
     passes(gpus.run(tmp_path, "death_with_kernels_of_two_groups", 2))
 

@@ -3,12 +3,14 @@
 The first ones use torch alone, and hold the simulation to what CUDA and NCCL do.
 """
 
+import faulthandler
 import os
 import subprocess
 import sys
 import time
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -180,6 +182,51 @@ def death_during_a_read():
     assert failures.wait_until_dropped(60)
     if KIND == "sim":
         assert gpu.native.live_communicators() == 0
+
+
+def mismatch():
+    """Each rank waits for its device, in a group in which the other has called nothing."""
+    from gridagent.train.collectives.mismatch import MismatchWatch
+
+    def found(text):
+        print(text, flush=True)
+        os._exit(0)
+
+    faulthandler.dump_traceback_later(40, exit=True)
+    registry = _registry()
+    dist.init_process_group("nccl")
+    groups = None, dist.new_group()
+    for group in groups:
+        dist.all_reduce(value := ones(), group=group)
+    MismatchWatch(registry, lambda: (1, 7, False), found)
+    dist.all_reduce(value, group=groups[RANK])
+    value.item()
+    time.sleep(60)  # the other rank has left
+
+
+def recording_on_a_full_gpu():
+    from gridagent.train import device
+    from gridagent.train.proof.recorder import Recorder
+
+    device.bind(DEVICE)
+    result = torch.empty(100 << 20, dtype=torch.uint8, device=DEVICE)
+    activations_bytes = device.free_bytes() - (50 << 20)
+    torch.empty(activations_bytes, dtype=torch.uint8, device=DEVICE)
+    recorder = Recorder(None, None, 2, ())
+    recorder.record(SimpleNamespace(group_name="0"), "recv", ([result],))()
+    assert not recorder.is_recording
+    torch.empty(activations_bytes, dtype=torch.uint8, device=DEVICE)
+
+
+def variable_on_a_full_gpu():
+    from gridagent.train import device
+    from gridagent.train.variables import arrays
+
+    device.bind(DEVICE)
+    queue = torch.zeros(device.free_bytes() // 6, device=DEVICE)
+    (values := torch.zeros(queue.shape))[-1] = -0.0
+    arrays.fill(queue, arrays.layout_of(queue, queue), values)
+    assert queue[-1].cpu().signbit()
 
 
 def death_with_kernels_of_two_groups():
@@ -397,7 +444,7 @@ def side_streams():
 
 
 def what_cannot_move():
-    from gridagent.train import Session
+    from gridagent.train import Session, numerics
 
     dist.init_process_group("grid")
     model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, device=f"{KIND}:{index}") for index in range(2)))
@@ -409,6 +456,8 @@ def what_cannot_move():
     two_gpus, graph = (blocker.text for blocker in report.blockers if blocker.fatal)
     assert (f"{KIND}:1" in two_gpus, "CUDA graph" in graph) == (True, True)
     assert "cudnn.benchmark" in report.unverified[0]
+    model.append(torch.nn.LSTM(2, 2, num_layers=2, dropout=0.1))
+    assert "dropout" in numerics.unverified_numerics([model])[1]
 
 
 globals()[sys.argv[1]]()

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.train.collectives.mismatch import VOTE, Waiting, deadlock
-from gridagent.train.proof.comparison import Marking, Observation, Pass, judge
+from gridagent.train.proof.comparison import Marking, Observation, Pass, distance, judge
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(0))
 
@@ -65,7 +65,7 @@ def test_a_difference_names_its_first_step_and_tensor_and_a_spare_that_contradic
 
 
 def waits(method, line, members=(0, 1, 2)):
-    return Waiting(9, f"train.py:{line}", ((str(members), members, method),))
+    return Waiting(9, f"train.py:{line}", (((str(members), members[0], len(members)), method),))
 
 
 def test_ranks_in_different_collectives_are_named_with_their_lines():
@@ -81,3 +81,26 @@ def test_a_collective_that_has_all_its_members_is_only_slow():
         {0: waits("allreduce", 5, (0, 1)), 1: waits("allreduce", 5, (0, 1)), 2: waits("barrier", 7)}
     )
     assert not deadlock({0: waits("send", 5), 1: waits("recv", 6), 2: waits("barrier", 7)})
+
+
+def queues(*methods, known=0):
+    """A rank that has given its device these collectives, and has seen the first `known` complete."""
+    return Waiting(9, "train.py:5", (), ((("0", 0, 2), len(methods), list(enumerate(methods, 1))[known:]),))
+
+
+def test_collectives_of_the_device_are_judged_by_their_order():
+    text = deadlock(
+        {0: queues("allgather", "broadcast"), 1: queues("allgather", "allreduce", "send", known=1)}
+    )
+    assert "rank 0 in broadcast at train.py:5, in step 9; rank 1 in allreduce at" in text
+
+
+@given(st.lists(st.sampled_from(["allreduce", "broadcast"]), min_size=1), st.data())
+def test_a_rank_that_is_only_behind_is_in_no_deadlock(methods, data):
+    counts = [data.draw(st.integers(0, len(methods))) for _ in range(2)]
+    known = [data.draw(st.integers(0, min(counts))) for _ in range(2)]
+    assert not deadlock({rank: queues(*methods[: counts[rank]], known=known[rank]) for rank in range(2)})
+
+
+def test_the_noise_of_scaled_half_precision_gradients_is_measured():
+    assert distance(*(mark((shaken(seed, 1e-3) * 8192).half()) for seed in (1, 2))) < 0.01

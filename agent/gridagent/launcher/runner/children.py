@@ -5,6 +5,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from gridagent.launcher.runner.child import Child
+from gridagent.launcher.runner.site.gridagent_warm import EXIT_ON_GPU
 from gridagent.launcher.runner.tree import Tree
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError
@@ -62,7 +63,8 @@ class Children:
         with contextlib.suppress(ChildProcessError):
             while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
                 if self._warm and found.si_pid == self._warm.pid:
-                    self._warm.poll()
+                    if self._warm.poll() == EXIT_ON_GPU:
+                        self._warm_ups = FAILURES_MAX
                     self.end_warm()
                 elif found.si_pid in self._pids:
                     return

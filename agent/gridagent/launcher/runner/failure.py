@@ -30,6 +30,10 @@ _DEVICE = re.compile(
     r"uncorrectable (ECC|NVLink)|unspecified launch failure|busy or unavailable"
     r"|CUDA error: unknown|CUDA unknown error|no CUDA-capable device|No CUDA GPUs are available|GPU is lost"
 )
+#: Any other error of a kernel, such as an assertion, is this rank's own, even if NCCL's watchdog reports it.
+_KERNEL = re.compile(r"(CUDA|HIP) error: (?!Invalid access of peer).*")
+#: NCCL's message gives its cause some lines further down.
+_NCCL_CAUSE = re.compile(r"^Last error:\n(.*)", re.MULTILINE)
 
 
 def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = False) -> Failure:
@@ -48,10 +52,14 @@ def describe(status: int, output: str, t_unix_s: float, *, oom_killed: bool = Fa
     if tracebacks:
         error, frames = tracebacks[-1]["error"], _FRAME.findall(tracebacks[-1]["frames"])
         where = _short(":".join(frames[-1])) if frames else ""
+        cause = _NCCL_CAUSE.search(output, tracebacks[-1].end()) if "NCCL error" in error else None
+        if cause and _kind(cause[1]) in ("out_of_memory", "device"):
+            error = f"NCCL error: {cause[1]}"
         return Failure(_kind(error) or "exception", _short(error), status, t_unix_s, where)
     # C++ aborts without a traceback, as NCCL's watchdog does.
-    if by_signal and (said := [line for line in output.splitlines() if _kind(line)]):
-        return Failure(_kind(said[-1]), f"{how}: {_short(said[-1])}", status, t_unix_s)
+    if by_signal and (said := [line for line in output.splitlines() if _kind(line) or _KERNEL.search(line)]):
+        line = kernel[0] if (kernel := _KERNEL.search(said[-1])) else said[-1]
+        return Failure(_kind(line) or "exception", f"{how}: {_short(line)}", status, t_unix_s)
     last = "" if by_signal else output.strip().rpartition("\n")[2]
     text = f"{how}; its last output: {_short(last)}" if last else how
     return Failure("signal" if by_signal else "status", text, status, t_unix_s)

@@ -17,6 +17,7 @@ class Completion:
 
     def __init__(self, work: Any) -> None:
         self._source, self.is_recorded = work, False
+        self.number = 0  #: among its communicator's collectives, from 1; 0 if only some members take part
 
     def record(self, event: torch.Event) -> None:
         """Go by an event from now on. After an error NCCL calls a work completed while its kernel spins."""

@@ -32,7 +32,7 @@ from torch.distributed import distributed_c10d as c10d
 from gridagent.errors import GridagentError
 from gridagent.train import device
 from gridagent.train.collectives import nccl, sockets
-from gridagent.train.collectives.device_work import DeviceWork
+from gridagent.train.collectives.device_work import Completion, DeviceWork
 from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
 from gridagent.train.collectives.inner import default_cuda_backend, inner_group, leave_together
 from gridagent.train.collectives.no_compile import untraced
@@ -73,6 +73,7 @@ COLLECTIVES = (
 
 _ERROR_POLL_S = 0.25
 _FINISH_IN_WAIT = frozenset(name for name in COLLECTIVES if "reduce_scatter" in name)
+_OF_SOME_MEMBERS = frozenset(("send", "recv", "recv_anysource", "_end_coalescing"))
 
 #: The members of `ProcessGroup` that are not collectives: implemented here or by the base class.
 _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
@@ -169,6 +170,7 @@ class ForwardingGroup(ProcessGroup):
         self._name = name
         self._desc = "undefined"
         self._pending: deque[tuple[str, Any]] = deque()
+        self._queued: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  #: by inner group
         self.blocked_in = ""  #: a collective that is waited for, and is not among the pending ones
 
     def forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -259,7 +261,9 @@ class ForwardingGroup(ProcessGroup):
         elif device.is_capturing():  # nothing runs now, and its events must not be queried
             self.registry.captured = True
         else:
-            return DeviceWork(work, target)
+            work = DeviceWork(work, target)
+            if method not in _OF_SOME_MEMBERS:
+                work.completion.number = self._queued[inner] = self._queued.get(inner, 0) + 1
         return work
 
     def _remember(self, method: str, work: Any) -> Any:
@@ -281,12 +285,19 @@ class ForwardingGroup(ProcessGroup):
         self._pending = deque(call for call in self._pending if not call[1].is_completed())
         return len(self._pending)
 
+    def queued(self) -> tuple[int, list[tuple[int, str]]]:
+        """Return how many collectives the device was given, and those that it may not have run, by number.
+
+        Like `incomplete`, it asks the device nothing, and may be called from any thread.
+        """
+        calls = [(work.number, method) for method, work in self._pending.copy() if type(work) is Completion]
+        return 0 if (inner := self.inner) is None else self._queued.get(inner, 0), calls
+
     def incomplete(self) -> list[str]:
-        """Return the oldest such collective, and all sends and receives. May be called from any thread."""
-        calls = self._pending.copy()
-        waiting = [method for method, work in calls if not work.is_completed()] + [self.blocked_in] * bool(
-            self.blocked_in
-        )
+        """Return the host's oldest collective in flight, and all its sends and receives."""
+        calls = [call for call in self._pending.copy() if type(call[1]) is not Completion]
+        waiting = [method for method, work in calls if not work.is_completed()]
+        waiting += [self.blocked_in] * bool(self.blocked_in)
         methods = [method.removesuffix("_anysource") for method in waiting]
         return list(
             dict.fromkeys([*methods[:1], *(method for method in methods if method in ("send", "recv"))])

@@ -3,6 +3,9 @@
 State that matters only now and then escapes a proof, and shows as such a deadlock after a move. A rank that
 has waited for a while says so in the store. Only if all ranks do, and no collective has all its members, is
 it one.
+
+The device is never asked: that holds the GIL, and some drivers answer only once the trainer's wait is over.
+A collective on the device is known to be incomplete if a member has not queued it, or has queued another.
 """
 
 import contextlib
@@ -11,7 +14,7 @@ import sys
 import threading
 import time
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
@@ -19,7 +22,7 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 import gridagent
-from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.tally import named, poll_interval_s
 
 _POLL_S, _WAITED_S = 0.5, 2.0
@@ -33,35 +36,63 @@ _LIBRARIES = (
 VOTE = "the end of its step"
 
 
+#: Its name, first member and size. All members would make what rank 0 reads grow with the job's square.
+Group = tuple[str, int, int]
+
+
 class Waiting(msgspec.Struct, frozen=True):
     """What one rank waits for."""
 
     step: int
     where: str
-    #: Of each group with an incomplete collective: its name, its members, and what the rank has called.
-    calls: tuple[tuple[str, tuple[int, ...], str], ...]
+    #: The incomplete collectives of the host.
+    calls: tuple[tuple[Group, str], ...]
+    #: See `ForwardingGroup.queued`.
+    queued: tuple[tuple[Group, int, list[tuple[int, str]]], ...] = ()
+
+
+def _incomplete(waiting: Mapping[int, Waiting]) -> dict[int, list[tuple[Group, str]]]:
+    """Return each rank's collectives that are incomplete for certain: of the device, a group's first."""
+    counts: dict[Group, list[int]] = defaultdict(list)
+    methods: dict[tuple[Group, int], set[str]] = defaultdict(set)
+    for group, count, calls in (queued for one in waiting.values() for queued in one.queued):
+        counts[group].append(count)
+        for number, method in calls:
+            methods[group, number].add(method)
+    reached = {group: min(found) if len(found) == group[2] else 0 for group, found in counts.items()}
+    incomplete = {rank: list(one.calls) for rank, one in waiting.items()}
+    for rank, one in waiting.items():
+        for group, _, calls in one.queued:
+            stuck = [
+                (group, name) for at, name in calls if at > reached[group] or len(methods[group, at]) > 1
+            ]
+            incomplete[rank] += stuck[:1]
+    return incomplete
 
 
 def deadlock(waiting: Mapping[int, Waiting]) -> str:
     """Describe the deadlock of all ranks of a job; "" if one of their collectives can complete."""
-    callers: dict[tuple[str, tuple[int, ...], str], set[int]] = defaultdict(set)
-    for rank, one in waiting.items():
-        for call in one.calls:
-            callers[call].add(rank)
-    methods = {method for _, _, method in callers}
+    incomplete = _incomplete(waiting)
+    callers = Counter(call for calls in incomplete.values() for call in set(calls))
+    methods = {method for _, method in callers}
     if (
-        any(ranks.issuperset(members) for (_, members, _), ranks in callers.items())
+        not all(incomplete.values())
+        or any(count >= size for ((_, _, size), _), count in callers.items())
         or {"send", "recv"} <= methods
     ):
         return ""
     places: dict[str, list[int]] = defaultdict(list)
     for rank, one in waiting.items():
-        what = " and ".join(dict.fromkeys(method for _, _, method in one.calls))
+        what = " and ".join(dict.fromkeys(method for _, method in incomplete[rank]))
         places[f"{what} at {one.where}, in step {one.step}"].append(rank)
     lines = (
         f"{named(ranks)} in {place}" for place, ranks in sorted(places.items(), key=lambda pair: len(pair[1]))
     )
     return f"the ranks wait in different collectives: {'; '.join(lines)}"
+
+
+def _key(group: ForwardingGroup) -> Group:
+    return group.group_name, group.ranks[0], group.size()
 
 
 class MismatchWatch:
@@ -90,7 +121,7 @@ class MismatchWatch:
             with contextlib.suppress(RuntimeError, ValueError, LookupError):  # the groups are being replaced
                 if (now := (self._position(), self._registry.calls)) != last:
                     last, since_s = now, time.monotonic()
-                elif time.monotonic() - since_s >= _WAITED_S:  # only now: `_waiting` asks the device
+                elif time.monotonic() - since_s >= _WAITED_S:
                     if (waiting := self._waiting()) is None:
                         since_s = time.monotonic()
                     elif text := self._ask(now[0][0], waiting):
@@ -101,8 +132,12 @@ class MismatchWatch:
         groups = self._registry.groups()
         if not groups or any(group.inner is None for group in groups) or self._registry.gate_closed:
             return None
-        calls = [(g.group_name, tuple(g.ranks), method) for g in groups for method in g.incomplete()]
-        calls += [("", tuple(groups[0].ranks), VOTE)] * is_voting
+        calls = [(_key(group), method) for group in groups for method in group.incomplete()]
+        calls += [(("", 0, groups[0].size()), VOTE)] * is_voting
+        queued = tuple((_key(group), *group.queued()) for group in groups)
+        numbers = [number for _, _, some in queued for number, _ in some]
+        if not (calls or numbers) or 0 in numbers:  # nothing tells whether a send has been received
+            return None
         frames = traceback.walk_stack(sys._current_frames()[self._trainer])
         outside = (
             (f.f_code.co_filename, line)
@@ -110,7 +145,7 @@ class MismatchWatch:
             if not f.f_code.co_filename.startswith(_LIBRARIES)
         )
         file, line = next(outside, ("?", 0))
-        return Waiting(step, f"{os.path.basename(file)}:{line}", tuple(calls)) if calls else None
+        return Waiting(step, f"{os.path.basename(file)}:{line}", tuple(calls), queued)
 
     def _ask(self, epoch: int, waiting: Waiting) -> str:
         store, world = c10d._get_default_store(), self._registry.groups()[0]
@@ -119,7 +154,7 @@ class MismatchWatch:
         if store.check([f"{prefix}/verdict"]):
             return store.get(f"{prefix}/verdict").decode()
         keys = [f"{prefix}/{rank}" for rank in world.ranks]
-        if world.rank() == 0 and store.check(keys) and (text := self._judge(map(store.get, keys))):
+        if world.rank() == 0 and store.check(keys) and (text := self._judge(store.multi_get(keys))):
             store.set(f"{prefix}/verdict", text)
             time.sleep(_WAITED_S)  # this process may host the store
             return text

@@ -91,6 +91,8 @@ class _Megatron(Engine):
         for replica in self._replicas:
             for group in (*replica.bucket_groups, *replica.expert_parallel_bucket_groups):
                 group.grad_reduce_handle = None
+                # Only a finished backward pass resets these, and the next forward pass would gather nothing.
+                group.param_gather_handle, group.param_gather_dispatched = None, False
             replica.zero_grad_buffer()
 
 

@@ -40,12 +40,14 @@ class Marking:
         flat = (torch.view_as_real(data) if data.is_complex() else data).reshape(-1)
         self._layout = f"{data.dtype} {tuple(data.shape)}"
         self._sums = [part.clone() for part in condensed(flat, _LANES)]
-        self._sketch = [flat[:: len(flat) // _SAMPLES | 1][:_SAMPLES].double()]
+        self._sketch = [flat[:: len(flat) // _SAMPLES | 1][:_SAMPLES].to(torch.float64, copy=True)]
         if (
             flat.dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64)
             and len(flat) > _SAMPLES
         ):
-            self._sketch.append(torch.linalg.vector_norm(flat).double().view(1) / math.sqrt(len(flat)))
+            wider = torch.float32 if flat.dtype == torch.float16 else None  # scaled gradients would overflow
+            norm = torch.linalg.vector_norm(flat, dtype=wider)
+            self._sketch.append(norm.double().view(1) / math.sqrt(len(flat)))
 
     def finish(self) -> Mark:
         digest = hashlib.blake2b(self._layout.encode(), digest_size=12)

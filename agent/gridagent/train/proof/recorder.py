@@ -35,6 +35,8 @@ class Recorder:
         self._pending: dict[int, Callable[[], None]] = {}
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
         self._room, self._queued_bytes = threading.Condition(), 0
+        # A copy that fits now could make the step run out of memory at its peak.
+        self._device_bytes = (device.spare_bytes() or 0) // 2
         threading.Thread(target=self._send_all, name="gridagent-tape", daemon=True).start()
 
     def record(self, group: Any, method: str, args: tuple[Any, ...]) -> Callable[[], None] | None:
@@ -66,7 +68,11 @@ class Recorder:
         """Record the state after step `step`."""
         if not self.is_recording:
             return
-        markings, random = tape.mark_state(self._state, loss)
+        try:
+            markings, random = tape.mark_state(self._state, loss)
+        except RuntimeError as error:  # out of memory, or a dtype without these kernels
+            self.end(f"cannot read the state: {str(error).partition('.')[0]}")
+            return
         calls, self._steps_left = self._calls, self._steps_left - 1
         self._put(
             lambda: StepEnd(step, calls, {name: one.finish() for name, one in markings.items()}, random), []
@@ -82,12 +88,15 @@ class Recorder:
 
     def _put(self, message: Callable[[], Message], results: list[Tensor]) -> None:
         size_bytes = sum(tensor.nbytes for tensor in results)
+        bytes_max = tape.RANK_BYTES_MAX
+        if not all(tensor.is_cpu for tensor in results):
+            bytes_max = min(bytes_max, self._device_bytes)
+            if size_bytes > self._device_bytes:
+                self.end(
+                    f"training leaves too little of its GPU's memory for a copy of {size_bytes >> 20} MiB"
+                )
         with self._room:
-            while (
-                self.is_recording
-                and self._queued_bytes
-                and self._queued_bytes + size_bytes > tape.RANK_BYTES_MAX
-            ):
+            while self.is_recording and self._queued_bytes and self._queued_bytes + size_bytes > bytes_max:
                 if not self._room.wait(_STALL_S):
                     self.end(f"the spare took nothing for {_STALL_S:g} s")
             if not self.is_recording:

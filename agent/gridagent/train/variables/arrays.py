@@ -15,6 +15,7 @@ from gridagent.train.variables.values import dtype_named
 #: Up to this size a change is found for certain. Beyond it, only if it bumps the version or hits a sample.
 _WHOLE_BYTES_MAX = 1 << 20
 _SAMPLES = 4096
+_COMPARED_BYTES = 16 << 20
 
 
 class Layout(NamedTuple):
@@ -129,12 +130,24 @@ def fill(value: Any, layout: Layout, values: Tensor) -> None:
     """Set an array that `fits`. An equal one is not written to: a batch's version is watched."""
     data = memory(value)
     assert data is not None
-    is_same = data.data_ptr() == values.data_ptr() or torch.equal(data, values.to(data.device))
-    if not is_same:
+    if data.data_ptr() != values.data_ptr() and not _has_same_bits(data, values):
         with torch.inference_mode(data.is_inference()):
             data.copy_(values)
     if isinstance(value, Tensor) and value.grad_fn is None and value.requires_grad != layout.requires_grad:
         value.requires_grad_(layout.requires_grad)
+
+
+def _has_same_bits(data: Tensor, values: Tensor) -> bool:
+    """Compare piece by piece: the device may have no room for a second copy."""
+    pieces = (torch.atleast_1d(one).chunk(data.nbytes // _COMPARED_BYTES + 1) for one in (data, values))
+    return all(
+        torch.equal(_bits(ours), _bits(theirs).to(data.device)) for ours, theirs in zip(*pieces, strict=True)
+    )
+
+
+def _bits(data: Tensor) -> Tensor:
+    flat = data.resolve_conj().resolve_neg().contiguous()
+    return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8)  # one element may have any stride
 
 
 def span(data: Tensor) -> tuple[int, int]:

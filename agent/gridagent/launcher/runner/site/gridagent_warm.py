@@ -24,6 +24,8 @@ from collections.abc import Iterator
 
 #: The first optimizer and the first checkpoint import these, which takes seconds.
 _LATER = ("torch._dynamo", "torch.distributed.checkpoint")
+#: An import has taken memory on a GPU, where a rank trains.
+EXIT_ON_GPU = 3
 #: Polls for rank 0's store: the shortest and the longest pause, and how long at most.
 _POLL_S, _POLL_S_MAX, _STORE_S = 0.02, 1.0, 300.0
 _SETS_VARIABLES = re.compile(rb"environ\[[^]]*\]\s*=[^=]|environ\.(setdefault|update)|putenv|load_dotenv")
@@ -76,6 +78,14 @@ def _preload(words: list[str]) -> None:
             getattr(names[node.value.id], node.attr, None)
 
 
+def _has_gpu_context() -> bool:
+    torch = sys.modules.get("torch")
+    with contextlib.suppress(AttributeError, RuntimeError):
+        if torch and torch.cuda.is_initialized():
+            return any(map(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count())))
+    return False
+
+
 def _await_store(host: str, port: int) -> None:
     began_s = time.monotonic()
     while (waited_s := time.monotonic() - began_s) < _STORE_S:
@@ -124,6 +134,8 @@ if __name__ == "__main__":
         gc.disable()  # collections would take a fifth of the time of the imports
         with contextlib.suppress(Exception):  # the script meets the same error, and may handle it
             _preload(list(sys.argv))
+        if _has_gpu_context():
+            os._exit(EXIT_ON_GPU)
         gc.freeze()
         gc.enable()
         _order = json.loads(_orders.read() or "null")

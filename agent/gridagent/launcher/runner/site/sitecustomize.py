@@ -11,6 +11,9 @@ import os
 import sys
 
 _REPORT_S = 1.0
+#: torch lists an aborted group for good. One is taken for that once others went on in so many reports.
+_OVERTAKEN_MAX = 10
+_seen: "dict[str, tuple[int, int, int]]" = {}  #: by group: begun, completed, times overtaken since
 
 
 def _counts() -> tuple[int, bool]:
@@ -19,11 +22,20 @@ def _counts() -> tuple[int, bool]:
 
     c10d = sys.modules.get("torch._C._distributed_c10d")
     dumps = filter(None, (getattr(c10d, f"_dump_{kind}_trace_json", None) for kind in ("fr", "nccl")))
-    groups = [
-        group for dump in dumps for group in json.loads(dump(False, False)).get("pg_status", {}).values()
-    ]
-    counts = [(int(g["last_enqueued_collective"]), int(g["last_completed_collective"])) for g in groups]
-    return sum(begun for begun, _ in counts) if counts else -1, any(begun > done for begun, done in counts)
+    counts = {
+        f"{index} {name}": (int(group["last_enqueued_collective"]), int(group["last_completed_collective"]))
+        for index, dump in enumerate(dumps)
+        for name, group in json.loads(dump(False, False)).get("pg_status", {}).items()
+    }
+    return sum(begun for begun, _ in counts.values()) if counts else -1, is_waiting(counts)
+
+
+def is_waiting(counts: "dict[str, tuple[int, int]]") -> bool:
+    """Take one report's counts of begun and completed collectives, by group."""
+    still = {name for name in counts if name in _seen and _seen[name][:2] == counts[name]}
+    for name, (begun, done) in counts.items():
+        _seen[name] = begun, done, _seen[name][2] + (len(still) < len(counts)) if name in still else 0
+    return any(begun > done and overtaken < _OVERTAKEN_MAX for begun, done, overtaken in _seen.values())
 
 
 def _start_reporting() -> None:
