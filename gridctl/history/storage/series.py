@@ -6,45 +6,44 @@ quicker than grouping and sorting the values.
 
 from pathlib import Path
 
-from gridctl.history.storage.tables import quoted
-
-_COLUMNS = "{t_unix_s: 'DOUBLE', node: 'VARCHAR', device: 'VARCHAR', v: 'JSON'}"
-#: Transposing slows down steeply with a line's width, so the values of wider lines are grouped.
-_TRANSPOSED = "(alone AND len(metrics) <= 48)"
+from gridctl.history.storage.tables import samples_select, spool_lines
 
 
 def sample_lines(path: Path) -> str:
-    """Return a SELECT of a file's samples. One is `alone` if its device has no other in that second."""
-    return f"""
-        SELECT t_unix_s, node, device, json_keys(v) AS metrics,
-            TRY_CAST(json_extract_string(v, '$.*') AS DOUBLE[]) AS xs,
-            count(*) OVER (PARTITION BY node, device, floor(t_unix_s)) = 1 AS alone
-        FROM read_json({quoted(str(path))}, format = 'newline_delimited', ignore_errors = true,
-            maximum_object_size = {64 << 20}, columns = {_COLUMNS})
-        WHERE device IS NOT NULL AND t_unix_s IS NOT NULL"""
+    """Return a SELECT of a file's samples, and of its steps, so that it is parsed once."""
+    return f"FROM {spool_lines([path])} WHERE t_unix_s IS NOT NULL"
 
 
 def series(lines: str) -> str:
-    """Return a SELECT of `samples` from a relation of `sample_lines`."""
+    """Return a SELECT of `samples` from a relation of `sample_lines`.
+
+    Only the lines that name their metrics in `v`, or share a second with another of their device, need
+    their values grouped.
+    """
     return f"""
-        WITH forms AS (
-            SELECT node, device, metrics, list(floor(t_unix_s)) AS times, flatten(list(xs)) AS xs
-            FROM (FROM {lines} WHERE {_TRANSPOSED} ORDER BY t_unix_s)
-            GROUP BY node, device, metrics ORDER BY node, device, metrics
+        WITH crowded AS (
+            SELECT node, device, floor(t_unix_s) AS second FROM {lines}
+            WHERE device IS NOT NULL GROUP BY ALL HAVING count(*) > 1
+        ), marked AS NOT MATERIALIZED (
+            SELECT line.*, second IS NULL AND metrics IS NOT NULL AS alone
+            FROM {lines} AS line LEFT JOIN crowded ON line.node IS NOT DISTINCT FROM crowded.node
+                AND line.device = crowded.device AND floor(t_unix_s) = second
+            WHERE line.device IS NOT NULL
+        ), forms AS (
+            SELECT node, device, metrics, len(readings) AS width,
+                list(floor(t_unix_s)) AS times, flatten(list(readings)) AS xs
+            FROM marked WHERE alone GROUP BY ALL ORDER BY node, device, metrics
         ), by_metric AS (
-            SELECT node, device, times, unnest(metrics) AS metric, unnest(
-                list_transform(metrics, lambda name, i: list_slice(xs, i, len(xs), len(metrics)))) AS xs
+            SELECT node, device, times, xs, width,
+                unnest(string_split(metrics, ',')) AS metric, unnest(range(1, width + 1)) AS place
             FROM forms
         )
         SELECT t_unix_s, 1::INTEGER AS span_s, node, device, metric,
             x AS value, x AS low, x AS high, x AS last, 1::BIGINT AS n
-        FROM (SELECT node, device, metric, unnest(times) AS t_unix_s, unnest(xs) AS x FROM by_metric)
-        WHERE x IS NOT NULL
-        UNION ALL (
-            SELECT floor(t), 1, node, device, metric, avg(x), min(x), max(x), arg_max(x, t), count(*)
-            FROM (
-                SELECT t_unix_s AS t, node, device, unnest(metrics) AS metric, unnest(xs) AS x
-                FROM {lines} WHERE NOT {_TRANSPOSED}
-            )
-            WHERE x IS NOT NULL GROUP BY ALL ORDER BY node, device, metric, floor(t)
-        )"""
+        FROM (
+            SELECT node, device, metric, unnest(times) AS t_unix_s,
+                xs[place + width * unnest(range(len(times)))] AS x
+            FROM by_metric
+        )
+        WHERE x IS NOT NULL AND metric IS NOT NULL
+        UNION ALL ({samples_select("(FROM marked WHERE NOT alone)")} ORDER BY node, device, metric, 1)"""

@@ -71,7 +71,13 @@ _ERRORS = (
 #: If two samples are further apart than this, the time of an increase is unknown.
 _SAMPLE_GAP_MAX_S = 7200
 #: A line of the spool: a sample, or a step of a rank.
-_SPOOLED = {**PROGRESS, "device": "VARCHAR", "v": "MAP(VARCHAR, DOUBLE)"}
+_SPOOLED = {
+    **PROGRESS,
+    "device": "VARCHAR",
+    "metrics": "VARCHAR",
+    "readings": "DOUBLE[]",
+    "v": "MAP(VARCHAR, DOUBLE)",
+}
 _LINE_BYTES_MAX = 64 << 20
 #: Substrings of the Parquet errors that do not name their file.
 _PARQUET_ERRORS = ("parquet", "zstd", "tprotocolexception", "don't know what type")
@@ -192,16 +198,25 @@ def lines(paths: Sequence[Path], *, exact: bool = False) -> str:
     )
 
 
+def spool_lines(paths: Sequence[Path]) -> str:
+    """Return a relation of the lines of spool files."""
+    return _json([str(path) for path in paths], _SPOOLED)
+
+
 def spooled_samples(paths: Sequence[Path]) -> str:
-    """Return a SELECT of `samples` from the spool, one row per second."""
-    if not paths:
-        return empty(SAMPLE)
+    """Return a SELECT of `samples` from the spool."""
+    return samples_select(spool_lines(paths)) if paths else empty(SAMPLE)
+
+
+def samples_select(source: str) -> str:
+    """Return a SELECT of `samples`, one row per second, from a relation like `spool_lines`."""
     return (
         "SELECT floor(t)::DOUBLE AS t_unix_s, 1::INTEGER AS span_s, node, device, metric, avg(x) AS value, "
         "min(x) AS low, max(x) AS high, arg_max(x, t) AS last, count(*) AS n FROM ("
-        "SELECT t_unix_s AS t, node, device, unnest(map_keys(v)) AS metric, unnest(map_values(v)) AS x "
-        f"FROM {_json([str(path) for path in paths], _SPOOLED)} WHERE device IS NOT NULL) "
-        "WHERE x IS NOT NULL GROUP BY ALL"
+        "SELECT t_unix_s AS t, node, device, "
+        "unnest(coalesce(string_split(metrics, ','), map_keys(v))) AS metric, "
+        f"unnest(coalesce(readings, map_values(v))) AS x FROM {source} WHERE device IS NOT NULL) "
+        "WHERE x IS NOT NULL AND metric IS NOT NULL GROUP BY ALL"
     )
 
 
@@ -232,10 +247,12 @@ def _error_counter_filter() -> str:
 
 def spooled_progress(paths: Sequence[Path]) -> str:
     """Return a SELECT of `progress` from the spool."""
-    if not paths:
-        return empty(PROGRESS)
-    spool = _json([str(path) for path in paths], _SPOOLED)
-    return f"SELECT {', '.join(PROGRESS)} FROM {spool} WHERE job IS NOT NULL"
+    return progress_select(spool_lines(paths)) if paths else empty(PROGRESS)
+
+
+def progress_select(source: str) -> str:
+    """Return a SELECT of `progress` from a relation like `spool_lines`."""
+    return f"SELECT {', '.join(PROGRESS)} FROM {source} WHERE job IS NOT NULL"
 
 
 def _json(paths: Sequence[str], columns: dict[str, str]) -> str:

@@ -17,8 +17,8 @@ from gridctl.history.storage.tables import (
     BOUNDARY_STEPS,
     newest,
     parquet,
+    progress_select,
     rises_select,
-    spooled_progress,
 )
 from gridctl.model.policy import Retention
 
@@ -47,18 +47,21 @@ class Telemetry:
     def ingest(self, spool: Path) -> None:
         """Ingest every finished spool file, that is, all but the newest."""
         for path in spooled(spool, self._archiver.catalog.spooled)[:-1]:
+            self._database.execute(f"CREATE OR REPLACE TEMP TABLE spooled AS {sample_lines(path)}")
+            self._database.execute(
+                f"CREATE OR REPLACE TEMP TABLE risen AS {rises_select(self._with_baseline())}"
+            )
             new: list[File] = []
             for table, select in (
-                ("samples", sample_lines(path)),
-                ("rises", rises_select(self._with_baseline())),
-                ("progress", spooled_progress([path])),
+                ("samples", "FROM spooled WHERE device IS NOT NULL"),
+                ("rises", "FROM risen"),
+                ("progress", progress_select("spooled")),
             ):
-                self._database.execute(f"CREATE OR REPLACE TEMP TABLE spooled AS {select}")
                 days = self._database.execute(
-                    "SELECT DISTINCT floor(t_unix_s / 86400)::BIGINT FROM spooled ORDER BY 1"
+                    f"SELECT DISTINCT floor(t_unix_s / 86400)::BIGINT FROM ({select}) ORDER BY 1"
                 ).fetchall()
                 for (day,) in days:
-                    of_day = f"FROM spooled WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
+                    of_day = f"FROM ({select}) WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
                     rows, order = (
                         (series(f"({of_day})"), "") if table == "samples" else (of_day, ORDERS[table])
                     )
