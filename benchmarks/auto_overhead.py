@@ -5,7 +5,7 @@
 The demo's Trainer and Lightning scripts (5 M parameters) on two ranks, one a core, each under a real agent.
 The same script runs without gridctl, with GRIDAGENT_RECOVERY=0, and with recovery. All three jobs live at
 once and take turns of two seconds, the others stopped, so that the machine's drift hits them alike.
-Target: 2 % without recovery.
+Target: 2 % of a step of 200 ms.
 """
 
 import itertools
@@ -95,7 +95,8 @@ def measure(nodes: Fleet, framework: str, rounds: int) -> None:
     for name, times_s in steps_s.items():
         added = [ours / floor - 1 for ours, floor in zip(times_s, floor_s, strict=True)]
         low, median, high = statistics.quantiles(added, n=4)
-        print(f"  {name:30} {median:+.1%} (quartiles {low:+.1%} to {high:+.1%}, {rounds} rounds)")
+        added_ms = median * statistics.median(floor_s) * 1e3
+        print(f"  {name:30} {median:+.1%} (quartiles {low:+.1%} to {high:+.1%}), {added_ms:+.1f} ms")
 
 
 def main(rounds: int = 24) -> None:

@@ -119,6 +119,7 @@ class Gridctl:
         pause, steps = report["pause"], report["steps"]
         same = [*report["ranks"], *report["digests"].values()]
         parts = {"cut": pause["cut_ms"], "prepare": pause["prepare_excess_ms"], **pause["parts_ms"]}
+        parts["pause and slowed steps"] = pause["total_excess_ms"]
         note = f"{steps['lost']} lost, {report['bytes'] / 1e6:.1f} MB moved"
         identical = all(one["identical"] for one in same)
         return Result(pause["worst_excess_ms"], steps["repeated"], identical, note, parts)

@@ -72,20 +72,22 @@ def pause(
     """Return the worst excess of a step time over the median, on any rank, within `window` (unix s).
 
     The median is over all steps of the run. `prepare_excess_ms` is the worst excess before the boundary.
+    `total_excess_ms` is all that the window's steps took beyond the mean of the others, on the slowest rank.
     """
-    worst = before = 0.0
+    worst = before = total = 0.0
     for rank in range(world_size):
         times = [float(str(row[2])) for row in read_log(swap, rank)]
         gaps = [(later, later - earlier) for earlier, later in itertools.pairwise(times)]
         median = statistics.median(gap for _, gap in gaps)
-        for end, gap in gaps:
-            if window[0] <= end <= window[1]:
-                worst = max(worst, gap - median)
-                if end < boundary_unix_s:
-                    before = max(before, gap - median)
+        inside = [(end, gap) for end, gap in gaps if window[0] <= end <= window[1]]
+        worst = max([worst, *(gap - median for _, gap in inside)])
+        before = max([before, *(gap - median for end, gap in inside if end < boundary_unix_s)])
+        usual = statistics.mean([gap for end, gap in gaps if not window[0] <= end <= window[1]] or [median])
+        total = max(total, sum(gap - usual for _, gap in inside))
     parts = cutover.get("parts_ms", {})
     return {
         "worst_excess_ms": round(worst * 1e3, 1),
+        "total_excess_ms": round(total * 1e3, 1),
         "cut_ms": round(float(cutover.get("cut_ms", 0.0)), 1),
         "prepare_excess_ms": round(before * 1e3, 1),
         "parts_ms": {

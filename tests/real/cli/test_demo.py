@@ -68,7 +68,7 @@ def test_the_demo_swap_is_bit_identical(folder: Path) -> None:
         digest["identical"] and digest["swap"] == digest["control"] for digest in report["digests"].values()
     )
     assert report["steps"] == {"lost": 0, "repeated": 0}
-    assert set(report["pause"]) == {"worst_excess_ms", "cut_ms", "prepare_excess_ms", "parts_ms"}
+    assert set(report["pause"]) >= {"worst_excess_ms", "cut_ms", "prepare_excess_ms", "parts_ms"}
     assert set(report["pause"]["parts_ms"]) == {"capture", "transport", "verify", "switch"}
     assert report["bytes"] > 50_000_000
     assert [(m["source"]["node"], m["target"]["node"]) for m in report["plan"]["moves"]] == [("n2", "n4")]

@@ -462,7 +462,7 @@ class GroupRegistry:
         """Return the peers' sockets; empty if one might be the script's own, whose end would stop the job."""
         for world in self.groups()[:1]:
             size = getattr(inner := world.inner, "survivors_group", world).size()
-            if len(found := sockets.for_groups([inner])) == size - 1:
+            if len(found := sockets.of_group(inner)) == size - 1:
                 return found
         return {}
 

@@ -39,14 +39,16 @@ def real_group(inner: Any) -> Any:
     return getattr(inner, "survivors_group", inner)
 
 
+def of_group(group: object) -> Sockets:
+    """Return one group's sockets, not a copy: there is one for each rank, and each step asks many times."""
+    with suppress(KeyError, TypeError):  # TypeError: it cannot be a weak key, like None
+        return _sockets_by_group[real_group(group)]
+    return {}
+
+
 def for_groups(groups: Iterable[object]) -> Sockets:
     """Return the groups' sockets. Anything not registered through `tracking` has none."""
-    return {
-        inode: descriptor
-        for group in map(real_group, groups)
-        if group in _sockets_by_group
-        for inode, descriptor in _sockets_by_group[group].items()
-    }
+    return {inode: descriptor for group in groups for inode, descriptor in of_group(group).items()}
 
 
 def still_open(sockets: Sockets) -> Sockets:

@@ -436,6 +436,7 @@ class BuddyExchange:
     def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
         self._runtime, self._fetched = runtime, fetched
         self._sending: list[Any] = []
+        self._receiving: tuple[Tensor, Any] | None = None  #: the next message's buffer and work
         self.store: Buddy | None = None
         replica = replica_shift(runtime.state, runtime.world_size)
         self.shift = replica or shift(runtime.world_size)
@@ -477,6 +478,7 @@ class BuddyExchange:
             self._recorded_bytes = 0
             self.store.forget_sent()
         del inner
+        self._expect()
         payload = self.store.write(step, self._fetched())
         try:
             self.store.take(step, self._swap_with_recording(payload))
@@ -485,7 +487,7 @@ class BuddyExchange:
 
     def take_pending_sends(self) -> list[Any]:
         """Return and forget the pending sends of our buddy state, which hold the group's sockets."""
-        works, self._sending = self._sending, []
+        works, self._sending, self._receiving = self._sending, [], None
         return works
 
     def applied(self, step: int) -> None:
@@ -497,6 +499,9 @@ class BuddyExchange:
         """Run `Buddy.check_tail` and write the mark of the new boundary."""
         if self.store is None:
             return
+        if self._has_groups() and self._is_announced(self._runtime.step):
+            with contextlib.suppress(CollectiveError):  # `exchange_final` meets it again
+                self._expect()
         self.store.check_tail(loaders=loaders)
         self._write_mark()
 
@@ -521,10 +526,10 @@ class BuddyExchange:
     def exchange_final(self, step: int) -> None:
         """Exchange the final buddy states that were announced. Raises like `exchange`."""
         buddy = self.store
-        if buddy is None or self._group is None or self._group() is not cast(Any, dist.group.WORLD).inner:
-            return  # the groups of the vote have failed
-        peer = buddy.peer_states.get(step + 1)
-        receive = peer is not None and peer.buddy_state.followed
+        if buddy is None or not self._has_groups():
+            self.take_pending_sends()
+            return
+        receive = self._is_announced(step)
         if buddy.follows or receive:
             received = self._swap(buddy.write_final() if buddy.follows else None, receive=receive)
             works = self.take_pending_sends()
@@ -532,6 +537,16 @@ class BuddyExchange:
             if receive:
                 with contextlib.suppress(StateError):  # the first state stays, and records what it lacks
                     buddy.take(step, received)
+
+    def _has_groups(self) -> bool:
+        """Return whether the groups of the vote have not failed."""
+        inner = cast(Any, dist.group.WORLD).inner
+        return self._group is not None and inner is not None and self._group() is inner
+
+    def _is_announced(self, step: int) -> bool:
+        """Return whether the peer sends a final state for `step`."""
+        peer = self.store.peer_states.get(step + 1) if self.store else None
+        return peer is not None and peer.buddy_state.followed
 
     def begun(self) -> None:
         """Note in the mark that the next step has begun."""
@@ -568,14 +583,14 @@ class BuddyExchange:
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
         """Send a payload to the buddy and return the peer's. Takes one message if it fits the capacity."""
         payload = sent or b""
-        out, received = (
-            _host_bytes((_HEAD_BYTES + capacity) * wanted)
-            for capacity, wanted in zip(self._capacity, (sent is not None, receive), strict=True)
-        )
+        out, received, work = _host_bytes(0), _host_bytes(0), None
         if sent is not None:
+            out = _host_bytes(_HEAD_BYTES + self._capacity[0])
             first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._capacity[0]]
             memory_of(out)[: len(first)] = first
-        self._send_and_receive(out, received, _TAG)
+        if receive:
+            (received, work), self._receiving = self._expect(), None
+        self._send_and_wait(out, received, work, _TAG)
         size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])
         more = [
@@ -593,12 +608,26 @@ class BuddyExchange:
         ]
         return data
 
+    def _expect(self) -> tuple[Tensor, Any]:
+        """Start receiving the next message. gloo sends only once it knows that, so this comes early."""
+        if self._receiving is None:
+            received = _host_bytes(_HEAD_BYTES + self._capacity[1])
+            self._receiving = received, self._receive(received, _TAG)
+        return self._receiving
+
+    def _receive(self, received: Tensor, tag: int) -> Any:
+        if (ring := self.ring).buddy == self._runtime.rank or not received.numel():
+            return None
+        return world_call("recv", [received], ring.peer_index, tag)
+
     def _send_and_receive(self, out: Tensor, received: Tensor, tag: int) -> None:
-        """Start sending `out` and wait to receive `received`; an empty tensor is skipped."""
+        self._send_and_wait(out, received, self._receive(received, tag), tag)
+
+    def _send_and_wait(self, out: Tensor, received: Tensor, work: Any, tag: int) -> None:
+        """Start sending `out`, unless it is empty, and wait for the work that fills `received`."""
         if (ring := self.ring).buddy == self._runtime.rank:  # the job has shrunk to one process
             received.copy_(out)
             return
-        work = world_call("recv", [received], ring.peer_index, tag) if received.numel() else None
         if out.numel():
             self._sending.append(world_call("send", [out], ring.buddy_index, tag))
         if work is not None:

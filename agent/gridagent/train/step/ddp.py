@@ -22,8 +22,8 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.fsdp import fully_sharded
 
-#: Exit points in a replica's backward pass. Each costs some ten microseconds per step.
-_EXITS = 16
+#: Exit points in a replica's backward pass. Each costs some 50 microseconds per step.
+_EXITS = 8
 
 
 def add_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandle]:

@@ -191,9 +191,15 @@ class Encoder:
         """Encode some items of a dict."""
         found = {}
         for index, (key, item) in numbered:
+            if type(item) is float and type(key) is str and key.isascii() and not self._is_start:
+                self._values_left -= 2  # most of a history's entries, which are read in every step
+                found[key] = item
+                continue
             is_secret = self._is_start and process.may_be_secret(key, item)
             where = "" if type(item) in SCALARS and type(key) is str else item_name(name, key, index)
             found[self.value(key, f"{where} key")] = (KEPT,) if is_secret else self.value(item, where)
+        if self._values_left < 0:
+            raise TooLarge
         return found
 
     def value(self, value: Any, name: str) -> Any:
