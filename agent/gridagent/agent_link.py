@@ -17,7 +17,7 @@ from collections.abc import Callable
 from io import FileIO
 from typing import Any
 
-from gridagent import framing, headway, wire
+from gridagent import command_progress, framing, wire
 from gridagent.errors import GridagentError
 from gridagent.users.allowance import STEPS_MAX
 from gridagent.users.names import own_uid
@@ -55,7 +55,7 @@ class Link:
             maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX
         )
         self._commands: list[threading.Thread] = []
-        self._headways: dict[int, headway.Headway] = {}  #: of the running commands, by id
+        self._progress: dict[int, command_progress.CommandProgress] = {}  #: of the running commands, by id
         self.connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-link", daemon=True)
 
@@ -198,7 +198,7 @@ class Link:
                 self._report_progress()
 
     def _report_progress(self) -> None:
-        for number, running in self._headways.copy().items():
+        for number, running in self._progress.copy().items():
             if text := running.news():
                 self.send(wire.Advanced(id=number, text=text))
 
@@ -220,8 +220,8 @@ class Link:
 
     def _execute(self, command: wire.Command) -> None:
         handler = self.handlers.get(command.kind)
-        self._headways[command.id] = headway.Headway(command)
-        headway.CURRENT.set(self._headways[command.id])
+        self._progress[command.id] = command_progress.CommandProgress(command)
+        command_progress.CURRENT.set(self._progress[command.id])
         try:
             if handler is None:
                 raise LinkError(f"this process cannot run the command {command.kind} in its current state")
@@ -231,7 +231,7 @@ class Link:
             self.send(wire.Reply(id=command.id, ok=False, error=text))
             return
         finally:
-            del self._headways[command.id]
+            del self._progress[command.id]
         self.send(wire.Reply(id=command.id, ok=True, value=value))
 
 

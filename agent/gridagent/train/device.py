@@ -7,7 +7,7 @@ Without a bound device, as in a CPU job on a GPU node, nothing here touches an a
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -77,6 +77,13 @@ def synchronize_all() -> None:
     """Wait until every stream of the rank's device has run its work."""
     if _bound:
         torch.accelerator.synchronize(_bound)
+
+
+def follow(streams: Iterable[torch.Stream]) -> None:
+    """Make the calling thread's stream wait for what these have been given. The host does not wait."""
+    for stream in streams:
+        if stream.device == _bound and not is_capturing():
+            torch.accelerator.current_stream(_bound).wait_stream(stream)
 
 
 @contextlib.contextmanager

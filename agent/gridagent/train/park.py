@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import torch
 
-from gridagent import headway, wire
+from gridagent import command_progress, wire
 from gridagent.agent_link import LinkError
 from gridagent.environment import become_rank_of, release_exit_status
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
@@ -117,9 +117,9 @@ def _await_warm_up() -> bool:
 
     def gauge() -> str:
         session = CONTEXT.session
-        return f"{headway.files_read()}, {f'at step {session.step}' if session else 'starting'}"
+        return f"{command_progress.files_read()}, {f'at step {session.step}' if session else 'starting'}"
 
-    headway.current().watch(gauge)
+    command_progress.current().watch(gauge)
     return CONTEXT.warm.wait(wire.OPERATION_S_MAX)
 
 

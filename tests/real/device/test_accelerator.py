@@ -110,7 +110,9 @@ def test_the_result_of_an_aborted_collective_does_not_count(gpus, tmp_path, case
     passes(gpus.run(tmp_path, case, 2))
 
 
-@pytest.mark.parametrize("case", ["late_optimizer_state", "staging_waits_for_the_step", "side_streams"])
+@pytest.mark.parametrize(
+    "case", ["late_optimizer_state", "staging_waits_for_the_step", "side_streams", "prefetched_variable"]
+)
 def test_state_crosses_between_host_and_device(gpus, tmp_path, case):
     passes(gpus.run(tmp_path, case))
 

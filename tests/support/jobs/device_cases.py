@@ -415,6 +415,29 @@ def staging_waits_for_the_step():
     assert torch.equal(piece.tensor, torch.arange(len(moment), dtype=moment.dtype))
 
 
+def prefetched_variable():
+    """A variable is saved with what a stream of the script has yet to write, even if that stream is new."""
+    from gridagent.train import device
+    from gridagent.train.variables.kinds import Registered
+    from gridagent.train.variables.variables import Variables
+
+    device.bind(DEVICE)
+    variables = Variables(Registered)
+    prefetcher = variables.roots["prefetcher"] = SimpleNamespace(labels=ones(), stream=torch.Stream())
+    variables.step_ended()
+    for value, stream in ((2, prefetcher.stream), (3, torch.Stream())):
+        prefetcher.labels, prefetcher.stream = ones(), stream
+        gpu.synchronize()
+        with stream:
+            gpu._sleep(CYCLES // 2)
+            prefetcher.labels.fill_(value)
+        snapshot = variables.capture()
+        gpu.synchronize()
+        prefetcher.labels.zero_()
+        variables.restore(snapshot)
+        assert prefetcher.labels.item() == value
+
+
 def side_streams():
     """A late write of another stream is in what is read, and does not land on what is restored."""
     from gridagent.train import device

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from gridagent import headway, wire
+from gridagent import command_progress, wire
 from gridagent.train.collectives.keyed_store import new_secret
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
@@ -233,10 +233,10 @@ class Driver:
             raise HandoverError(
                 f"handover {self.handover}: this process is not the coordinator, or has not joined"
             )
-        rest_s, command = order.arm_deadline_s + 2 * order.resume_deadline_s, headway.current()
+        rest_s, command = order.arm_deadline_s + 2 * order.resume_deadline_s, command_progress.current()
         # The outcome must still reach the agent and the controller before their own caps.
         cap_s = wire.cap_s(command.deadline_s) - rest_s if command.extends else 0.0
-        command.watch(lambda: headway.moved(sum(self._arrived_bytes.copy().values())))
+        command.watch(lambda: command_progress.moved(sum(self._arrived_bytes.copy().values())))
         if self._coordinator is None:
             old = self._member.plan
             plan = Plan(

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent import headway, wire
+from gridagent import command_progress, wire
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
@@ -49,9 +49,9 @@ class Standbys:
         """
         request = msgspec.convert(args, wire.Shadow)
         source, target = request.members
-        until_s, command = time.monotonic() + request.ttl_s, headway.current()
+        until_s, command = time.monotonic() + request.ttl_s, command_progress.current()
         channels = Channels(request.handover, request.members, until_s, lambda *_: None, lambda _: None)
-        command.watch(lambda: headway.moved(channels.moved_bytes(source.rank)))
+        command.watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         if CONTEXT.session_id == target.session:
             return wire.plain(self._follow(request, channels))
         assert CONTEXT.link is not None
@@ -148,7 +148,7 @@ class Standbys:
         finally:
             channels.stop_listening()
         self.follower.start()
-        headway.current().wait(self.follower.settled, order.ttl_s)
+        command_progress.current().wait(self.follower.settled, order.ttl_s)
         if (status := self.follower.status).state != "hot":
             raise HandoverError(f"the hot standby did not sync: {status.why or 'too few steps ran'}")
         return status

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent import headway, wire
+from gridagent import command_progress, wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
@@ -155,7 +155,7 @@ class Proofs:
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
         channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
-        headway.current().watch(lambda: headway.moved(channels.moved_bytes(source.rank)))
+        command_progress.current().watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         is_target = CONTEXT.session_id == target.session
         try:
             if is_target:
@@ -272,4 +272,4 @@ class Proofs:
 
 
 def _left_s(order: Prove) -> float:
-    return headway.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s
+    return command_progress.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s

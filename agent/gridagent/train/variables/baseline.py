@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from torch import Tensor, nn
 
+from gridagent.train import device
 from gridagent.train.variables import arrays, encoding, kinds
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.encoding import (
@@ -71,6 +72,7 @@ class Baseline:
     def __init__(self, root: Scope, around: Surroundings) -> None:
         self._around, self._chunks, self.index = around, Chunks(), Index()
         self._note_registered()
+        device.synchronize_all()  # the script's streams are not known yet
         encoder = Encoder(around, self.index, Chunks(), encoding.START, is_start=True)
         encoder.walk(encoder.value, root, ROOT)
         self.records, self.blobs = encoder.records, encoder.blobs
@@ -211,10 +213,13 @@ class Baseline:
     def capture(self, limits: Limits) -> Snapshot:
         """Return what has changed."""
         self._scan()
+        stream_count = len(self.index.streams)
         encoder, changes = Encoder(self._around, self.index, self._chunks, limits), {}
         for node in self._hot:
             if record := self._changes(node, encoder, limits):
                 changes[node.name] = record
+        if len(self.index.streams) > stream_count:  # the copies have not waited for a new one
+            return self.capture(limits)
         self._chunks.forget_unused()
         return Snapshot(
             changes | encoder.records, encoder.objects, encoder.large, encoder.blobs, encoder.chunk_items

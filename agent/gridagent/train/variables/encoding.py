@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
-from torch import Tensor, nn
+from torch import Stream, Tensor, nn
 from torch.distributed import ProcessGroup
 from torch.utils.data import Dataset
 
@@ -68,6 +68,7 @@ class Index:
     owners: dict[int, tuple[tuple[str, str], Tensor]] = field(default_factory=dict)  #: of memory, by storage
     classes: dict[str, type] = field(default_factory=dict)
     code: dict[str, Any] = field(default_factory=dict)
+    streams: dict[tuple[int, int], Stream] = field(default_factory=dict)  #: the script's, by device and id
 
 
 def part_name(owner: str, attribute: str) -> str:
@@ -114,7 +115,7 @@ class Encoder:
         self._names: dict[int, str] = {}
         self._owners = index.owners if is_start else {}
         self._queue: deque[tuple[str, Any, Kind, bool]] = deque()
-        self._in_dataset = False
+        self._in_dataset = self._has_waited = False
         self._objects_left = self._values_left = 0
         self._bytes_left = limits.arrays_bytes
 
@@ -247,7 +248,7 @@ class Encoder:
         return [self.value(part, f"{name}[{index}]") for index, part in enumerate(parts)]
 
     def _object(self, value: Any, name: str) -> tuple[Any, ...]:
-        kind = kinds.kind_of(value, self._around.stack)
+        kind = Leaf.HANDLE if self._note_stream(value) else kinds.kind_of(value, self._around.stack)
         if kind is Leaf.HANDLE:
             return (KEPT,)
         if kind is Leaf.CODE:
@@ -271,6 +272,11 @@ class Encoder:
         self._queue.append((name, value, kind, self._in_dataset))
         return (NODE, name)
 
+    def _note_stream(self, value: Any) -> bool:
+        if is_stream := issubclass(type(value), Stream):
+            self._index.streams[value.device_index, value.stream_id] = value
+        return is_stream
+
     def _cannot_move(self, why: str) -> tuple[Any, ...]:
         """What was there at start-up is the same in a new process."""
         return (KEPT,) if self._is_start else (STUCK, why)
@@ -292,6 +298,9 @@ class Encoder:
         data = arrays.memory(value)
         if data is None:
             raise TooLarge
+        if not (data.is_cpu or self._has_waited):  # a prefetcher may still be uploading it
+            self._has_waited = True
+            device.follow(self._index.streams.values())
         layout = arrays.layout_of(value, data)
         if not is_old and (view := self._view(value, data)):
             return [layout, VIEW, view]

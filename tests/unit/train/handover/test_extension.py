@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gridagent import headway, wire
+from gridagent import command_progress, wire
 from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase
@@ -90,8 +90,8 @@ def test_nothing_is_extended_if_someone_would_not_wait(older):
 @pytest.mark.parametrize("extends", [True, False])
 def test_only_a_change_of_the_gauge_is_progress(monkeypatch, extends):
     now = {"s": 0.0, "text": "0 MB"}
-    monkeypatch.setattr(headway, "time", type("Clock", (), {"monotonic": lambda: now["s"]}))
-    command = headway.Headway(wire.Command(id=1, kind="shadow", extends=extends))
+    monkeypatch.setattr(command_progress, "time", type("Clock", (), {"monotonic": lambda: now["s"]}))
+    command = command_progress.CommandProgress(wire.Command(id=1, kind="shadow", extends=extends))
     command.watch(lambda: now["text"])
     now["s"] = 8.0
     assert (command.news(), command.left_s(10.0)) == ("", 2.0)

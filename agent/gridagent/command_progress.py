@@ -13,7 +13,7 @@ _POLL_S = 0.1
 _READ_UNIT_BYTES = 16_000_000
 
 
-class Headway:
+class CommandProgress:
     """Of one command. It is extended only if the controller and the agent both wait longer too."""
 
     def __init__(self, command: wire.Command | None = None) -> None:
@@ -48,12 +48,12 @@ class Headway:
         return event.is_set()
 
 
-CURRENT: ContextVar[Headway] = ContextVar("headway")
+CURRENT: ContextVar[CommandProgress] = ContextVar("command_progress")
 
 
-def current() -> Headway:
+def current() -> CommandProgress:
     """Return that of the command which this thread runs; outside of one, deadlines begin now."""
-    return CURRENT.get(None) or Headway()
+    return CURRENT.get(None) or CommandProgress()
 
 
 def moved(count_bytes: int) -> str:
