@@ -181,12 +181,20 @@ def rehearsals(
             metavar="[ID]", autocompletion=complete.rehearsals, help="The rehearsal whose report to show."
         ),
     ] = "",
+    report: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="With an ID: write a redacted report for a bug here.")
+    ] = None,
     output: Output = Format.table,
 ) -> None:
     """List rehearsals, or show one's report."""
+    if report and not name:
+        raise UsageError("--report needs a rehearsal's ID: `gridctl rehearsals` lists them")
+    _check_report(report)
     client = Console.of(context).controller
     if name:
-        present(_page(client.get("rehearsal", name, Rehearsal)), output)
+        present(_page(found := client.get("rehearsal", name, Rehearsal)), output)
+        if report:
+            _write_report(found, report)
     else:
         empty = "no rehearsal yet: run `gridctl rehearse --nodes HOSTLIST`"
         present(listing(client.view("rehearsals", Rehearsal), REHEARSALS, empty), output)

@@ -15,6 +15,8 @@ from gridctl.history.storage.series import sample_lines, series
 from gridctl.history.storage.spool import SPOOL_BYTES, spooled, spooled_bytes
 from gridctl.history.storage.tables import (
     BOUNDARY_STEPS,
+    SAMPLE,
+    empty,
     newest,
     parquet,
     progress_select,
@@ -32,6 +34,8 @@ ORDERS = {
 }
 #: Ingested files are kept a while for running queries, but only so much of them.
 INGESTED_BYTES_MAX = SPOOL_BYTES // 4
+#: A large fleet fills a file in less time than lies between two samples of a NIC.
+_BASELINE_FILES = 4
 _DAY_S = 86_400.0
 _HOUR_S = 3600
 
@@ -46,15 +50,16 @@ class Telemetry:
 
     def ingest(self, spool: Path) -> None:
         """Ingest every finished spool file, that is, all but the newest."""
-        for path in spooled(spool, self._archiver.catalog.spooled)[:-1]:
+        for number, path in enumerate(spooled(spool, self._archiver.catalog.spooled)[:-1]):
             self._database.execute(f"CREATE OR REPLACE TEMP TABLE spooled AS {sample_lines(path)}")
-            self._database.execute(
-                f"CREATE OR REPLACE TEMP TABLE risen AS {rises_select(self._with_baseline())}"
-            )
+            before = "counters" if number else self._stored_samples()
+            nics = series("(FROM spooled WHERE device LIKE 'nic:%')")
+            counters = f"({nics}) UNION ALL BY NAME ({newest(before)})"
+            self._database.execute(f"CREATE OR REPLACE TEMP TABLE counters AS {counters}")
             new: list[File] = []
             for table, select in (
                 ("samples", "FROM spooled WHERE device IS NOT NULL"),
-                ("rises", "FROM risen"),
+                ("rises", rises_select("counters")),
                 ("progress", progress_select("spooled")),
             ):
                 days = self._database.execute(
@@ -69,12 +74,11 @@ class Telemetry:
             self._archiver.commit(new, [], spooled=int(path.stem))
             self.clear(spool, 0.0)
 
-    def _with_baseline(self) -> str:
-        """Return a relation of the NICs' samples in `spooled`, and the preceding ones as a baseline."""
-        before = [file for file in self._archiver.catalog.files_for("samples") if file.span_s == 1][-1:]
-        urls = [self._store.url(file.path) for file in before if self._store.matches_digest(file)]
-        nics = series("(FROM spooled WHERE device LIKE 'nic:%')")
-        return f"(({nics}) UNION ALL BY NAME ({newest(parquet(urls))}))" if urls else f"({nics})"
+    def _stored_samples(self) -> str:
+        """Return a relation of the last samples that were ingested, from which the next counters rise."""
+        files = [file for file in self._archiver.catalog.files_for("samples") if file.span_s == 1]
+        urls = [self._store.url(f.path) for f in files[-_BASELINE_FILES:] if self._store.matches_digest(f)]
+        return parquet(urls) if urls else f"({empty(SAMPLE)})"
 
     def rises(self) -> None:
         """Backfill `rises`, once, for the samples that an earlier version ingested."""

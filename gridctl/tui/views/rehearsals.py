@@ -73,6 +73,8 @@ def _report(rehearsal: Rehearsal) -> Iterator[str]:
     yield from (visible(f"  {label}: {text}") for label, text in rehearsal.summary()[2:])
     for trial in rehearsal.trials:
         yield visible(f"  {trial.name:<13}{trial.state:<8}{', '.join(_results(trial))}")
+    if rehearsal.state not in ("running", "passed"):
+        yield visible(f"  for a bug report: gridctl rehearsals {rehearsal.id} --report FILE")
     yield ""
 
 

@@ -76,6 +76,19 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) 
     assert ask(place, tiers)[0] == (1, 4, 6.0), "each of them once"
 
 
+@pytest.mark.parametrize("compacts_between", [False, True])
+def test_a_rise_counts_across_files_without_that_nic(place: HistoryPaths, compacts_between: bool) -> None:
+    spool(place, counter_sample(TODAY, 1.0))
+    for at_s in (3, 6):
+        spool(place, counter_sample(TODAY + at_s, 0.0, device="nic:other"))
+    spool(place, counter_sample(TODAY + 10, 4.0))
+    if compacts_between:
+        compact(place, Retention())
+    spool(place, counter_sample(TODAY + 13, 0.0, device="nic:other"))
+    compact(place, Retention())
+    assert ask(place, RISES) == [("n1", "nic:mlx5_0/1", "link_downed_total", 3.0)]
+
+
 def test_data_of_an_earlier_version_is_counted_before_and_after_a_compaction(
     place: HistoryPaths,
 ) -> None:
