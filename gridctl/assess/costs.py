@@ -3,6 +3,7 @@
 Now: all GPUs of the job wait during the pause, and the spare is used earlier than necessary.
 Later: with some probability the fault comes first and the whole job pays for a recovery; otherwise it
 pays the same pause later. An item whose probability is only a base rate is marked as such.
+For a stalled job nothing is left to chance: its GPUs idle while it waits, and then it needs a restart.
 """
 
 import math
@@ -10,10 +11,12 @@ import math
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.model.units import duration
 from gridctl.package_data import package_toml
 
 HOURS_PER_DAY = 24.0
 BASE_RATE = "base rate"
+STALLED = "the job is already stalled"
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -88,6 +91,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     recovery_h: float | None = None
     repaired_days_ago: float | None = None
     usd_per_gpu_h: float | None = None
+    stalled: bool = False  #: the fault has happened, and the job makes no step until somebody acts
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +146,8 @@ def base_rate(
 def compare(situation: Situation, prior: Priors) -> Comparison:
     """Compare acting now with waiting for `defer_h`. Raises `ValueError` for invalid numbers."""
     _check(situation)
+    if situation.stalled:
+        return _compare_stalled(situation, prior)
     if situation.p_fault is not None:
         p_fault, basis = situation.p_fault, situation.p_fault_basis or "given"
         range_of_p = list(situation.p_fault_range or (p_fault,))
@@ -161,6 +167,35 @@ def compare(situation: Situation, prior: Priors) -> Comparison:
         p_fault=p_fault,
         p_fault_basis=basis,
         uncertain=outcomes != {cheaper},
+    )
+
+
+def _compare_stalled(situation: Situation, prior: Priors) -> Comparison:
+    # The spare may fail after either choice, so its risk favours neither.
+    now = _now(msgspec.structs.replace(situation, p_after=0.0), prior)
+    recovery_h, basis = _recovery(situation, prior, "certain")
+    deferred = stall_cost(situation.usd_per_gpu_h, situation.job_gpus, situation.defer_h, recovery_h, basis)
+    return Comparison(
+        now=now,
+        deferred=deferred,
+        cheaper=_cheaper(now, deferred),
+        p_fault=1.0,
+        p_fault_basis=STALLED,
+        uncertain=False,
+    )
+
+
+def stall_cost(usd_per_gpu_h: float | None, gpus: int, wait_h: float, recovery_h: float, basis: str) -> Cost:
+    """Return the cost of leaving a stalled job alone for `wait_h`. `basis` is that of `recovery_h`."""
+    items = (
+        ("idle until somebody acts", wait_h, STALLED),
+        ("restart once the ranks stop waiting", recovery_h, basis),
+    )
+    return total(
+        [
+            cost_item(usd_per_gpu_h, name, hours * gpus, f"{hours:g} h x {plural(gpus, 'GPU')}", why)
+            for name, hours, why in items
+        ]
     )
 
 
@@ -215,7 +250,7 @@ def _now(situation: Situation, prior: Priors) -> Cost:
                 situation.usd_per_gpu_h,
                 "pause",
                 situation.job_gpus * pause_h,
-                f"{plural(situation.job_gpus, 'GPU')} x {situation.pause_s:g} s",
+                f"{plural(situation.job_gpus, 'GPU')} x {duration(situation.pause_s)}",
                 "estimate of the pause",
             ),
             cost_item(
@@ -254,7 +289,7 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
                 situation.usd_per_gpu_h,
                 "the same pause later",
                 (1 - p_fault) * pause_h * situation.job_gpus,
-                f"{1 - p_fault:.2g} x {plural(situation.job_gpus, 'GPU')} x {situation.pause_s:g} s",
+                f"{1 - p_fault:.2g} x {plural(situation.job_gpus, 'GPU')} x {duration(situation.pause_s)}",
                 "estimate of the pause",
             ),
         ]

@@ -10,8 +10,9 @@ from collections.abc import Callable
 import msgspec
 
 from gridagent.plural import plural
-from gridctl.assess.costs import BASE_RATE, Cost, Part, cost_item, total
+from gridctl.assess.costs import BASE_RATE, Cost, Part, cost_item, stall_cost, total
 from gridctl.assess.forecast import DAY_H, NOT_THE_NODE, Forecast
+from gridctl.model import units
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import SEVERITIES, Finding
 
@@ -243,12 +244,9 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
     elif any(finding.fault in NOT_THE_NODE for finding in dead):
         action = "ask"
     refused = "" if action == wanted else "; ".join(because)
-    pause = f"{plural(case.job_gpus, 'GPU')} x {case.pause_s:g} s"
-    restart_formula = f"{case.recovery_h:g} h x {plural(case.job_gpus, 'GPU')}"
-    recovery = _cost_item(
-        case, "restart once the ranks stop waiting", case.recovery_h * case.job_gpus, restart_formula,
-        case.recovery_basis or BASE_RATE,
-    )  # fmt: skip
+    pause = f"{plural(case.job_gpus, 'GPU')} x {units.duration(case.pause_s)}"
+    basis = case.recovery_basis or BASE_RATE
+    waiting = stall_cost(case.usd_per_gpu_h, case.job_gpus, HORIZON_H, case.recovery_h, basis)
     moved = _cost_item(case, "pause", case.pause_s / 3600 * case.job_gpus, pause, "estimate of the pause")
     return Choice(
         action=action,
@@ -258,7 +256,7 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
         cheapest="watch" if refused else wanted,
         uncertain=False,
         alternatives=[
-            Alternative(action="watch", cost=total([recovery])),
+            Alternative(action="watch", cost=waiting),
             Alternative(action=wanted, cost=total([moved]), refused=refused),
         ],
     )
@@ -287,7 +285,7 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
     """Return an action's expected cost within the horizon. `p(hours)` is the node's fault probability."""
     window_h = min(case.window_h, HORIZON_H)
     pause_gpu_h = case.pause_s / 3600 * case.job_gpus
-    pause = f"{plural(case.job_gpus, 'GPU')} x {case.pause_s:g} s"
+    pause = f"{plural(case.job_gpus, 'GPU')} x {units.duration(case.pause_s)}"
     if rung in ("watch", "reset_after_job"):
         return total([_recovery(case, "recovery if it fails", p(HORIZON_H), HORIZON_H, case.forecast)])
     if rung == "swap_in_window":

@@ -13,11 +13,12 @@ from gridctl.cli.context import Console, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Page, duration, local_time, present, print_preview, to_full_builtins
+from gridctl.cli.page import Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import NoResponse, Refused
 from gridctl.model.plans import Plan
 from gridctl.model.runbooks import REJOIN, RESET
 from gridctl.model.runs import ENDS, Run, StepRun
+from gridctl.model.units import duration
 
 #: A step's progress is printed once in this time.
 _PROGRESS_S = 10.0
@@ -67,7 +68,7 @@ def _result(run: Run) -> str:
     if any(step.name == REJOIN for step in run.steps):
         return f"{run.job}: the ranks from {run.node} have rejoined on {', '.join(run.targets)}."
     pause_s = run.transfer.measured.pause_s if run.transfer else None
-    pause = "was not measured" if pause_s is None else f"was {pause_s * 1e3:,.0f} ms"
+    pause = "was not measured" if pause_s is None else f"was {duration(pause_s)}"
     how = "grew onto" if run.grows else f"moved from {run.node} to"
     moved = f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
     return f"{moved} Bit-identical: {run.assurance}."

@@ -28,6 +28,7 @@ from gridctl.cli.output import (
     terminal_width,
     use_colour,
 )
+from gridctl.model import units
 
 T = TypeVar("T")
 
@@ -215,36 +216,11 @@ def fetch_and_present(
         value = fetch()
 
 
-def duration(seconds: float) -> str:
-    """Format a duration in its two most significant units."""
-    seconds = max(0.0, seconds)
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    whole = round(seconds)
-    if whole < 120:
-        return f"{whole} s"
-    if whole < 7200:
-        return f"{whole // 60} m {whole % 60:02d} s"
-    if whole < 172800:
-        return f"{whole // 3600} h {whole % 3600 // 60:02d} m"
-    return f"{whole // 86400} d {whole % 86400 // 3600:02d} h"
-
-
 def age(t_unix_s: float) -> str:
     """Format the time since `t_unix_s`, by the local clock."""
-    return duration(time.time() - t_unix_s) if t_unix_s else "-"
+    return units.elapsed(time.time() - t_unix_s) if t_unix_s else "-"
 
 
 def local_time(t_unix_s: float) -> str:
     """Format a timestamp in local time, with the UTC offset."""
     return time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(t_unix_s)) if t_unix_s else "-"
-
-
-def size(count: int) -> str:
-    """Format a byte count in decimal units."""
-    value = float(count)
-    for unit in ("B", "kB", "MB", "GB", "TB"):
-        if value < 1000 or unit == "TB":
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1000
-    raise AssertionError("unreachable")

@@ -4,6 +4,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridagent.wire.fabric import SetupRequest
+from gridctl.model import units
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Gate
 
@@ -105,4 +106,4 @@ def bandwidth_text(bytes_per_s: float | None) -> str:
     """Format a probe's bandwidth, with ">" where it is only a lower bound."""
     if bytes_per_s is None:
         return "-"
-    return f"{'>' * (bytes_per_s >= PROBE_BYTES_PER_S)}{bytes_per_s / 1e6:,.1f} MB/s"
+    return f"{'>' * (bytes_per_s >= PROBE_BYTES_PER_S)}{units.rate(bytes_per_s)}"

@@ -1,11 +1,11 @@
 """Plans, their steps and calls, and the confirmation that they require."""
 
-from decimal import Decimal
 from typing import Annotated, Any, Literal
 
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
+from gridctl.model import units
 from gridctl.model.runbooks import HOT_SWAP, Runbook, traits_of
 from gridctl.model.topology import Ranked
 from gridctl.model.transfers import Transfer
@@ -275,6 +275,5 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     yes: bool = False
 
 
-def format_amount(value: float, digits: int = 3) -> str:
-    """Format GPU-hours or money with so many significant digits, and never an exponent."""
-    return format(Decimal(f"{value:.{digits}g}"), ",f")
+#: An earlier name.
+format_amount = units.amount

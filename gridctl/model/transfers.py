@@ -2,6 +2,8 @@
 
 import msgspec
 
+from gridctl.model.units import duration, rate
+
 
 class Transfer(msgspec.Struct, frozen=True, kw_only=True):
     """A plan's transport, and what it predicts."""
@@ -18,11 +20,11 @@ class Transfer(msgspec.Struct, frozen=True, kw_only=True):
     def bandwidth(self) -> str:
         """Return the bandwidth and its basis."""
         basis = "probed" if self.probed else "measured" if self.measured_runs else "assumed"
-        return f"{_rate(self.bytes_per_s)} {basis}"
+        return f"{rate(self.bytes_per_s)} {basis}"
 
     def facts(self) -> list[tuple[str, str]]:
         """Return the plan's lines, as (label, text)."""
-        step = f"adds about {_time(self.standby_step_s)} to each step" if self.standby_step_s else ""
+        step = f"adds about {duration(self.standby_step_s)} to each step" if self.standby_step_s else ""
         return [
             ("transport", f"{_name(self.transport, self.backend)}, {self.bandwidth}: {self.why}"),
             ("standby", step),
@@ -56,9 +58,15 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     def facts(self) -> list[tuple[str, str]]:
         """Return the run's lines, as (label, text)."""
         rows = (
-            ("pause", _time, "", self.measured.pause_s, self.predicted.pause_s),
-            ("bandwidth", _rate, "", self.measured.bytes_per_s, self.predicted.bytes_per_s),
-            ("standby", _time, " per step", self.measured.standby_step_s, self.predicted.standby_step_s),
+            ("pause", duration, "", self.measured.pause_s, self.predicted.pause_s),
+            ("bandwidth", rate, "", self.measured.bytes_per_s, self.predicted.bytes_per_s),
+            (
+                "standby",
+                duration,
+                " per step",
+                self.measured.standby_step_s,
+                self.predicted.standby_step_s,
+            ),
         )
         facts = [("transport", _name(self.transport, self.backend))]
         facts += [("fell back", why) for why in self.fallbacks]
@@ -79,11 +87,3 @@ def _name(transport: str, backend: str) -> str:
     )
     names = {"tcp": "encrypted TCP", "backend": direct, "mixed": f"for some ranks {direct}"}
     return names.get(transport, transport)
-
-
-def _rate(bytes_per_s: float) -> str:
-    return f"{bytes_per_s / 1e9:.1f} GB/s" if bytes_per_s >= 1e9 else f"{bytes_per_s / 1e6:.1f} MB/s"
-
-
-def _time(duration_s: float) -> str:
-    return f"{duration_s:.1f} s" if duration_s >= 1 else f"{duration_s * 1e3:.0f} ms"

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
 from gridagent.plural import plural
+from gridctl.model import units
 from gridctl.model.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.config import Config
@@ -55,7 +56,7 @@ def _losses(faults: Sequence[Entry]) -> str:
     if not (times_s or steps):
         return "the time and steps lost are unknown"
     is_more = len(times_s) < len(faults) or any(map(_awaits_script, faults))
-    time_text = "at least " * is_more + _duration(sum(times_s))
+    time_text = "at least " * is_more + units.duration(sum(times_s))
     steps_text = "at least " * (len(steps) < len(faults)) + plural(sum(steps), "step")
     if len(steps) < len(faults) and not sum(steps):
         steps_text = "an unknown number of steps"
@@ -65,14 +66,6 @@ def _losses(faults: Sequence[Entry]) -> str:
 def _awaits_script(entry: Entry) -> bool:
     """A restart ends when the command starts: nobody reports when it has loaded its checkpoint."""
     return entry.rung == RESTART and entry.stalled_s is not None
-
-
-def _duration(time_s: float | None) -> str:
-    if time_s is None:
-        return "?"
-    if time_s < 600:
-        return f"{time_s:.{2 if time_s < 1 else 1 if time_s < 10 else 0}f} s"
-    return f"{time_s / 60:.0f} min" if time_s < 7200 else f"{time_s / 3600:.1f} h"
 
 
 def _time(t_unix_s: float, form: str = "%m-%d %H:%M:%S") -> str:
@@ -111,7 +104,7 @@ def _row(entry: Entry, outcome: str) -> list[str]:
         _time(entry.t_unix_s),
         entry.job,
         entry.rung,
-        _duration(entry.stalled_s) + " + start" * _awaits_script(entry),
+        units.duration(entry.stalled_s) + " + start" * _awaits_script(entry),
         steps,
         outcome,
         entry.what,

@@ -10,6 +10,7 @@ from gridagent.plural import plural
 from gridagent.wire import OPERATION_S_MAX, Checkpointing, Holder, Member, Schedule, SessionReport, plain
 from gridagent.wire.preemption import Preempt
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
 from gridctl.runbook import protection, tenant_domain
@@ -149,7 +150,7 @@ def build(
         *domain,
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         *(f"unverified for a restore: {text}" for text in report.unverified),
-        f"each rank uses up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
+        f"each rank uses up to {units.size(sum(report.state_bytes.values()))} of shared memory; replicas"
         " split the writing",
         f"encrypted for tenant {new.tenant} under {escrow}: no checkpoint can be read without this home,"
         " so BACK IT UP with `gridctl backup create`",

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridctl.assess.timetable import DueNode, rounds
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.fleet import Node, active_ranks, join_names, spares
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.live import Saved
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
-from gridctl.model.plans import format_amount
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
@@ -150,7 +150,7 @@ def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, Maintenan
         actions = {finding.get("action") for finding in incident.findings} - {"none", "observe", "", None}
         reboot_fixes = actions and actions <= {*GPU_RESET_ACTIONS, REBOOT} and "reboot" in node.status.resets
         work: Work = "reboot" if reboot_fixes else "evict"
-        trade = f"{format_amount(cost_gpu_h, 2)} GPU-h to save {format_amount(saved_gpu_h, 2)}"
+        trade = f"{units.gpu_time(cost_gpu_h)} to save {units.gpu_time(saved_gpu_h)}"
         why = f"deferred ({incident.title}): {trade}"
         visit = replace(_entry(node, work), incident=incident.id, why=why)
         found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)

@@ -11,6 +11,7 @@ from gridagent.plural import plural
 from gridagent.wire import Cadence, LaunchSpec, Schedule, SessionReport
 from gridctl.assess.cadence import daly_s
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.fleet import Job, Node, Spare, spares
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Policy
@@ -184,7 +185,7 @@ def why_pause_harms(job: Job, state_bytes: int) -> str:
     """Return why a snapshot's pause is too long; "" if it is not."""
     if (pause_s := snapshot_pause_s(job, state_bytes)) <= PAUSE_MAX_S:
         return ""
-    return f"each snapshot may pause the job for {pause_s:,.0f} s, which can be taken for a hang"
+    return f"each snapshot may pause the job for {units.duration(pause_s)}, which can be taken for a hang"
 
 
 def check_host_memory(job: Job, nodes: Mapping[str, Node], rank_bytes: int, what: str) -> None:
@@ -193,8 +194,8 @@ def check_host_memory(job: Job, nodes: Mapping[str, Node], rank_bytes: int, what
         if (status := nodes[name].status) and 0 < status.memory_bytes < count * rank_bytes:
             raise Refused(
                 "not-possible",
-                f"{what} would take {count * rank_bytes / 1e9:,.1f} GB of memory on {name}, which has"
-                f" {status.memory_bytes / 1e9:,.1f} GB: shard the state further, or save it in the script",
+                f"{what} would take {units.size(count * rank_bytes)} of memory on {name}, which has"
+                f" {units.size(status.memory_bytes)}: shard the state further, or save it in the script",
             )
 
 
@@ -203,8 +204,8 @@ def _within_memory(setting: Setting, measures: Measures) -> Setting:
     need_bytes = size_bytes * (SNAPSHOT_COPIES if isinstance(setting, Cadence) else STAGING_COPIES)
     most_bytes = room_bytes if isinstance(setting, Cadence) else STAGING_SHARE * measures.free_bytes
     if need_bytes > most_bytes:
-        need = f"they need {need_bytes / 1e6:,.0f} MB of memory per rank"
-        raise Refused("not-possible", f"{need}, and may take {most_bytes / 1e6:,.0f} MB")
+        need = f"they need {units.size(need_bytes)} of memory per rank"
+        raise Refused("not-possible", f"{need}, and may take {units.size(most_bytes)}")
     if isinstance(setting, Schedule) and need_bytes + BUDDY_COPIES * size_bytes > room_bytes:
         return replace(setting, memory_each=0)
     return setting

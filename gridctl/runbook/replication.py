@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
 from gridctl.runbook import protection, tenant_domain
@@ -123,12 +124,13 @@ def build(
     wanted = _with_key(replace(before, cadence=cadence), job.tenant, "" if older else escrow, series)
     encrypted = bool(wanted.escrow) and not older
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes, encrypted=encrypted))
-    size_mb = size_bytes / 1e6
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
         f"a rank that dies without a replica or standby costs at most {plural(every, 'step')}",
-        f"every {plural(every, 'step')} each rank pauses to write and hash {size_mb:.1f} MB, and sends as"
-        f" much; a node keeps up to {6 * size_mb:.1f} MB per rank in memory (two snapshots of its own, two of"
+        f"every {plural(every, 'step')} each rank pauses to write and hash"
+        f" {units.size(size_bytes)}, and sends as"
+        f" much; a node keeps up to {units.size(6 * size_bytes)} per rank in memory (two snapshots"
+        f" of its own, two of"
         " another node, two in transit)",
         f"snapshots are encrypted under the escrow key of tenant {job.tenant}: a recovery from them needs"
         " this home, or its backup"

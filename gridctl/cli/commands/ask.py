@@ -11,8 +11,9 @@ from gridagent.plural import plural
 from gridctl.cells import flatten
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
-from gridctl.cli.page import Output, Page, duration, listing, local_time, present, to_full_builtins
+from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
 from gridctl.errors import UsageError
+from gridctl.model.units import duration
 
 if TYPE_CHECKING:
     from gridctl.history.query.ask import QueryOptions, Question

@@ -12,9 +12,10 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, local_time, present, size, to_full_builtins
+from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.errors import UsageError
 from gridctl.home import Home
+from gridctl.model.units import size
 
 if TYPE_CHECKING:
     from gridctl.backup.status import Summary

@@ -26,7 +26,6 @@ from gridctl.cli.page import (
     local_time,
     present,
     print_preview,
-    size,
     to_full_builtins,
     where_option,
 )
@@ -40,6 +39,7 @@ from gridctl.model.checkpoints import (
 )
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
+from gridctl.model.units import size
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -10,7 +10,8 @@ from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Console, Reason, Yes, time_option
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, duration, present, print_preview, to_full_builtins
+from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
+from gridctl.model.units import duration
 
 ADVICE = (
     Column("by", lambda a: a.by),

@@ -12,12 +12,13 @@ from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, local_time, present, size, to_full_builtins
+from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.errors import Refused
 from gridctl.model.evidence import CollectedEvidence
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate
 from gridctl.model.runs import Incident
+from gridctl.model.units import size
 
 ITEMS = (
     Column("name", lambda i: i.name),

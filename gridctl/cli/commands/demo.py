@@ -15,11 +15,12 @@ from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, present, print_preview, size
+from gridctl.cli.page import Output, Page, present, print_preview
 from gridctl.errors import GridctlError
 from gridctl.model.plans import Plan
 from gridctl.model.quorum import NOT_IDENTICAL
 from gridctl.model.runs import Run
+from gridctl.model.units import size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -20,8 +20,8 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
+from gridctl.model import units
 from gridctl.model.hostlist import compress
-from gridctl.model.plans import format_amount
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
@@ -46,8 +46,8 @@ TIMELINE = (
 )
 ALTERNATIVES = (
     Column("action", lambda a: a["action"]),
-    Column("gpu_h", lambda a: a["cost"]["gpu_h"], format_amount),
-    Column("usd", lambda a: a["cost"]["usd"], lambda usd: "" if usd is None else f"{usd:.2f}"),
+    Column("gpu_h", lambda a: a["cost"]["gpu_h"], units.gpu_time, label="GPU time"),
+    Column("usd", lambda a: a["cost"]["usd"], lambda usd: "" if usd is None else units.money(usd)),
     Column("refused", lambda a: a.get("refused", "")),
     Column("parts", lambda a: _parts(a["cost"]), wraps=True),
 )
@@ -170,7 +170,7 @@ def alternatives(items: list[dict[str, Any]]) -> Page:
 
 def _parts(cost: dict[str, Any]) -> str:
     return "; ".join(
-        f"{part['name']} {format_amount(part['gpu_h'])} GPU-h ({part['how']})" for part in cost["parts"]
+        f"{part['name']} {units.gpu_time(part['gpu_h'])} ({part['how']})" for part in cost["parts"]
     )
 
 

@@ -29,7 +29,6 @@ from gridctl.cli.page import (
     Output,
     Page,
     Watch,
-    duration,
     fetch_and_present,
     listing,
     local_time,
@@ -39,6 +38,7 @@ from gridctl.cli.page import (
 )
 from gridctl.errors import UsageError
 from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms
+from gridctl.model.units import duration
 
 app = typer.Typer(
     no_args_is_help=True,

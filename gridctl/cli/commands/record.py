@@ -14,7 +14,7 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console, node_names, seconds
 from gridctl.cli.output import print_notice
-from gridctl.cli.page import duration, size
+from gridctl.model.units import duration, size
 
 if TYPE_CHECKING:
     from gridctl.ports.recording.writer import Recorder

@@ -21,18 +21,9 @@ from gridctl.cli.context import Console, DryRun, Reason, Yes, node_names, time_o
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import (
-    Output,
-    Page,
-    duration,
-    listing,
-    local_time,
-    present,
-    print_preview,
-    size,
-    to_full_builtins,
-)
+from gridctl.cli.page import Output, Page, listing, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import GridctlError, NoResponse, UsageError
+from gridctl.model import units
 from gridctl.model.plans import Gate
 from gridctl.model.rehearsals import (
     CONFIRMATION,
@@ -46,6 +37,7 @@ from gridctl.model.rehearsals import (
     Rehearsal,
     RehearsalRequest,
 )
+from gridctl.model.units import duration, size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -59,7 +51,7 @@ TRIALS = (
     Column("state", lambda t: t.state),
     Column("losses", lambda t: None if t.name == "baseline" else t.losses),
     Column("digests", lambda t: None if t.name == "baseline" else t.digests),
-    Column("pause_s", lambda t: t.pause_s, lambda s: "-" if s is None else f"{s:.2f} s"),
+    Column("pause_s", lambda t: t.pause_s, lambda s: "-" if s is None else units.duration(s)),
     Column("moved_bytes", lambda t: t.state_bytes, lambda count: size(count) if count else "-"),
     Column("bandwidth", lambda t: t.bytes_per_s, lambda rate: f"{size(rate)}/s" if rate else "-"),
     Column("text", lambda t: t.text.partition("\n")[0], wraps=True),

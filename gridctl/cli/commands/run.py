@@ -12,8 +12,9 @@ from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.follow import follow, run_page
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, age, duration, fetch_and_present, listing, present, where_option
+from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, present, where_option
 from gridctl.model.runs import Run
+from gridctl.model.units import duration
 
 app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
 

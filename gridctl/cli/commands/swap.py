@@ -15,18 +15,10 @@ from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import (
-    Output,
-    Page,
-    duration,
-    local_time,
-    present,
-    print_preview,
-    size,
-    to_full_builtins,
-)
+from gridctl.cli.page import Output, Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import Refused
 from gridctl.model.plans import Cost, Plan, Request, format_amount
+from gridctl.model.units import duration, size
 
 
 class _NodeFirst(TyperGroup):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridctl.history.report.charts import Band, Bars, Chart, Stack, Tornado
-from gridctl.model.plans import format_amount
+from gridctl.model import units
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ def amount(value: float | None) -> str:
     """Format a value with three significant digits, and a count below 10,000 in full."""
     if value is None or not math.isfinite(value):
         return "unknown"
-    return format_amount(round(value, 6) + 0.0, 4 if abs(value) < 10_000 and value == int(value) else 3)
+    return units.amount(round(value, 6) + 0.0, 4 if abs(value) < 10_000 and value == int(value) else 3)
 
 
 def caption(chart: Chart) -> str:
@@ -93,14 +93,9 @@ def _rows(chart: Chart) -> Iterator[Row]:
 def _stack(chart: Stack) -> Iterator[Row]:
     whole, start = sum(part.value for part in chart.parts), 0.0
     for part in chart.parts:
-        share = _percent(part.value / whole) if 0 < whole < math.inf else ""
+        share = units.share(part.value / whole) if 0 < whole < math.inf else ""
         yield Row(part.label, [Span("solid", start, start + part.value)], amount(part.value), share)
         start += part.value
-
-
-def _percent(share: float) -> str:
-    """Format a share without rounding it to none or all."""
-    return "<0.1 %" if 0 < share < 0.001 else ">99.9 %" if 0.999 < share < 1 else f"{100 * share:.1f} %"
 
 
 def _bars(chart: Bars) -> Iterator[Row]:

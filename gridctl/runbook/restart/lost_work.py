@@ -8,6 +8,7 @@ from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.fleet import Job, join_names
 from gridctl.model.launches import Launch
 from gridctl.model.live import Saved
+from gridctl.model.units import elapsed
 
 #: The longest wait for a checkpoint that was asked for, or whose interval is unknown; and for any.
 _WAIT_S, _WAIT_S_MAX = 600.0, 3300.0
@@ -41,9 +42,9 @@ def resume_of(
     own_unix_s = max(launch.checkpoint_unix_s, told.t_unix_s if told else 0.0)
     ran_s = now_unix_s - launch.launched_unix_s
     if own_unix_s:
-        since = f"the {span(now_unix_s - own_unix_s)} since the script's last checkpoint"
+        since = f"the {elapsed(now_unix_s - own_unix_s)} since the script's last checkpoint"
     else:
-        since = f"unknown, at most all {span(ran_s)} of the job: no checkpoint was seen"
+        since = f"unknown, at most all {elapsed(ran_s)} of the job: no checkpoint was seen"
     if saved and not (told or own_unix_s):
         blind = join_names(catalog.blind) or "see `gridctl checkpoint ls`"
         return Resume(text=since, doubt=f"none of gridctl's checkpoints of {launch.job} can be read: {blind}")
@@ -54,7 +55,7 @@ def resume_of(
     every_s = max(runner.of.activity.checkpoint_every_s for runner in launch.runners)
     wait_s = _WAIT_S if asks else min(_WAIT_S_MAX, max(_WAIT_S, 1.5 * every_s))
     how = f"saves on {asks}" if asks else "writes its next checkpoint"
-    text = f"a few seconds, if the script {how} within {span(wait_s)}; otherwise {since}, and the wait"
+    text = f"a few seconds, if the script {how} within {elapsed(wait_s)}; otherwise {since}, and the wait"
     is_blind = not (own_unix_s or asks) and ran_s > _YOUNG_S
     doubt = f"{launch.job} was never seen to save: start it with --checkpoint-dir" if is_blind else ""
     return Resume(text=text, wait_s=wait_s, doubt=doubt)
@@ -63,17 +64,5 @@ def resume_of(
 def _from_ours(checkpoint: Checkpoint, step: int | None, now_unix_s: float) -> Resume:
     lost = 0 if step is None else max(0, step - checkpoint.step)
     steps = "the steps" if step is None else plural(lost, "step")
-    text = f"{steps} since checkpoint {checkpoint.id}, {span(now_unix_s - checkpoint.t_unix_s)} old"
+    text = f"{steps} since checkpoint {checkpoint.id}, {elapsed(now_unix_s - checkpoint.t_unix_s)} old"
     return Resume(text=text, ours=True, steps_lost=lost)
-
-
-def span(seconds: float) -> str:
-    """Format a duration roughly."""
-    seconds = max(seconds, 0.0)
-    return (
-        f"{seconds:.0f} s"
-        if seconds < 120
-        else f"{seconds / 60:.0f} min"
-        if seconds < 7200
-        else f"{seconds / 3600:.1f} h"
-    )

@@ -9,8 +9,9 @@ from gridagent.wire import COPY_STEPS, SessionReport
 from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.fabric import slowest
 from gridctl.assess.forecast import DAY_H, Forecast
+from gridctl.model import units
 from gridctl.model.fabric import FabricPath
-from gridctl.model.plans import Cost, format_amount
+from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy
 from gridctl.model.transfers import Outcome
 from gridctl.runbook.swap.prediction import Predictor
@@ -86,6 +87,7 @@ def estimate_cost(
             defer_h=policy.window_h,
             recovery_h=policy.recovery_h or None,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
+            stalled=selection.standing,
             **_fault_probabilities(selection, policy.window_h, forecasts),
         ),
         priors(),
@@ -128,9 +130,10 @@ def proof_bytes(report: SessionReport, policy: Policy) -> int:
 
 def _lines(comparison: Comparison, window_h: float) -> list[str]:
     lines = [
-        f"{when}: {part.name} {format_amount(part.gpu_h)} GPU-h ({part.how}; {part.basis})"
+        f"{when}: {part.name} {units.gpu_time(part.gpu_h)} ({part.how}; {part.basis})"
         for when, cost in (("now", comparison.now), (f"in {window_h:g} h", comparison.deferred))
         for part in cost.parts
+        if part.gpu_h
     ]
     return (
         lines + ["a close call: within the range of P(fault) either could be cheaper"] * comparison.uncertain

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from gridagent.wire import COMMUNICATOR_BYTES, SessionReport
+from gridctl.model import units
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy
@@ -40,8 +41,8 @@ def choose_method(
     if (hot_cost := estimate(hot)).delay_s < cold_cost.delay_s:
         return hot
     note = (
-        f"with --shadow the pause would be {hot_cost.pause_s:.1f} s, but the job would lose"
-        f" {hot_cost.delay_s:,.0f} s in all instead of {cold_cost.delay_s:,.0f} s"
+        f"with --shadow the pause would be {units.duration(hot_cost.pause_s)}, but the job would lose"
+        f" {units.duration(hot_cost.delay_s)} in all instead of {units.duration(cold_cost.delay_s)}"
     )
     return replace(selection, notes=[*selection.notes, note])
 
@@ -59,14 +60,10 @@ def _against_proof(
             needed_bytes[move.target.node] += proof_memory_bytes(report, policy)
     for name, size_bytes in needed_bytes.items():
         if 0 < _MEMORY_SHARE * (has_bytes := status_of(nodes[name]).memory_bytes) < size_bytes:
-            return (
-                f"they need {size_bytes / 1e9:,.0f} GB of the {has_bytes / 1e9:,.0f} GB of memory on {name}"
-            )
+            return f"they need {units.size(size_bytes)} of the {units.size(has_bytes)} of memory on {name}"
     delay_s = estimate(selection).slowed_s - estimate(replace(selection, proves=False)).slowed_s
     if delay_s > (limit_s := policy.proofs.delay_max_s):
-        return (
-            f"they would delay the job by {delay_s:,.0f} s, and `delay_max_s` under [proofs] is {limit_s:g}"
-        )
+        return f"they would delay the job by {units.duration(delay_s)}, and `delay_max_s` under [proofs] is {limit_s:g}"
     return ""
 
 
@@ -83,8 +80,9 @@ def memory_notes(selection: Selection, reports: Sequence[SessionReport]) -> Iter
         needed_bytes = report.communicators * COMMUNICATOR_BYTES
         if report.device_spare_bytes is not None and report.device_spare_bytes < needed_bytes:
             yield (
-                f"training leaves {report.device_spare_bytes >> 20} MiB of the GPU of rank {report.rank}, and"
-                f" new communicators may take {needed_bytes >> 20} MiB. If they do not fit, the swap"
+                f"training leaves {units.size(report.device_spare_bytes)} of the GPU of rank"
+                f" {report.rank}, and"
+                f" new communicators may take {units.size(needed_bytes)}. If they do not fit, the swap"
                 " rolls back"
             )
             return

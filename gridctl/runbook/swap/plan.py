@@ -22,6 +22,7 @@ from gridagent.wire import (
 )
 from gridctl.assess.fabric import reach
 from gridctl.assess.forecast import Forecast
+from gridctl.model import units
 from gridctl.model.fabric import FabricPath
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
@@ -258,10 +259,10 @@ def report_blockers(
 def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
     if cost.shadow_bytes_per_step:
         step_s = max(rank.step_s_median for rank in selection.job.ranks)
-        rate = f" ({cost.shadow_bytes_per_step / 1e6 / step_s:.1f} MB/s)" if step_s else ""
+        rate = f" ({units.rate(cost.shadow_bytes_per_step / step_s)})" if step_s else ""
         yield (
-            f"while a spare follows a rank, each step sends it about {cost.shadow_bytes_per_step / 1e6:.1f}"
-            f" MB{rate} and waits for the transfer; the spare holds {cost.shadow_memory_bytes / 1e6:.1f} MB"
+            f"while a spare follows a rank, each step sends it about {units.size(cost.shadow_bytes_per_step)}"
+            f"{rate} and waits for the transfer; the spare holds {units.size(cost.shadow_memory_bytes)}"
         )
     if selection.traits.adds_standby:
         yield (

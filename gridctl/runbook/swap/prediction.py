@@ -7,6 +7,7 @@ from statistics import median
 
 from gridagent.plural import plural
 from gridctl.assess.fabric import Reach
+from gridctl.model import units
 from gridctl.model.transfers import Outcome
 
 #: Until a fleet has measurements: encrypting and hashing on one core, plain TCP, and half of 100 Gbit/s.
@@ -65,12 +66,12 @@ class Predictor:
             return fixed_s, "no state is transferred during the cutover"
         bytes_per_s, count = self.bandwidth(transport)
         basis = (
-            f"estimate from {plural(count, 'earlier run')} in this fleet, at {bytes_per_s / 1e6:,.1f} MB/s"
+            f"estimate from {plural(count, 'earlier run')} in this fleet, at {units.rate(bytes_per_s)}"
             if count
-            else f"estimate without measurements from this fleet: {bytes_per_s / 1e9:g} GB/s assumed"
+            else f"estimate without measurements from this fleet: {units.rate(bytes_per_s)} assumed"
         )
         if self.probed_bytes_per_s(transport):
-            basis = f"estimate from probes of the nodes' paths, at {bytes_per_s / 1e6:,.1f} MB/s"
+            basis = f"estimate from probes of the nodes' paths, at {units.rate(bytes_per_s)}"
         return fixed_s + self.state_bytes / bytes_per_s, basis
 
     def standby_step_s(self, transport: str, step_bytes: int) -> float:

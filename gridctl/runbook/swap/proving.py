@@ -9,6 +9,7 @@ from gridagent.wire import Blocker, LaunchSpec, Member, SessionReport, plain
 from gridagent.wire.proof import DIFFERS, Prove
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Cost, Plan, Request, Step
 from gridctl.model.policy import Policy
@@ -151,7 +152,7 @@ def build(
     notes = [*first.notes, *attestation.notes(request, members, nodes, policy)]
     if (sent_bytes := proof_bytes(report, policy)) >= 1e9:
         notes.append(
-            f"rank {report.rank} sends about {sent_bytes / 1e9:,.0f} GB, for which the job's steps wait"
+            f"rank {report.rank} sends about {units.size(sent_bytes)}, for which the job's steps wait"
         )
     if request.tests_node:
         notes.append(

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import BACKEND_MEMORY_BYTES, SessionReport
 from gridctl.errors import Refused
+from gridctl.model import units
 from gridctl.model.policy import Policy
 from gridctl.model.transfers import Transfer
 from gridctl.runbook.swap.prediction import Predictor
@@ -65,7 +66,7 @@ def _obstacle(reports: Sequence[SessionReport], policy: Policy) -> str:
             return f"the gridagent or the backend of rank {report.rank} cannot send state point to point"
         if report.device_free_bytes is not None and report.device_free_bytes < BACKEND_MEMORY_BYTES:
             return (
-                f"rank {report.rank} has {report.device_free_bytes / 1e6:.0f} MB of free device memory,"
-                f" and the job's backend needs {BACKEND_MEMORY_BYTES / 1e6:.0f} MB"
+                f"rank {report.rank} has {units.size(report.device_free_bytes)} of free device memory,"
+                f" and the job's backend needs {units.size(BACKEND_MEMORY_BYTES)}"
             )
     return ""

@@ -2,6 +2,8 @@
 
 import time
 
+from gridctl.model import units
+
 _FOREVER = 253402300800.0  #: the year 10000; no real timestamp is this large
 
 
@@ -36,13 +38,4 @@ def _is_valid(t_unix_s: float) -> bool:
     return 0 < t_unix_s < _FOREVER
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration in its two largest relevant units."""
-    total_s = round(min(max(0.0, seconds), 1e12))
-    if total_s < 120:
-        return f"{total_s} s"
-    if total_s < 7200:
-        return f"{total_s // 60} m {total_s % 60:02d} s"
-    if total_s < 172800:
-        return f"{total_s // 3600} h {total_s % 3600 // 60:02d} m"
-    return f"{total_s // 86400} d {total_s % 86400 // 3600:02d} h"
+format_duration = units.elapsed

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from gridctl.model import units
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.plans import format_amount
 from gridctl.tui.data.times import clock
 from gridctl.tui.widgets.text import short
 
@@ -55,11 +55,11 @@ def _alternative(alternative: "Alternative", *, chosen: bool) -> Iterator[str]:
     mark = ">" if chosen else " "
     yield f"  {mark} {short(alternative.action, WORD):<18} {_cost(alternative.cost)}{refused}"
     for part in alternative.cost.parts:
-        yield f"      {short(part.name, WORD)} {format_amount(part.gpu_h)} GPU-h: {short(part.how, SENTENCE)}"
+        yield f"      {short(part.name, WORD)} {units.gpu_time(part.gpu_h)}: {short(part.how, SENTENCE)}"
 
 
 def _cost(cost: "Cost") -> str:
-    return f"{format_amount(cost.gpu_h)} GPU-h" + ("" if cost.usd is None else f", {cost.usd:.2f} USD")
+    return units.gpu_time(cost.gpu_h) + ("" if cost.usd is None else f", {units.money(cost.usd)}")
 
 
 def finding_lines(found: Sequence[ReportedFinding]) -> Iterator[str]:

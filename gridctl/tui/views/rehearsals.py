@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 
 from gridctl.errors import GridctlError
+from gridctl.model import units
 from gridctl.model.rehearsals import Rehearsal, TrialResult
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import Heading, PageView
@@ -82,7 +83,7 @@ def _results(trial: TrialResult) -> Iterator[str]:
     if trial.state == "done" and trial.name != "baseline":
         yield f"losses {trial.losses}, digests {trial.digests}"
     if trial.pause_s is not None:
-        yield f"pause {trial.pause_s:.2f} s"
+        yield f"pause {units.duration(trial.pause_s)}"
     if trial.bytes_per_s:
-        yield f"{trial.bytes_per_s / 1e6:,.0f} MB/s"
+        yield units.rate(trial.bytes_per_s)
     yield from trial.text.splitlines()[:1]

@@ -7,6 +7,7 @@ from msgspec.structs import asdict
 
 from gridctl.actions.checkpoints import remarks
 from gridctl.client.api import Client
+from gridctl.model import units
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.live import Picture, Saved
@@ -87,7 +88,7 @@ class CheckpointsView(DetailedList):
         column("id", 28, share=1),
         column("state", 10, tone=lambda c: {"verified": "good", "written": ""}.get(c.state, "bad")),
         column("taken", 20, attrgetter("t_unix_s"), text=utc),
-        column("bytes", 12, lambda c: sum(c.bytes.values()), text=lambda n: f"{n / 1e6:,.1f} MB", right=True),
+        column("bytes", 12, lambda c: sum(c.bytes.values()), text=units.size, right=True),
         column("tiers", 20, text=several),
         column("remarks", 12, remarks, share=3),
         column(
