@@ -1,5 +1,6 @@
 """The output of read-only commands: the full value, and flat rows for the table and CSV."""
 
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -27,12 +28,14 @@ from gridctl.cli.output import (
     table,
     terminal_width,
     use_colour,
+    wrap,
 )
 from gridctl.model import units
 
 T = TypeVar("T")
 
 WATCH_S = 1.0
+_WRAP_MIN = 20
 
 
 class _Formats(TyperChoice[str]):
@@ -92,6 +95,7 @@ class Page:
     shown: Sequence[Column] = ()  #: the table's columns, if they differ from the CSV's
     extra: Sequence[Column] = ()  #: further columns of `-o wide`
     empty: str = ""  #: printed to stderr if the table has no rows
+    verdict: Sequence[tuple[str, object]] = ()  #: printed first; with it, all facts are wrapped
 
     def widened(self) -> "Page":
         """Return the page with all its columns. The last one, usually a long text, stays last."""
@@ -108,13 +112,22 @@ class Page:
         rows = table(self.shown or self.columns, self.items, width=width, colour=colour)
         if rows and self.title:
             rows = f"{escape(self.title)}\n{rows}"
-        texts = [_facts(self.facts, colour), rows, *(page.text(width, colour) for page in self.below)]
+        room = width if self.verdict else None
+        texts = [
+            _facts(self.verdict, colour, room),
+            _facts(self.facts, colour, room),
+            rows,
+            *(page.text(width, colour) for page in self.below),
+        ]
         return "\n".join(text for text in texts if text)
 
 
-def _facts(facts: Sequence[tuple[str, object]], colour: bool) -> str:
+def _facts(facts: Sequence[tuple[str, object]], colour: bool, width: int | None = None) -> str:
     label_width = max((len(name) for name, _ in facts), default=0) + 2
     shown = [(name, escape(value)) for name, value in facts if value not in ("", None)]
+    if width is not None:
+        room = max(width - label_width, _WRAP_MIN)
+        shown = [(name * (not at), line) for name, text in shown for at, line in enumerate(wrap(text, room))]
     if colour:
         shown = [(name, colour_state(text) if name == STATE else text) for name, text in shown]
     return "".join(f"{name and name + ':':<{label_width}}{text}\n" for name, text in shown)
@@ -191,8 +204,10 @@ def present(page: Page, form: Format, *, streaming: bool = False) -> None:
 
 
 def print_preview(page: Page) -> None:
-    """Print a page to stderr, ahead of a confirmation prompt."""
-    for line in page.text(None, False).splitlines():
+    """Print a page to stderr, ahead of a prompt. A terminal gets the verdict again at the end."""
+    width = shutil.get_terminal_size().columns if page.verdict and sys.stderr.isatty() else None
+    again = "" if width is None else f"\n{_facts(page.verdict, False, width)}"
+    for line in (page.text(width, False) + again).splitlines():
         print_notice(line)
 
 

@@ -38,6 +38,18 @@ class Runbook(msgspec.Struct, frozen=True):
     restarts: bool = False  #: all ranks are killed, and start again from a checkpoint
     irreversible: str = ""  #: why a finished run cannot be undone
     moves_title: str = "Ranks that move"
+    pause: str = ""  #: how it holds up training, if not by a cutover or a restart
+    identity: str = ""  #: whether later losses stay bit-identical, if that is the same for all its plans
+
+
+_UNTOUCHED = "not affected"
+_NO_PAUSE = "no cutover"
+_WRITES = "steps wait while their state is copied"
+
+
+def _setting(command: str, purpose: str, pause: str = _NO_PAUSE, **traits: bool | str) -> Runbook:
+    """Describe a runbook that leaves every rank its process."""
+    return msgspec.structs.replace(Runbook(command, purpose, pause=pause, identity=_UNTOUCHED), **traits)
 
 
 def _handover(command: str, purpose: str, **traits: bool | str) -> Runbook:
@@ -84,41 +96,62 @@ RUNBOOKS = {
         restarts=True,
         irreversible="the old processes are gone",
     ),
-    FENCE: Runbook("recover fence {node}", "{job} stops waiting for {node}"),
+    FENCE: _setting(
+        "recover fence {node}",
+        "{job} stops waiting for {node}",
+        "the job stalls until it is recovered",
+        identity="depends on the recovery",
+    ),
     "standby-add": Runbook(
         "standby add {job} {rank}",
         "rank {rank} of {job} gets a standby",
         takes_spares=True,
         adds_standby=True,
+        pause=_NO_PAUSE,
         moves_title="Hot standbys",
     ),
-    PROVE: Runbook(
+    PROVE: _setting(
         "prove {job}",
         "a spare repeats steps of {job}",
+        _WRITES,
         takes_spares=True,
         same_node=True,
         borrows=True,
         moves_title="Spares that compute the rank's steps",
     ),
-    "standby-drop": Runbook("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
-    "replicate": Runbook("replicate {job} --every {every}", "{job} changes its snapshot settings"),
-    "checkpoint": Runbook("checkpoint start {job}", "{job} changes its checkpoint settings"),
-    CHECKPOINT_NOW: Runbook(
-        "checkpoint now {job}", "{job} writes a checkpoint", irreversible="a checkpoint changes nothing"
+    "standby-drop": _setting("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
+    "replicate": _setting(
+        "replicate {job} --every {every}", "{job} changes its snapshot settings", "a pause for each snapshot"
     ),
-    "shares": Runbook("degrade shares {job}", "{job} redistributes its micro-batches"),
-    "power-cap": Runbook("degrade power {node}", "GPUs of {node} get a new power limit", on_job=False),
+    "checkpoint": _setting(
+        "checkpoint start {job}", "{job} changes its checkpoint settings", "a pause for each checkpoint"
+    ),
+    CHECKPOINT_NOW: _setting(
+        "checkpoint now {job}",
+        "{job} writes a checkpoint",
+        _WRITES,
+        irreversible="a checkpoint changes nothing",
+    ),
+    "shares": _setting(
+        "degrade shares {job}",
+        "{job} redistributes its micro-batches",
+        identity="NO: gradients are summed in a different order",
+    ),
+    "power-cap": _setting("degrade power {node}", "GPUs of {node} get a new power limit", on_job=False),
 }
 _ALL = {
     **RUNBOOKS,
-    RESET: Runbook(
+    RESET: _setting(
         "reset plan {node} {reset_option}",
         "{reset_effect}",
+        "no rank runs on the node",
         apply_group="reset",
         on_job=False,
         irreversible="a reset cannot be undone",
     ),
-    REJOIN: _handover("swap plan {node}", "{job} gives rank {ranks} of {node} to a spare", quorum=True),
+    REJOIN: _handover(
+        "swap plan {node}", "{job} gives rank {ranks} of {node} to a spare", quorum=True, pause=_NO_PAUSE
+    ),
 }
 _UNKNOWN = Runbook("swap plan {node}", "{job} leaves {node}", on_job=False)
 

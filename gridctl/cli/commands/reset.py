@@ -5,31 +5,17 @@ from typing import Annotated
 import typer
 
 from gridctl.cli import complete
-from gridctl.cli.commands.swap import STEPS, propose
+from gridctl.cli.commands.swap import plan_page, propose
 from gridctl.cli.context import Console, DryRun, Reason, Yes
 from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Format
-from gridctl.cli.page import Output, Page, local_time, to_full_builtins
-from gridctl.model.plans import Plan, Request
+from gridctl.cli.page import Output
+from gridctl.model.plans import Request
 
 app = typer.Typer(
     no_args_is_help=True,
     help="Reset a GPU of an idle node, or reboot the node.\n\nRun `plan`, then `apply`.",
 )
-
-
-def plan_page(plan: Plan) -> Page:
-    """Return a plan's page for confirmation: what it destroys, and whether evidence is collected first."""
-    facts = [
-        ("plan", plan.id),
-        ("runbook", plan.runbook),
-        ("incident", plan.incident),
-        ("effect", plan.purpose),
-        ("expires", local_time(plan.expires_unix_s)),
-        ("digest", plan.digest),
-        *(("note", note) for note in plan.notes),
-    ]
-    return Page(data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, title="Steps")
 
 
 @app.command()
@@ -66,7 +52,7 @@ def plan(
         runbook="reset",
         waiver=without_evidence.strip(),
     )
-    propose(context, request, output, page=plan_page)
+    propose(context, request, output)
 
 
 @app.command()

@@ -1,6 +1,6 @@
 """`gridctl swap`: plan and apply the move of a node's ranks to spares."""
 
-from collections.abc import Callable
+import time
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from typer._click.shell_completion import CompletionItem
 from typer.core import TyperGroup
 
-from gridagent.plural import plural
 from gridctl.cli import complete, job_names
 from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
@@ -17,8 +16,9 @@ from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import Refused
-from gridctl.model.plans import Cost, Plan, Request, format_amount
-from gridctl.model.units import duration, size
+from gridctl.model.plan_text import evidence, verdict
+from gridctl.model.plans import Plan, Request
+from gridctl.model.units import duration
 
 
 class _NodeFirst(TyperGroup):
@@ -123,20 +123,9 @@ Shadow = Annotated[
 ]
 
 
-def plan_page(plan: Plan) -> Page:
-    """Return a plan's page for confirmation: what moves, what it costs and what may differ."""
-    facts = [
-        ("plan", plan.id),
-        ("runbook", plan.runbook),
-        ("incident", plan.incident),
-        ("effect", plan.purpose),
-        *(_cutover_facts(plan) if plan.has_cutover else ()),
-        *(_restart_facts(plan) if plan.traits.restarts else ()),
-        *(plan.cost.transfer.facts() if plan.cost.transfer else ()),
-        ("expires", local_time(plan.expires_unix_s)),
-        ("digest", plan.digest),
-        *(("note", note) for note in plan.notes),
-    ]
+def plan_page(plan: Plan, why_not: str = "") -> Page:
+    """Return a plan's page: its verdict, then the evidence. `why_not`: why the plan is only a preview."""
+    facts = [*evidence(plan), ("expires", local_time(plan.expires_unix_s)), ("digest", plan.digest)]
     below = [
         Page(
             data=None,
@@ -154,7 +143,13 @@ def plan_page(plan: Plan) -> Page:
         ),
     ]
     return Page(
-        data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps"
+        data=to_full_builtins(plan),
+        columns=STEPS,
+        items=plan.steps,
+        verdict=verdict(plan, time.time(), why_not),
+        facts=facts,
+        below=below,
+        title="Steps",
     )
 
 
@@ -163,57 +158,18 @@ def propose(
     request: Request,
     form: Format,
     *,
-    page: Callable[[Plan], Page] = plan_page,
     dry_run: bool = False,
 ) -> None:
     """Request a plan from the controller and print it; only a preview in a dry run or read-only mode."""
     console, request = Console.of(context), replace(request, who=who())
     request = replace(request, job=job_names.resolve(console, request.job))
     if why := "this was a dry run" if dry_run else console.read_only_reason():
-        present(page(console.controller.preview(request)), form)
+        present(plan_page(console.controller.preview(request), why), form)
         print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")
         return
     made = console.controller.plan(request)
-    present(page(made), form)
+    present(plan_page(made), form)
     print_notice(f"Nothing has been done yet. To do it: {made.apply_command}")
-
-
-def _restart_facts(plan: Plan) -> list[tuple[str, str]]:
-    return [("cost", plan.cost.basis), ("bit-identical", f"unverified: {plan.unverified[0]}")]
-
-
-def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
-    cost = plan.cost
-    pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
-    pause += f", steps slowed by {duration(cost.slowed_s)} in all" * (cost.slowed_s >= 1)
-    generations = f"generation {plan.epoch_from} -> {plan.epoch_to}"
-    if plan.traits.quorum:
-        pause, generations = "0 steps lost", "quorum steps"
-    meanwhile = "while the job stays stalled" if plan.standing else "while training continues"
-    preparation = f"{duration(cost.preparation_s)} of preparation {meanwhile}"
-    return [
-        ("devices", " ".join(plan.devices)),
-        ("job", f"{plan.job}, {generations}"),
-        ("cost", f"{pause}, {preparation}, {size(cost.state_bytes)} of state"),
-        ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
-        ("basis", cost.basis),
-        *(
-            _deferral_facts(plan.cost)
-            if plan.moves and not plan.standing and not (plan.traits.grows or plan.traits.quorum)
-            else ()
-        ),
-        ("bit-identical", plan.expectation),
-        *(("unverified", text) for text in plan.unverified),
-    ]
-
-
-def _deferral_facts(cost: Cost) -> list[tuple[str, str]]:
-    later = f"{format_amount(cost.deferred_gpu_h, 2)} GPU-h if deferred by {cost.defer_h:g} h"
-    return [
-        ("now or later", f"{format_amount(cost.now_gpu_h, 2)} GPU-h now, {later}"),
-        ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
-        *(("", line) for line in cost.comparison),
-    ]
 
 
 def _request(given: dict[str, Any]) -> Request:

@@ -16,7 +16,7 @@ from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
+from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs, with_exit
 from gridctl.detect.job.rank_spikes import RankSpikes
 from gridctl.detect.liveness.conditions import DISK_RULE, DRIVER_RULE, FORMS_OF_HEALTHY, Conditions
 from gridctl.detect.standing import Standing
@@ -123,7 +123,7 @@ class IncidentMonitor:
         )
         self._close_resolved()
         for output in found:
-            self._handle_output(output)
+            self._handle_output(with_exit(output, by_name))
         switches = self.switches()
         # That a job trains on says nothing about the node of a replica that it has left out.
         left_out = {

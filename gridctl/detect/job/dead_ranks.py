@@ -8,15 +8,18 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
+from gridctl.detect.job.death_report import describe
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision, Finding
-from gridctl.model.fleet import GIVEN_UP, Job, Rank
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank
 
 RANK_DIED = "rank_died"
 #: The rank's node does not respond: unknown, not failed. No decision follows.
 RANK_SILENT = "rank_silent"
 KINDS = (RANK_DIED, RANK_SILENT)
 RULE = "job.stands"
+#: Begins the reason that gives a dead rank's signal or exception.
+EXIT = "how it ended: "
 #: Outcomes of a stalled job.
 RESUMED = "the job is training again"
 ENDED = "the processes of that job run have exited"
@@ -165,6 +168,20 @@ class StalledJobs:
         others = alive if job.state == "training" and not over else death.others
         death = self._deaths[job.name] = msgspec.structs.replace(death, told=reported, others=others)
         return death
+
+
+def with_exit(found: Finding | Decision, nodes: Mapping[str, Node]) -> Finding | Decision:
+    """Add to the finding of a dead rank how its process ended, if its agent saw that."""
+    if not (isinstance(found, Finding) and found.kind == RANK_DIED):
+        return found
+    status = nodes[found.node].status if found.node in nodes else None
+    why = [
+        f"{EXIT}rank {ended.rank} on {found.node}: {describe(ended)}"
+        + f": {ended.detail}" * bool(ended.detail)
+        for ended in (status.exits if status else ())
+        if found.whose.startswith(f"{ended.session}@")
+    ]
+    return msgspec.structs.replace(found, why=[*found.why, *why[-1:]])
 
 
 def _alive(job: Job) -> frozenset[str]:

@@ -9,12 +9,14 @@ from gridagent.journal import Record
 from gridagent.plural import plural
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
+from gridctl.history.report.opening import opening
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.incidents import Incidents
+from gridctl.model import units
 from gridctl.model.attestation import ATTESTED, NOT_ATTESTED
-from gridctl.model.plans import Plan, format_amount
-from gridctl.model.quorum import LEFT_OUT, NOT_IDENTICAL, QUORUM_LOST
+from gridctl.model.plan_text import is_compared
+from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.progress import Progress
@@ -42,12 +44,12 @@ def report(source: Source) -> facts.Report:
             suppressed.append(found)
     times = _times(folded, evidence, cutovers)
     marks = list(_marks(folded, cutovers))
-    return facts.Report(
+    made = facts.Report(
         incident=msgspec.structs.replace(
             incident, merged=source.merged, part_of=source.part_of, timeline=[], findings=[], evidence=[]
         ),
         node=_node(source.facts),
-        summary=list(_summary(folded, evidence, cutovers, times)),
+        summary=[],
         times=times,
         cost=_cost(cutovers, choices, times.stood_s),
         evidence=evidence,
@@ -71,6 +73,8 @@ def report(source: Source) -> facts.Report:
         last_seq=source.records[-1].seq,
         last_hash=source.records[-1].hash,
     )
+    plans = {name: plan for name, (_, plan) in folded.plans.items()}
+    return msgspec.structs.replace(made, summary=opening(made, plans, source.records))
 
 
 class _IncidentState:
@@ -198,9 +202,7 @@ def _option(choice: dict[str, Any], option: dict[str, Any]) -> facts.Option:
     if not rejected and action != choice["action"]:
         least = ", although it is the cheapest" if action == choice["cheapest"] else ""
         rejected = f"{choice['action']} was chosen{least}"
-    parts = [
-        f"{p['name']} {format_amount(p['gpu_h'])} GPU-h ({p['how']}; {p['basis']})" for p in cost["parts"]
-    ]
+    parts = [f"{p['name']} {units.gpu_time(p['gpu_h'])} ({p['how']}; {p['basis']})" for p in cost["parts"]]
     return facts.Option(
         action=action, gpu_h=float(cost["gpu_h"]), usd=cost.get("usd"), rejected=rejected, parts=parts
     )
@@ -230,7 +232,7 @@ def _plans(folded: _IncidentState) -> Iterator[facts.Planned]:
             what=", ".join(moves) or plan.purpose,
             run=applied.get(plan.id, ""),
             pause_s=plan.cost.pause_s,
-            comparison=plan.cost.comparison,
+            comparison=plan.cost.comparison if is_compared(plan) else [],
             accepted=[f"{blocker.code}: {blocker.text}" for blocker in plan.blockers],
             notes=[*(f"unverified: {t}" for t in unverified.get(plan.id) or plan.unverified), *plan.notes],
         )
@@ -309,7 +311,9 @@ def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: lis
     resumed = [
         cutover.to_unix_s
         for cutover in cutovers
-        if folded.plans[_run(folded, cutover.run).plan][1].standing and cutover.to_unix_s
+        if folded.plans[_run(folded, cutover.run).plan][1].standing
+        and cutover.to_unix_s
+        and cutover.outcome == "commit"
     ]
     return facts.Times(
         detect_s=_duration_s(begin, seen),
@@ -347,7 +351,7 @@ def _cost(cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float
     price = priced[-1][0] / priced[-1][1] if priced else None
     return facts.Cost(
         gpu_h=gpu_h,
-        how=" + ".join(f"{plural(gpus, 'GPU')} x {seconds:.3f} s" for gpus, seconds in waited),
+        how=" + ".join(f"{plural(gpus, 'GPU')} x {units.duration(seconds)}" for gpus, seconds in waited),
         usd=None if price is None else gpu_h * price,
         usd_per_gpu_h=price,
     )
@@ -363,39 +367,6 @@ def _loss(row: dict[str, Any], cutovers: list[facts.Cut]) -> facts.Loss:
 def _node(node_facts: dict[str, Any]) -> facts.Facts:
     names = facts.Facts.__struct_fields__
     return facts.Facts(**{name: str(node_facts[name]) for name in names if node_facts.get(name)})
-
-
-def _summary(
-    folded: _IncidentState, evidence: list[facts.Evidence], cutovers: list[facts.Cut], times: facts.Times
-) -> Iterator[str]:
-    """Yield the lines of the summary at the top of the report."""
-    incident = folded.incident
-    yield f"{incident.title}" + (f"; job {incident.job}" if incident.job else "")
-    first = next((found for found in evidence if found.lines), None)
-    if first:
-        yield f"first seen: {first.lines[0]}"
-    for run in folded.runs:
-        why = f" ({run.text})" if run.text else ""
-        yield f"run {run.id} by {run.who or 'an unknown user'}: {run.state}{why}"
-    for cutover in cutovers:
-        digests = sum(map(len, cutover.digests.values()))
-        yield (
-            f"handover before step {cutover.boundary_step}: {cutover.outcome},"
-            f" {cutover.pause_s * 1000:.1f} ms pause,"
-            f" {plural(digests, 'digest')} of the moved state"
-        )
-    rejoins = any(plan.traits.quorum for _, plan in folded.plans.values())
-    if rejoins or incident.kind in (LEFT_OUT, QUORUM_LOST):
-        yield NOT_IDENTICAL
-    if times.stood_s is not None:
-        yield f"the job was stalled for {times.stood_s:.1f} s"
-    if incident.members:
-        yield f"{plural(len(incident.members), 'member')}, each with its own decision, runs and report"
-    elif not folded.runs:
-        yield "no run was started"
-    yield f"state: {incident.state}" + (
-        f", merged into {incident.merged_into}" if incident.merged_into else ""
-    )
 
 
 def _marks(folded: _IncidentState, cutovers: list[facts.Cut]) -> Iterator[tuple[float, str]]:

@@ -9,9 +9,9 @@ from gridagent.plural import plural
 from gridctl.history.report.charts import Chart
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_STORED
+from gridctl.model import units
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
-from gridctl.model.plans import format_amount
 from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.
@@ -162,7 +162,7 @@ def _follow_ups(report: Report) -> Iterator[Block]:
 
 
 def _seconds(seconds: float | None, fallback: str) -> str:
-    return fallback if seconds is None else f"{seconds:.3f} s"
+    return fallback if seconds is None else units.duration(seconds)
 
 
 def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
@@ -184,9 +184,9 @@ def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
     if cost is None:
         yield "GPU time lost", "unknown: no handover"
         return
-    yield "GPU time lost", f"{format_amount(cost.gpu_h)} GPU-h ({cost.how})"
-    known = "price unknown" if cost.usd is None else f"{cost.usd:.3g} USD"
-    at = "" if cost.usd_per_gpu_h is None else f", at {cost.usd_per_gpu_h:.2f} USD per GPU-hour"
+    yield "GPU time lost", f"{units.gpu_time(cost.gpu_h)} ({cost.how})"
+    known = "price unknown" if cost.usd is None else units.money(cost.usd)
+    at = "" if cost.usd_per_gpu_h is None else f", at {units.money(cost.usd_per_gpu_h)} per GPU-hour"
     yield "cost in USD", known + at
 
 
@@ -256,14 +256,14 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
     rows = [
         [
             option.action,
-            f"{option.gpu_h:.3g}",
-            "unknown" if option.usd is None else f"{option.usd:.2f}",
+            units.gpu_time(option.gpu_h),
+            units.money(option.usd),
             option.rejected or "chosen",
             "; ".join(option.parts),
         ]
         for option in choice.options
     ]
-    yield from _table(["alternative", "GPU-h in 24 h", "USD", "rejected because", "breakdown"], rows)
+    yield from _table(["alternative", "loss in 24 h", "USD", "rejected because", "breakdown"], rows)
 
 
 def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
@@ -279,7 +279,14 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(
         heads,
         (
-            [p.id, *clock.utc_and_local(p.t_unix_s), p.who, p.what, f"{p.pause_s:.3f} s", p.run or "never"]
+            [
+                p.id,
+                *clock.utc_and_local(p.t_unix_s),
+                p.who,
+                p.what,
+                units.duration(p.pause_s),
+                p.run or "never",
+            ]
             for p in report.plans
         ),
     )
@@ -313,7 +320,7 @@ def _runs(report: Report, clock: Clock) -> Iterator[Block]:
 
 def _step_duration(step: StepRun) -> str:
     took_s = step.ended_unix_s - step.started_unix_s
-    return (f"{took_s:.3f} s" if took_s >= 0 else CLOCK_CHANGED) if step.ended_unix_s else ""
+    return (units.duration(took_s) if took_s >= 0 else CLOCK_CHANGED) if step.ended_unix_s else ""
 
 
 def _handover(report: Report, clock: Clock) -> Iterator[Block]:
@@ -348,7 +355,7 @@ def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
     yield "pause", f"{cutover.pause_s * 1000:.3f} ms"
     yield "from", clock.format(cutover.from_unix_s)
     yield "until", clock.format(cutover.to_unix_s)
-    yield "state", f"{cutover.state_bytes} bytes"
+    yield "state", units.size(cutover.state_bytes)
     if cutover.key_ids:
         yield (
             "encrypted with keys",

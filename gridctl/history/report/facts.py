@@ -211,9 +211,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The whole report. `first_seq`, `last_seq` and `last_hash` identify its source records."""
 
     report: int = 1  #: format version
+    summary: list[str]  #: five sentences: what failed, the effect, what was done, the cost, what is left
     incident: Incident
     node: Facts
-    summary: list[str]
     times: Times
     cost: Cost | None
     evidence: list[Evidence]

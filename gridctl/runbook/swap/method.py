@@ -63,7 +63,8 @@ def _against_proof(
             return f"they need {units.size(size_bytes)} of the {units.size(has_bytes)} of memory on {name}"
     delay_s = estimate(selection).slowed_s - estimate(replace(selection, proves=False)).slowed_s
     if delay_s > (limit_s := policy.proofs.delay_max_s):
-        return f"they would delay the job by {units.duration(delay_s)}, and `delay_max_s` under [proofs] is {limit_s:g}"
+        delay = units.duration(delay_s)
+        return f"they would delay the job by {delay}, and `delay_max_s` under [proofs] is {limit_s:g}"
     return ""
 
 

@@ -9,12 +9,12 @@ from textual.binding import Binding, BindingType
 
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import Answers, Verb
-from gridctl.errors import GridctlError, Refused, UsageError
+from gridctl.errors import GridctlError, UsageError
 from gridctl.model.plans import Plan, Request
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import PageView
-from gridctl.tui.views.plan import plan_lines, plan_summary, run_lines
+from gridctl.tui.views.plan import plan_lines, plan_summary, refusal_lines, run_lines
 from gridctl.visible import visible
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ No plan or run is open.
 On a node, press a, then s to plan moving its ranks to a warm spare. Planning changes nothing.
 In the runs view, press Enter to open a run, including one that someone else started.
 """
+_SIMULATED = "a simulation only plans; `gridctl demo` swaps a node of a real job"
 _PLANNERS = {verb.name: verb for verb in VERBS if verb.plans}
 
 
@@ -43,7 +44,7 @@ class RunbookView(PageView):
         self.plan: Plan | None = None
         self._run: Run | None = None
         self._pending_text = ""  #: message shown while a query is pending
-        self._refused: list[str] = []
+        self._refused: GridctlError | None = None
         self._preview_reason = ""  #: why the open plan is only a preview
         self._query = 0  #: counts the queries; only the newest one's answer is shown
 
@@ -83,7 +84,7 @@ class RunbookView(PageView):
         if about != self.about:
             self._query += 1
             self.plan = self._run = None
-            self._refused, self._pending_text, self._preview_reason = [], "", ""
+            self._refused, self._pending_text, self._preview_reason = None, "", ""
         super().open(about)
         if about and not (self.plan or self._run or self._pending_text or self._refused):
             self._begin()
@@ -116,19 +117,11 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.line_width)
         if self.plan is not None:
-            prompt = f"To apply: press a, then a; type {visible(self.plan.name)} and a reason."
-            prompt += " O: options." * self._is_action
-            if self.console.seat.simulated:
-                prompt = "A simulation only plans; `gridctl demo` swaps a node of a real job."
-            elif self._preview_reason:
-                prompt = f"This is a preview and cannot be applied: {visible(self._preview_reason)}."
-            return [prompt, "", *plan_lines(self.plan, now_unix_s, self.line_width)]
+            keys = f"press a, then a; type {self.plan.name} and a reason." + " O: options." * self._is_action
+            why_not = _SIMULATED if self.console.seat.simulated else self._preview_reason
+            return plan_lines(self.plan, now_unix_s, self.line_width, why_not=why_not, keys=keys)
         if self._refused:
-            return [
-                *map(visible, self._refused),
-                "",
-                "Nothing was done. R: try again. O: options. Esc: back.",
-            ]
+            return refusal_lines(self._refused, self.line_width)
         return [self._pending_text] if self._pending_text else _EMPTY.splitlines()
 
     def apply_change(self, change: Change) -> None:
@@ -180,7 +173,7 @@ class RunbookView(PageView):
         self.ask(call, take, take)
 
     def _plan(self, name: str, build: "Callable[[Client], Request]") -> None:
-        self.plan, self._refused, node = None, [], visible(name)
+        self.plan, self._refused, node = None, None, visible(name)
         self._pending_text = f"Planning for {node}: waiting for its ranks' next step; nothing is changed ..."
 
         def plan(client: "Client") -> Plan:
@@ -201,9 +194,7 @@ class RunbookView(PageView):
 
     def _on_error(self, error: GridctlError) -> None:
         self._pending_text = ""
-        self._refused = [str(error)]
-        if isinstance(error, Refused):
-            self._refused += [f"{blocker.code}: {blocker.text}" for blocker in error.blockers]
+        self._refused = error
         self._redraw()
 
     def _redraw(self) -> None:

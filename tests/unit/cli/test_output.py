@@ -159,8 +159,8 @@ def test_a_page_shows_facts_then_tables() -> None:
 
 def test_durations_and_sizes_are_readable() -> None:
     assert [duration(s) for s in (-1, 0.25, 59.6, 119, 120, 7199, 7200, 172800)] == [
-        "0.0 s",
-        "0.2 s",
+        "0 s",
+        "250 ms",
         "60 s",
         "119 s",
         "2 m 00 s",
