@@ -9,6 +9,8 @@ import msgspec
 from gridctl.model.attestation import MinVersions
 
 #: NVIDIA's, such as 96.00.9F.00.01.
+#: A node reports its own versions, and `int` refuses thousands of digits.
+_CHARS_MAX = 256
 _HEX_VBIOS = re.compile(r"[0-9a-f]{2}(\.[0-9a-f]{2}){1,4}")
 _PRERELEASE = ("rc", "alpha", "beta", "pre", "dev")
 
@@ -26,6 +28,8 @@ def outdated(versions: Mapping[str, list[str]], minimums: MinVersions) -> Iterat
 
 def at_least(version: str, minimum: str, *, vbios: bool = False) -> bool | None:
     """Compare number by number. Return None if the two follow different schemes."""
+    if max(len(version), len(minimum)) > _CHARS_MAX:
+        return None
     texts = [re.sub(r"^v(?=[0-9])", "", text.strip().lower()) for text in (version, minimum)]
     if vbios and any(map(_HEX_VBIOS.fullmatch, texts)):
         return texts[0] >= texts[1] if all(map(_HEX_VBIOS.fullmatch, texts)) else None

@@ -85,6 +85,6 @@ class Star:
         try:
             for message in channel.receive_ready():
                 self._on_message(party, _decode(message))
-        except (ChannelError, msgspec.MsgspecError):
+        except (ChannelError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return False
         return True

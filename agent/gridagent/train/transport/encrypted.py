@@ -280,7 +280,7 @@ class EncryptedSocket:
         """Receive a value of type `kind`. Raises `ChannelError`."""
         try:
             return msgspec.msgpack.decode(self.receive(), type=kind)
-        except msgspec.MsgspecError as error:
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise ChannelError(f"the peer sent an unexpected message: {error}") from None
 
     def has_ended(self) -> bool:

@@ -74,7 +74,7 @@ def receive(channel: Frames) -> Head:
     """Receive a header, whose entries `receive_entries` receives. Raises `TransferError`, channel errors."""
     try:
         return msgspec.msgpack.decode(channel.receive(), type=Head)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise TransferError([f"the header of a partial state is damaged: {error}"]) from None
 
 

@@ -160,7 +160,7 @@ def receive_state(
 def _decode(data: bytearray, kind: Any, what: str) -> Any:
     try:
         return msgspec.msgpack.decode(data, type=kind)
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise TransferError([f"the {what} is damaged: {error}"]) from None
 
 
