@@ -1,4 +1,7 @@
-"""Render a Prometheus configuration that scrapes the controllers, and the agents that they list."""
+"""Render a Prometheus configuration that scrapes the controllers, and the agents that they list.
+
+The alert rules and the Grafana dashboard go with it.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -6,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from gridctl.deploy.grafana import DASHBOARD_FILE, dashboard
 from gridctl.package_data import package_text
 
 RULES_FILE = "gridctl.rules.yml"
@@ -30,6 +34,7 @@ def files(controllers: Sequence[str], trust: Path) -> dict[str, str]:
     ]
     return {
         RULES_FILE: package_text(f"deploy/{RULES_FILE}"),
+        DASHBOARD_FILE: dashboard(),
         "gridctl.prometheus.yml": yaml.safe_dump(
             {"rule_files": [RULES_FILE], "scrape_configs": jobs}, sort_keys=False
         ),

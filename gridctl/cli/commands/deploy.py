@@ -99,7 +99,7 @@ def prometheus(
         Path, typer.Option(help="Name the directory in which Prometheus has its certificate.")
     ] = Path("/etc/prometheus/gridctl"),
 ) -> None:
-    """Write alert rules, and a configuration that scrapes the controller and every agent.
+    """Write alert rules, a Grafana dashboard, and a configuration that scrapes the controller and agents.
 
     Prometheus asks the controller for the nodes, so new ones need no change.
     """

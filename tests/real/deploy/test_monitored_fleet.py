@@ -60,6 +60,14 @@ def stack() -> Iterator[ExitStack]:
         yield made
 
 
+def check_labels(page: str) -> None:
+    """The dashboard's test takes the labels from the guide."""
+    guide = (Path(__file__).parents[3] / "docs/deploy.md").read_text().partition("| About | Metrics |")[2]
+    documented = dict(re.findall(r"`(\w+)\{([\w,]+)\}`", guide))
+    for name, labels in re.findall(r"^gridctl_(\w+)\{(.*)\}", page, re.M):
+        assert set(re.findall(r'(\w+)="', labels)) == {"fleet", *documented.get(name, "fleet").split(",")}
+
+
 def test_from_init_to_an_alert(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHON_KEYRING_BACKEND", "keyring.backends.fail.Keyring")
     root = Path(stack.enter_context(tempfile.TemporaryDirectory(" 5%")))
@@ -86,6 +94,7 @@ def test_from_init_to_an_alert(stack: ExitStack, monkeypatch: pytest.MonkeyPatch
     wait_for("the controller is scraped", lambda: value(port, 'gridctl_nodes{state="ready"} == 1'))
     page = viewer.request("GET", "/metrics").decode()
     assert complaints(page) == (0, [])
+    check_labels(page)
     assert METRICS.keys() - re.findall(r"^gridctl_(\w+)", page, re.M) == {"job_state", "job_step"}
     with pytest.raises(Refused, match="403"):
         Client(f"https://{listen}", None, root / "scraper/ca.crt").request("GET", "/metrics")
@@ -120,3 +129,4 @@ def test_the_page_shows_jobs_and_spares() -> None:
     assert f'gridctl_job_state{{fleet="testfleet",training_job="{JOB}",state="training"}} 1.0' in page
     assert 'gridctl_spares{fleet="testfleet",state="parked"} 1.0' in page
     assert set(re.findall(r"^gridctl_(\w+)", page, re.M)) == set(METRICS)
+    check_labels(page)
