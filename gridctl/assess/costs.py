@@ -3,7 +3,7 @@
 Now: all GPUs of the job wait during the pause, and the spare is used earlier than necessary.
 Later: with some probability the fault comes first and the whole job pays for a recovery; otherwise it
 pays the same pause later. An item whose probability is only a base rate is marked as such.
-For a stalled job nothing is left to chance: its GPUs idle while it waits, and then it needs a restart.
+For a stalled job nothing is left to chance: if nobody acts, its ranks exit and it pays for a restart.
 """
 
 import math
@@ -174,7 +174,7 @@ def _compare_stalled(situation: Situation, prior: Priors) -> Comparison:
     # The spare may fail after either choice, so its risk favours neither.
     now = _now(msgspec.structs.replace(situation, p_after=0.0), prior)
     recovery_h, basis = _recovery(situation, prior, "certain")
-    deferred = stall_cost(situation.usd_per_gpu_h, situation.job_gpus, situation.defer_h, recovery_h, basis)
+    deferred = stall_cost(situation.usd_per_gpu_h, situation.job_gpus, recovery_h, basis)
     return Comparison(
         now=now,
         deferred=deferred,
@@ -185,18 +185,13 @@ def _compare_stalled(situation: Situation, prior: Priors) -> Comparison:
     )
 
 
-def stall_cost(usd_per_gpu_h: float | None, gpus: int, wait_h: float, recovery_h: float, basis: str) -> Cost:
-    """Return the cost of leaving a stalled job alone for `wait_h`. `basis` is that of `recovery_h`."""
-    items = (
-        ("idle until somebody acts", wait_h, STALLED),
-        ("restart once the ranks stop waiting", recovery_h, basis),
-    )
-    return total(
-        [
-            cost_item(usd_per_gpu_h, name, hours * gpus, f"{hours:g} h x {plural(gpus, 'GPU')}", why)
-            for name, hours, why in items
-        ]
-    )
+def stall_cost(usd_per_gpu_h: float | None, gpus: int, recovery_h: float, basis: str) -> Cost:
+    """Return the least that leaving a stalled job alone costs. `basis` is that of `recovery_h`.
+
+    How long its GPUs idle before the restart is up to the scheduler or a person, and is not counted.
+    """
+    name, how = "restart once the ranks stop waiting", f"{recovery_h:g} h x {plural(gpus, 'GPU')}"
+    return total([cost_item(usd_per_gpu_h, name, recovery_h * gpus, how, basis)])
 
 
 def _check(situation: Situation) -> None:

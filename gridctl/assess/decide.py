@@ -246,7 +246,7 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
     refused = "" if action == wanted else "; ".join(because)
     pause = f"{plural(case.job_gpus, 'GPU')} x {units.duration(case.pause_s)}"
     basis = case.recovery_basis or BASE_RATE
-    waiting = stall_cost(case.usd_per_gpu_h, case.job_gpus, HORIZON_H, case.recovery_h, basis)
+    waiting = stall_cost(case.usd_per_gpu_h, case.job_gpus, case.recovery_h, basis)
     moved = _cost_item(case, "pause", case.pause_s / 3600 * case.job_gpus, pause, "estimate of the pause")
     return Choice(
         action=action,

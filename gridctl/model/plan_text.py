@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from gridagent.plural import plural
 from gridctl.model.hostlist import compress
 from gridctl.model.plans import Plan
-from gridctl.model.units import duration, elapsed, gpu_time, money, share, size
+from gridctl.model.price import priced
+from gridctl.model.units import duration, elapsed, gpu_time, share, size
 
 Fact = tuple[str, str]
 
@@ -129,7 +130,10 @@ def _cutover(plan: Plan) -> list[Fact]:
         ("job", f"{plan.job}, {generations}"),
         ("lead time", f"{duration(cost.preparation_s)} of preparation, while {meanwhile}"),
         ("state", size(cost.state_bytes)),
-        ("price", "" if cost.usd is None else f"{money(cost.usd)} for the pause"),
+        (
+            "price",
+            f"{priced(cost.pause_gpu_h, cost.usd)} for the pause" if cost.usd or cost.pause_gpu_h else "",
+        ),
         ("basis", cost.basis),
     ]
 
@@ -137,6 +141,8 @@ def _cutover(plan: Plan) -> list[Fact]:
 def _now_or_later(plan: Plan) -> list[Fact]:
     cost = plan.cost
     later = f"{gpu_time(cost.deferred_gpu_h)} if deferred by {cost.defer_h:g} h"
+    if plan.standing:
+        later = f"at least {gpu_time(cost.deferred_gpu_h)} if nobody acts"
     forecast = f"P(fault in {cost.defer_h:g} h) {share(cost.p_fault)}: {cost.p_fault_basis}"
     return [
         ("now or later", f"{gpu_time(cost.now_gpu_h)} now, {later}"),

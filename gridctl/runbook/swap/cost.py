@@ -74,16 +74,17 @@ def estimate_cost(
         steps += COPY_STEPS + policy.proofs.steps
     startup_s = max([_STARTUP_S, *(report.startup_s for report in reports)]) * bool(selection.to_parked)
     step_s = max((report.step_s_median for report in reports), default=0.0)
+    preparation_s = startup_s + slowed_s + steps * step_s
+    # A stalled job also waits through the preparation.
+    waits_s = pause_s + (preparation_s if selection.standing else slowed_s)
     ranks = selection.job.ranks
     gpus = sum(len(rank.gpus) for rank in ranks)
-    usd = None
-    if policy.price_usd_per_gpu_h and gpus:
-        usd = pause_s / 3600 * gpus * policy.price_usd_per_gpu_h
+    pause_gpu_h = pause_s / 3600 * (gpus or len(ranks))
     comparison = compare(
         Situation(
             job_gpus=gpus or len(ranks),  # on CPU a rank counts as one device
             spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
-            pause_s=pause_s + slowed_s + selection.way.steps_lost * step_s,
+            pause_s=waits_s + selection.way.steps_lost * step_s,
             defer_h=policy.window_h,
             recovery_h=policy.recovery_h or None,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
@@ -98,9 +99,10 @@ def estimate_cost(
         shadow_memory_bytes=step_bytes + sum(sum(report.state_bytes.values()) for report in following),
         pause_s=pause_s,
         slowed_s=slowed_s,
-        preparation_s=startup_s + slowed_s + steps * step_s,
+        preparation_s=preparation_s,
         state_bytes=state_bytes,
-        usd=usd,
+        usd=pause_gpu_h * policy.price_usd_per_gpu_h if policy.price_usd_per_gpu_h else None,
+        pause_gpu_h=pause_gpu_h,
         basis=why,
         transfer=transfer,
         now_gpu_h=comparison.now.gpu_h,
@@ -113,7 +115,7 @@ def estimate_cost(
         defer_h=policy.window_h,
         p_fault=comparison.p_fault,
         p_fault_basis=comparison.p_fault_basis,
-        comparison=_lines(comparison, policy.window_h),
+        comparison=_lines(comparison),
     )
 
 
@@ -128,10 +130,10 @@ def proof_bytes(report: SessionReport, policy: Policy) -> int:
     return copy_bytes + policy.proofs.steps * report.collective_bytes
 
 
-def _lines(comparison: Comparison, window_h: float) -> list[str]:
+def _lines(comparison: Comparison) -> list[str]:
     lines = [
         f"{when}: {part.name} {units.gpu_time(part.gpu_h)} ({part.how}; {part.basis})"
-        for when, cost in (("now", comparison.now), (f"in {window_h:g} h", comparison.deferred))
+        for when, cost in (("now", comparison.now), ("later", comparison.deferred))
         for part in cost.parts
         if part.gpu_h
     ]
