@@ -70,7 +70,7 @@ def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
         person.sees("reason: ")
         person.types("corrected errors climb")
         person.sees("cut: done")
-        person.sees(r"moved from n2 to n4; the cutover's pause was [\d,]+ ms")
+        person.sees(r"moved from n2 to n4; the cutover's pause was [\d.]+ m?s")
         assert person.ends() == Exit.OK, person.screen
 
         (run,) = data(root, "run", "list")

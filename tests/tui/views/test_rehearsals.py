@@ -30,7 +30,7 @@ def test_it_follows_the_controller_and_says_when_it_cannot() -> None:
             await world.until(pilot, lambda text=text: text in world.page("rehearsals"))
         page = world.page("rehearsals")
         assert "H100, driver 570.1, torch 2.13.0, NCCL unknown" in page
-        assert "losses unknown, digests different, pause 0.20 s, [/dev/nvidia0] [red]x" in page
+        assert "losses unknown, digests different, pause 200 ms, [/dev/nvidia0] [red]x" in page
         assert "\x1b" not in page
 
     play(world, test)

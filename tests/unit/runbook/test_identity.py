@@ -41,7 +41,7 @@ def applied(plan: Plan, joined: Any) -> tuple[FakeFleet, Run]:
     ("reported", "shown"),
     [
         ({"notes": ["a logged mean restarts"]}, EXPECTED),
-        ({"unverified": ["no source"]}, "unverified"),
+        ({"unverified": ["no source"]}, "UNVERIFIED: no source"),
         ({"unverified": ["no source"], "blockers": [DIFFERS]}, "NO, see below"),
     ],
 )
@@ -50,11 +50,11 @@ def test_a_plan_shows_one_of_three_states(reported: dict[str, Any], shown: str) 
     page, console = plan_page(plan), " ".join(" ".join(plan_lines(plan, NOW, 200)).split())
     assert page.data["bit_identical"] == (shown == EXPECTED)
     assert page.data["unverified"] == reported.get("unverified", [])
-    assert ("bit-identical", shown) in page.facts
+    assert ("bit-identical", shown) in page.verdict
     assert f"identical: {shown}".lower() in console.lower()
     assert (
         (("unverified", "no source") in page.facts)
-        == ("unchecked: no source" in console)
+        == ("unverified: no source" in console)
         == (shown != EXPECTED)
     )
     assert ("a logged mean restarts" in plan.notes) == (shown == EXPECTED)

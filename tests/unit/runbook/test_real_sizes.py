@@ -74,7 +74,7 @@ def test_shadow_steps_are_left_out_if_they_cost_too_much_or_do_not_fit():
     patient, nodes = Policy(proofs=ProofPolicy(delay_max_s=3600)), fleet_of(SMALL)
     assert call_of(plan_of(SMALL, nodes, 400), "prove")
     slow = plan_of(SMALL, nodes, 25)
-    assert (call_of(slow, "prove"), "they would delay the job by 125 s" in " ".join(slow.notes)) == (
+    assert (call_of(slow, "prove"), "they would delay the job by 2 m 05 s" in " ".join(slow.notes)) == (
         None,
         True,
     )
@@ -82,7 +82,9 @@ def test_shadow_steps_are_left_out_if_they_cost_too_much_or_do_not_fit():
     nodes["n0"] = structs.replace(
         nodes["n0"], status=structs.replace(nodes["n0"].status, memory_bytes=200 * GB)
     )
-    assert "need 160 GB of the 200 GB of memory on n0" in " ".join(plan_of(SMALL, nodes, 400, patient).notes)
+    assert "need 160.0 GB of the 200.0 GB of memory on n0" in " ".join(
+        plan_of(SMALL, nodes, 400, patient).notes
+    )
 
 
 def test_kernels_that_were_picked_by_timing_need_shadow_steps():
@@ -96,7 +98,7 @@ def test_a_full_gpu_and_variables_that_come_too_late_are_named():
     late = {"CUDA_DEVICE_MAX_CONNECTIONS": "digest"}
     reported = {"communicators": 3, "device_spare_bytes": GB, "environment": late}
     notes = " ".join(plan_of(SMALL, fleet(SMALL), reported=reported).notes)
-    assert "new communicators may take 1536 MiB" in notes
+    assert "new communicators may take 1.6 GB" in notes
     assert "parked with other values of CUDA_DEVICE_MAX_CONNECTIONS" in notes
 
 

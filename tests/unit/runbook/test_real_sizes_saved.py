@@ -87,13 +87,13 @@ def test_a_command_that_cannot_fit_is_refused_and_a_long_pause_is_named():
         return nodes, report(0, state_bytes={"parameters": size_gb * GB})
 
     job = job_of(SHAPES[0])
-    with pytest.raises(Refused, match=r"3,840\.0 GB of memory on n1, which has 2,000\.0 GB"):
+    with pytest.raises(Refused, match=r"3\.8 TB of memory on n1, which has 2\.0 TB"):
         replication.build(job, Cadence(10), *about(80, 2000), "ab" * 8)
     with pytest.raises(Refused, match=r"a restore would take 640\.0 GB"):
         checkpointing.build(job, ORDER, *about(80, 512), "escrow")
     assert checkpointing.build(job, ORDER, *about(80, 2000), "escrow").steps
     notes = replication.build(job, Cadence(10), *about(12, 2000), "ab" * 8).notes
-    assert "may pause the job for 156 s" in " ".join(notes)
+    assert "may pause the job for 2 m 36 s" in " ".join(notes)
 
 
 @every_shape

@@ -47,7 +47,7 @@ def ran(transport: str, bytes_per_s: float, size: int = 10**9, fixed_s: float = 
     [
         ({"allowed": False, "outcomes": [ran("backend", 9e9)]}, "tcp", "allow_unencrypted_transport"),
         ({"backend": ""}, "tcp", "cannot send state point to point"),
-        ({"device_free_bytes": 0}, "tcp", "0 MB of free device memory"),
+        ({"device_free_bytes": 0}, "tcp", "0 B of free device memory"),
         ({"outcomes": [ran("tcp", 8e9)]}, "backend", "this run will measure it"),
         ({"outcomes": [ran("tcp", 2e9), ran("backend", 1e9)]}, "tcp", "no faster (1.0 GB/s measured)"),
         ({"outcomes": [ran("tcp", 2e9), ran("backend", 3e9)]}, "backend", "TCP (2.0 GB/s measured)"),
