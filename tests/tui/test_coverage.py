@@ -11,34 +11,9 @@ from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET, Answers, Param, Verb
 from gridctl.cli.app import root
 from gridctl.errors import UsageError
+from gridctl.tui.actions.index import EXACT, SHELL_ONLY, SHOWN_BY, entries, find
 from gridctl.tui.views.registry import PLACES
 
-#: Commands that a view stands for, besides those that it names. test_frame.py opens every view.
-SHOWN_BY = {
-    "runbook": "run attach, recover apply, swap now",
-    "node": "risk",
-    "tenants": "tenant show",
-    "checkpoints": "checkpoint show",
-    "policy": "policy show, policy status, config validate",
-    "audit": "audit verify, journal verify",
-    "closed": "incident compare, replay",
-}
-REASONS = {
-    "starts or stops what the console runs on": "init, watch, tui, controller start, controller stop",
-    "chooses the console's controller": "context add, context use, context list, context remove",
-    "handles a secret or a key, which a shared screen must not": "enroll, grant, revoke, team invite,"
-    " backup create, backup verify, backup restore, checkpoint export, checkpoint rotate,"
-    " checkpoint retire, keys split, keys unlock, keys lock, keys merge, keys replace-issuer,"
-    " audit key, audit checkpoint",
-    "sets up the controllers themselves": "ha enable, ha invite, ha join, ha forget, ha disable,"
-    " deploy systemd, deploy prometheus",
-    "writes files or streams for other programs": "deploy firewall,"
-    " record, incident record, audit export, history export",
-    "upkeep of the history's files": "history stats, history compact, history retain, history import",
-    "works without a fleet": "diagnose, simulate, detect score, demo",
-    "describes the command line": "version, help exit-codes, help man, help schema, config schema",
-    "says what the header says: whether the controller answers, and may act": "controller status",
-}
 ROOT = typer.main.get_command(root)
 SAMPLES = ("it's $x", "3", "0.5", "5m", "4+2", "node=n[1-2] job=a*", "2027-01-09T02:00+01:00")
 
@@ -75,7 +50,7 @@ def test_every_command_has_a_place_or_a_reason() -> None:
     placed = {path_of(verb.command) for verb in VERBS}
     placed |= {path_of(line) for place in PLACES.values() for line in place.plain.split(";")} - {""}
     placed |= set(", ".join(SHOWN_BY.values()).split(", "))
-    excused = set(", ".join(REASONS.values()).split(", "))
+    excused = set(", ".join(SHELL_ONLY.values()).split(", "))
     assert not placed & excused
     assert placed | excused == set(COMMANDS)
 
@@ -97,3 +72,10 @@ def test_the_keys_of_a_menu_differ_and_its_views_exist() -> None:
         keys = [v.key for v in VERBS if v.on == kind or (v.on == FLEET and (v.views or kind == "node"))]
         assert len(keys) == len(set(keys)), kind
     assert {view for verb in VERBS for view in (*verb.views, *verb.opens.split()[:1])} <= set(PLACES)
+
+
+def test_the_palette_finds_every_command_by_its_name() -> None:
+    known = list(entries())
+    for path in COMMANDS:
+        assert any(path in entry.also for score, entry in find(path, known) if score >= EXACT), path
+        assert all(find(word, known) for word in path.split()), path

@@ -4,11 +4,13 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 
 from gridagent.toml_file import did_you_mean
-from gridctl.actions.registry import VERBS
+from gridctl.actions.registry import VERBS, find
+from gridctl.actions.verb import FLEET
 from gridctl.errors import UsageError
+from gridctl.tui.actions import index
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.host import ActionHost
-from gridctl.tui.views.base import View
+from gridctl.tui.views.base import Subject, View
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.lists import ListView
 from gridctl.tui.views.registry import PLACES
@@ -26,8 +28,41 @@ _NAMES_OF = {
     "report": "incident",
     "replay": "incident",
     "checkpoints": "job",
+    "logs": "job",
     "gpu": "node",
+    "xid": "node",
     "planner": "node",
+    "window": "maintenance",
+}
+#: Kind of subject -> the view in which one is selected.
+_LISTED_IN = {
+    "node": "nodes",
+    "job": "jobs",
+    "incident": "incidents",
+    "run": "runs",
+    "rack": "overview",
+    "plan": "incidents",
+    "reset": "nodes",
+    "maintenance": "maintenance",
+    "rehearsal": "rehearsals",
+    "checkpoint": "checkpoints",
+    "tpm": "attestation",
+    "network": "fabric",
+    "Slurm node": "slurm",
+    "Slurm job": "queue",
+    "reservation": "reservations",
+    "pool node": "pool",
+    "silence": "silences",
+    "receiver": "receivers",
+    "tenant": "tenants",
+    "approval": "approvals",
+}
+#: Actions that only a view below such a list offers -> how to get there.
+_STEPS_TO = {
+    ("apply", "plan"): "make a plan, such as an incident's (a), and review it",
+    ("apply", "reset"): "plan a node's reset (a) and review it",
+    ("apply", "maintenance"): "open a planned maintenance (Enter)",
+    ("done", "node"): "open the maintenance (Enter) and select the node",
 }
 
 
@@ -44,6 +79,8 @@ class Commands:
             "columns": lambda value: self._list("columns").set_layout("columns", value),
             "replay": app.replay,
             "seek": app.seek,
+            "choose": self._choose,
+            "gridctl": self._command_line,
         }
         self._without_argument: dict[str, Callable[[], None]] = {
             "ascii": lambda: app.draw_ascii(not View.ascii),
@@ -80,7 +117,9 @@ class Commands:
             "incident": (incident.id for incident in picture.incidents),
             "run": (run.id for run in picture.runs),
             "approval": (approval.id for approval in picture.seat.pending) if picture.seat else (),
+            "maintenance": (row.id for row in picture.maintenances or ()),
             "fleet": ("fleet",),
+            "choose": _SUBJECT_KINDS,
             "mode": MODES,
             "theme": self._app.themes,
             "list": (column.key for column in view.shown) if isinstance(view, ListView) else (),
@@ -98,15 +137,60 @@ class Commands:
             self._open_subject(verb, value)
         elif verb in self._app.views and verb not in _ABOUT and not value:
             self._app.action_view(verb)
+        elif verb in _ABOUT:
+            self._open_selected(verb)
         elif verb in self._with_argument:
             self._with_argument[verb](value)
         elif verb in self._without_argument and not value:
             self._without_argument[verb]()
+        elif (entry := _called(text)) and entry.command != text:
+            self.run(entry.command)
         else:
-            if verb in _ABOUT:
-                raise UsageError(f"usage: :{verb} NAME; Tab completes names")
-            advice = did_you_mean(verb, self._words()) or "; ? lists the views and commands, a the actions"
+            advice = did_you_mean(verb, self._words()) or "; ctrl+p searches the views and actions"
             raise UsageError(f"unknown command {text[:60]!r}{advice}")
+
+    def _selected(self, kind: str) -> list[Subject]:
+        return [subject for subject in self._app.current_view.subjects() if subject.kind == kind]
+
+    def _lead(self, view: str, advice: str) -> None:
+        if self._app.current_view.name != view:
+            self._app.action_view(view)
+        self._app.say(advice)
+
+    def _choose(self, text: str) -> None:
+        """Begin `ACTION [KIND]` on the selection if it applies to that; else go where one is selected."""
+        word, _, kind = text.partition(" ")
+        if word not in _SUBJECT_KINDS or not (verb := find(word, kind or _SUBJECT_KINDS[word][0])):
+            raise UsageError(f"choose {text[:40]!r}: no such action; usage: :choose ACTION [KIND]")
+        offered = (offer.name for offer, why_not in self._flow.offers(self._app.current_view) if not why_not)
+        subjects = [Subject(FLEET, FLEET)] if verb.on == FLEET else self._selected(verb.on)
+        if verb.on == FLEET or (subjects and word in offered):
+            self._flow.begin(verb, subjects)
+            return
+        first = _STEPS_TO.get((word, verb.on), f"select the {verb.on}")
+        view = "maintenance" if "window" in verb.views else _LISTED_IN[verb.on]
+        refused = next(filter(None, (verb.unless(self._app.picture, one.name) for one in subjects)), "")
+        self._lead(view, f"{word}: {first}, then press a {verb.key}" + f" ({refused})" * bool(refused))
+
+    def _open_selected(self, view: str) -> None:
+        """Open a view about the selection if that fits; else go where one is selected."""
+        kind = _NAMES_OF.get(view, view)
+        if view == "xid":
+            self._lead("nodes", "xid: open a node (Enter), then one of its Xids; or type :xid NODE/GPU/XID")
+        elif subjects := self._selected(kind):
+            self._app.go(view, subjects[0].name + "/0" * (view == "gpu"))
+        else:
+            self._lead(_LISTED_IN[kind], f"{view}: select the {kind}, then type :{view}; or :{view} NAME")
+
+    def _command_line(self, text: str) -> None:
+        """Go to the equivalent of a command of the command line, or say why there is none."""
+        entry = next((entry for entry in index.entries() if text in entry.also), None)
+        if entry is None:
+            raise UsageError(f"gridctl {text[:40]!r}: run it in a shell, or search for it with ctrl+p")
+        if entry.command.startswith("gridctl "):
+            self._app.say(f"{entry.name}: {entry.text}")
+        else:
+            self.run(entry.command)
 
     def _open_subject(self, verb: str, name: str) -> None:
         if verb == "node" and name not in self._app.picture.nodes:
@@ -133,3 +217,8 @@ class Commands:
                 f"{verb}: only lists have columns; this is the {self._app.current_view.name} view"
             )
         return self._app.current_view
+
+
+def _called(text: str) -> index.Entry | None:
+    """Return the view or action that goes by this other name."""
+    return next((entry for score, entry in index.find(text, index.entries()) if score >= index.EXACT), None)

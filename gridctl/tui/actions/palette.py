@@ -1,4 +1,4 @@
-"""The command palette: fuzzy search over views, nodes, actions and themes."""
+"""The command palette: search over views, actions, commands, themes, nodes and jobs."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -8,6 +8,7 @@ from textual.command import DiscoveryHit, Hit, Hits, Provider
 from textual.content import Content
 
 from gridctl.tui.actions.host import ActionHost
+from gridctl.tui.actions.index import Entry, entries, find
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.registry import PLACES
 from gridctl.visible import visible
@@ -23,32 +24,37 @@ class PaletteProvider(Provider):
         return cast("ActionHost", self.app)
 
     async def discover(self) -> Hits:
-        for words, text in self._commands(nodes=False):
-            yield DiscoveryHit(Content(words), self._callback(words), text=words, help=text)
+        for entry in self._commands():
+            yield DiscoveryHit(Content(entry.name), self._callback(entry), text=entry.name, help=entry.text)
 
     async def search(self, query: str) -> Hits:
-        matcher, found = self.matcher(query), 0
-        for words, text in self._commands(nodes=True):
-            if (score := matcher.match(words)) > 0:
-                yield Hit(score, matcher.highlight(words), self._callback(words), text=words, help=text)
-                found += 1
-            if found == _HITS_MAX:
-                return
+        for place, (_, entry) in enumerate(find(query, (*self._commands(), *self._subjects()))[:_HITS_MAX]):
+            score = 1 - place / _HITS_MAX  # Textual sorts by it
+            yield Hit(score, Content(entry.name), self._callback(entry), text=entry.name, help=entry.text)
 
-    def _callback(self, words: str) -> Callable[[], None]:
-        return partial(self._console.command, words)
+    def _callback(self, entry: Entry) -> Callable[[], None]:
+        return partial(self._console.command, entry.command)
 
-    def _commands(self, *, nodes: bool) -> Iterator[tuple[str, str]]:
-        console = self._console
-        yield from ((name, PLACES[name].text) for name in console.places)
-        yield from ((f"mode {mode}", "fleet colour mode") for mode in MODES)
-        yield from ((f"theme {name}", "colour theme") for name in console.themes)
-        yield from (
-            ("arm", "allow actions"),
-            ("disarm", "return to read-only"),
-            ("quit", "exit the console"),
-        )
-        if nodes:
-            yield from (
-                (f"node {name}", "open node") for name in console.picture.nodes if visible(name) == name
-            )
+    def _commands(self) -> Iterator[Entry]:
+        yield from entries()
+        own = {
+            **{f"mode {mode}": "fleet colour mode" for mode in MODES},
+            **{f"theme {name}": "colour theme" for name in self._console.themes},
+            "arm": "allow actions",
+            "disarm": "return to read-only",
+            "ascii": "draw with ASCII only, or no longer",
+            "live": "leave the replay",
+            "quit": "exit the console",
+        }
+        yield from (Entry(words, text, words) for words, text in own.items())
+
+    def _subjects(self) -> Iterator[Entry]:
+        picture = self._console.picture
+        known = {
+            "node": picture.nodes,
+            "job": [job.name for job in picture.jobs],
+            "incident": [incident.id for incident in picture.incidents],
+        }
+        for kind, names in known.items():
+            for name in (name for name in names if visible(name) == name):
+                yield Entry(f"{kind} {name}", PLACES[kind].text, f"{kind} {name}", (name.casefold(),))
