@@ -191,6 +191,28 @@ def plan(
     return replace(maintenance, digest=hashlib.sha256(msgspec.json.encode(maintenance)).hexdigest())
 
 
+def reassessed(maintenance: Maintenance, fleet: FleetView) -> dict[str, MaintenanceEntry]:
+    """Return the waiting nodes that were blocked when they were planned, as a plan would have them now."""
+    waiting = [visit for visit in maintenance.visits if visit.phase == "waiting"]
+    whys = {node: visit.why for node, (_, visit) in deferred(fleet, maintenance.terms).items()}
+    wanted = {
+        visit.node: (float(place), replace(visit, why=whys.get(visit.node, ""), at_unix_s=0.0))
+        for place, visit in enumerate(waiting)
+    }
+    start_unix_s = max(maintenance.start_unix_s, fleet.now_unix_s)
+    visits = _schedule(wanted, maintenance.terms, fleet, start_unix_s, maintenance.end_unix_s)
+    return {visit.node: visit for visit in visits if wanted[visit.node][1].blocked}
+
+
+def with_visits(maintenance: Maintenance, visits: list[MaintenanceEntry]) -> Maintenance:
+    """Replace the visits, and the note on those that have no place in the window."""
+    before = list(_unlikely(maintenance.visits))
+    if before == list(_unlikely(visits)):
+        return replace(maintenance, visits=visits)
+    others = [note for note in maintenance.notes if note not in before]
+    return replace(maintenance, visits=visits, notes=[*_unlikely(visits), *others])
+
+
 def pending(maintenances: Iterable[Maintenance]) -> set[str]:
     """Return the nodes that these maintenances have taken out or will take out."""
     active = (m for m in maintenances if m.state in ACTIVE)
@@ -302,10 +324,13 @@ def _kind(fleet: FleetView, name: str) -> Hashable:
     )
 
 
+def _unlikely(visits: list[MaintenanceEntry]) -> Iterator[str]:
+    if late := [v.node for v in visits if not v.at_unix_s]:
+        yield f"{len(late)} of {plural(len(visits), 'node')} unlikely to be serviced: {join_names(late)}"
+
+
 def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
-    if late := [v.node for v in maintenance.visits if not v.at_unix_s]:
-        nodes = plural(len(maintenance.visits), "node")
-        yield f"{len(late)} of {nodes} unlikely to be serviced: {join_names(late)}"
+    yield from _unlikely(maintenance.visits)
     if any(v.jobs and v.at_unix_s for v in maintenance.visits):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
         ranks = (

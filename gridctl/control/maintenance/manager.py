@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.maintenance.blockers import Blockers, up_to_date
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.errors import Refused
@@ -45,6 +46,7 @@ class MaintenanceManager:
         self._plans, self._quarantine, self._new_worker = plans, quarantine, new_worker
         self._workers: dict[tuple[str, str], NodeMaintenance] = {}  #: by maintenance and node
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._blockers = Blockers(plans.scene)
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
         """Handle one of `VERBS` and return the updated maintenance, or all of them for `list`."""
@@ -85,12 +87,18 @@ class MaintenanceManager:
             self._plans.record_change(
                 current, TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who
             )
-        current = self._all[request.id]
+        return await self._as_of_now(request.id)
+
+    async def _as_of_now(self, name: str) -> Maintenance:
+        rechecked = await self._blockers.recheck(self._all[name])
+        current = self._all[name]
         active = (m for m in self._all.values() if m.state in ACTIVE)
         out = join_names(visit.node for m in active for visit in m.visits if visit.phase in OUT)
         swaps = self._swaps(current)
-        visits = [replace(self._with_reason(current, v, out), swaps=swaps[v.node]) for v in current.visits]
-        return replace(current, visits=visits)
+        visits = (up_to_date(visit, rechecked) for visit in current.visits)
+        return maintenance.with_visits(
+            current, [replace(self._with_reason(current, v, out), swaps=swaps[v.node]) for v in visits]
+        )
 
     async def tick(self) -> None:
         """Advance the active maintenances and start node tasks, without waiting for them."""
@@ -106,6 +114,7 @@ class MaintenanceManager:
             self._end_if_over(current)
 
     async def close(self) -> None:
+        await self._blockers.close()
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
@@ -217,6 +226,9 @@ class MaintenanceManager:
     def _with_reason(self, current: Maintenance, visit: MaintenanceEntry, out: str) -> MaintenanceEntry:
         worker = self._workers.get((current.id, visit.node))
         queued = (current.state, visit.phase) == ("running", "waiting") and out
-        why = (worker and worker.why) or visit.why or (f"after {out}" if queued else "")
-        refused = (current.state, visit.phase) == ("running", "waiting") and bool(worker and worker.why)
+        met = worker.why if worker and not worker.is_outdated else ""
+        if worker and worker.is_outdated and visit.phase in OUT:
+            met = "trying again"
+        why = met or visit.why or (f"after {out}" if queued else "")
+        refused = (current.state, visit.phase) == ("running", "waiting") and bool(met)
         return replace(visit, why=why, blocked=visit.blocked or refused)

@@ -56,6 +56,8 @@ from gridctl.runbook.swap.owners import park_args
 from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
 
 _POLL_S, _RETRY_S_MAX = 0.2, 30.0
+#: An attempt that is due normally fails within this time, if its obstacle is still there.
+_RECHECK_S = 10.0
 _RENEW_S, _LOAD_OVERHEAD_S = 3600.0, 450.0
 #: How long a node may stay silent or refuse once its work has begun; also the limit for its return.
 _STUCK_S = 1800.0
@@ -97,6 +99,12 @@ class NodeMaintenance:
         self._schedulers, self._slurm_manager = schedulers, slurm
         self._monitor, self._streams = monitor, streams
         self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
+        self._obstacle = ""  #: why the last attempt failed
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether `why` is an obstacle that no recent attempt has met again."""
+        return self.why == self._obstacle != "" and time.monotonic() > self.retry_at_s + _RECHECK_S
 
     async def advance(self) -> None:
         """Advance through as many phases as possible now. Never raises."""
@@ -125,7 +133,8 @@ class NodeMaintenance:
         except Exception as error:
             if not isinstance(error, GridctlError) and str(error) != self.why:
                 log.exception("maintenance of %s failed; retrying", self._name)
-            self.why, self.tries = str(error), self.tries + 1
+            self.why = self._obstacle = str(error)
+            self.tries += 1
             frozen = isinstance(error, Refused) and error.code == "frozen"  # not the node's fault
             self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
             self.retry_at_s = time.monotonic() + min(self.tries / 2, _RETRY_S_MAX)

@@ -1,5 +1,6 @@
 """Windows, timetables, plans of maintenances, the acceptance test and serials."""
 
+import asyncio
 import random
 from collections import Counter
 from datetime import UTC, datetime
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from gridagent.wire import LoadReport
 from gridctl.assess import acceptance
 from gridctl.assess.timetable import DueNode, order, rounds
+from gridctl.control.maintenance.blockers import Blockers, up_to_date
 from gridctl.errors import Refused
 from gridctl.model.live import Saved
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase, Terms
@@ -20,7 +22,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool
+from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool, with_visits
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.serials import not_replaced, renamed
@@ -273,3 +275,27 @@ def test_a_node_that_is_skipped_still_shows_its_jobs() -> None:
     assert "no command `renew`" in whys(made)["n1"]
     found = {visit.node: (visit.jobs, visit.ranks) for visit in made.visits}
     assert found == {"n1": (["lm"], 1), "n2": (["lm"], 1), "n4": ([], 0)}
+
+
+def test_a_blocker_that_has_passed_is_gone_and_one_that_remains_is_current() -> None:
+    def cordon(reason: str) -> dict[str, Any]:
+        return {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": reason}
+
+    def shown(now: FleetView | None) -> Maintenance:
+        async def survey() -> FleetView:
+            if now is None:
+                raise Refused("slurm-away", "squeue does not answer")
+            return now
+
+        rechecked = asyncio.run(Blockers(survey).recheck(made))
+        return with_visits(made, [up_to_date(visit, rechecked) for visit in made.visits])
+
+    made = planned(scene({"n2": cordon("fan")}), checkpoint_age_s=600)
+    assert sum(visit.blocked for visit in made.visits) == 3
+    assert "unlikely" in made.notes[0]
+    saved = {"lm": Saved(job="lm", step=1, t_unix_s=NOW, path="p", state="written")}
+    clear = shown(scene(saved=saved))
+    assert (whys(clear), clear.notes, clear.digest) == ({}, made.notes[1:], made.digest)
+    assert all(visit.at_unix_s and not visit.blocked for visit in clear.visits)
+    assert whys(shown(scene({"n2": cordon("cable")}, saved=saved))) == {"n2": "cordoned by nhc: cable"}
+    assert whys(shown(None))["n1"].startswith("when planned: lm has no checkpoint")
