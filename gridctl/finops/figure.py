@@ -5,7 +5,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from gridctl.model.plans import format_amount
+from gridctl.model import units
 
 Source = Literal["measured", "configured", "prior"]
 MEASURED: Final = "measured"
@@ -55,13 +55,13 @@ def amount(value: float, unit: str = "", digits: int = 3) -> str:
 
 def _bare(value: float, unit: str, digits: int) -> str:
     if unit == FRACTION:
-        while value < 1 and digits < 9 and format_amount(value * 100, digits) == "100":
+        while value < 1 and digits < 9 and units.amount(value * 100, digits) == "100":
             digits += 1  # nearly all is not all
-        return f"{format_amount(round(value * 100, 9) + 0.0, digits)} %"
+        return f"{units.amount(round(value * 100, 9) + 0.0, digits)} %"
     value = round(value, 9) + 0.0  # neither -0 nor a row of zeros
     if not unit.startswith("USD"):
-        return format_amount(value, digits)
-    text = format_amount(abs(value), digits)
+        return units.amount(value, digits)
+    text = units.amount(abs(value), digits)
     return f"{'-' * (value < 0)}${text}{'0' * (text[-2:-1] == '.')}"
 
 

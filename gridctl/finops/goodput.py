@@ -2,12 +2,15 @@
 
 import math
 import time
+from collections.abc import Mapping
 
 import msgspec
 
 from gridagent.plural import plural
 from gridctl.errors import UsageError
+from gridctl.finops.enough import KNOWN_SHARE_MIN, TOO_LITTLE, too_little
 from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure, amount, derived, exact
+from gridctl.finops.inputs import Input, spend
 from gridctl.finops.inputs.common import (
     FAULT_RATE,
     GPUS_PER_NODE,
@@ -20,10 +23,17 @@ from gridctl.finops.inputs.common import (
     USD_PER_GPU_H,
 )
 from gridctl.finops.ledger import Ledger
+from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario, assumptions, figure_table
+from gridctl.finops.spend.expected import Expected
+from gridctl.finops.spend.pool import job_fitted, with_pool
+from gridctl.finops.spend.values import Values, completed, sampled
 from gridctl.history.report import charts
 from gridctl.history.report.document import Block, Section, Table, Text
+from gridctl.history.review.facts import Cost
 from gridctl.model.fleet import join_names
+from gridctl.model.price import ASSUMED
+from gridctl.model.units import money
 
 _PRICING = (USD_PER_GPU_H, GPUS_PER_NODE, NODE_KW, IDLE_NODE_KW, RESTART_H)
 #: Used only without a record.
@@ -34,7 +44,15 @@ USES = (
     "productive repeated_steps stalled swap_pauses checkpoint_stalls stragglers start_up idle_spares unknown"
 ).split()
 GPU_H = "GPU-h"
+_UNUSED = ("idle_nodes", "broken_nodes")
+#: The forecast's items by use.
+_MODELLED = {
+    "stalled": ("waiting", "restarts"),
+    "swap_pauses": ("swap_pauses", "swap_overhead"),
+    "checkpoint_stalls": ("checkpoint_stalls",),
+}
 _MODEL_DAYS = 30
+_DRAWS_MIN, _DRAWS_MAX, _NODE_DRAWS_MAX = 40, 200, 1_000_000
 _JOBS_SHOWN = 20
 
 
@@ -73,16 +91,28 @@ class Goodput(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, dict[str, float]]  #: job -> use -> GPU-hours
     inputs: dict[str, Figure]
     overstated_jobs: list[str] = []  #: they take quorum steps
+    unused: list[Part] = []  #: idle and broken nodes, beside `total`
+    lost: Part  #: all known uses but the productive one, with `unused`
+    too_little: str = ""  #: why `goodput` says nothing
 
 
-def compute(scenario: Scenario, ledger: Ledger) -> Goodput:
+def compute(scenario: Scenario, ledger: Ledger, record: Record | None = None) -> Goodput:
     """Price a ledger or, if it is empty, a month of the scenario. Raises `UsageError`."""
-    recorded = bool(ledger.jobs or ledger.spare_gpu_h)
-    total, uses, restarts = _recorded(scenario, ledger) if recorded else _expected(scenario)
+    recorded = not ledger.is_empty
+    figures = {} if recorded else _modelled(scenario, record or Record())
+    total, uses, restarts = _recorded(scenario, ledger) if recorded else _expected(scenario, figures)
     parts = [_priced(use, uses[use], total.value, scenario) for use in USES]
     energy = [part.kwh for part in parts]
     kwh = derived(*_summed(energy), "kWh", energy)
+    unused = [
+        _priced(use, exact(gpu_h, GPU_H, MEASURED), total.value, scenario)
+        for use, gpu_h in zip(_UNUSED, (ledger.idle_gpu_h, ledger.broken_gpu_h), strict=True)
+        if recorded and not ledger.job
+    ]
     return Goodput(
+        unused=unused,
+        lost=_lost([*parts[1:-1], *unused], scenario),
+        too_little=_too_little({use: one.value for use, one in uses.items()}) if recorded else "",
         job=ledger.job,
         recorded=recorded,
         from_unix_s=ledger.from_unix_s if recorded else None,
@@ -92,7 +122,7 @@ def compute(scenario: Scenario, ledger: Ledger) -> Goodput:
         parts=parts,
         restarts=restarts,
         jobs={job: {use: own.gpu_h.get(use, 0.0) for use in USES} for job, own in ledger.jobs.items()},
-        inputs=scenario.used(_PRICING if recorded else INPUTS),
+        inputs=scenario.used(_PRICING) | {one.name: figures[one] for one in spend.TIME_INPUTS if figures},
         overstated_jobs=ledger.quorum_jobs,
     )
 
@@ -129,43 +159,69 @@ def _recorded(scenario: Scenario, ledger: Ledger) -> tuple[Figure, dict[str, Fig
     )
 
 
-def _expected(scenario: Scenario) -> tuple[Figure, dict[str, Figure], Restarts]:
-    if (nodes := scenario.get(NODES)) is None:
+def _too_little(gpu_h: Mapping[str, float]) -> str:
+    """Return why these hours, by use, show no goodput, or ""."""
+    held = math.fsum(hours for use, hours in gpu_h.items() if use != "idle_spares")
+    known = 1 - gpu_h["unknown"] / held if held else 0.0
+    if known >= KNOWN_SHARE_MIN:
+        return ""
+    found = f"steps are known for {amount(known, FRACTION, 2)} of job time" if held else "no job ran"
+    return too_little(found, amount(KNOWN_SHARE_MIN, FRACTION) if held else "one that reports steps")
+
+
+def _lost(parts: list[Part], scenario: Scenario) -> Part:
+    hours, energy = [part.gpu_h for part in parts], [part.kwh for part in parts]
+    gpu_h, kwh = derived(*_summed(hours), GPU_H, hours), derived(*_summed(energy), "kWh", energy)
+    share = math.fsum(part.share for part in parts)
+    return Part(name="lost", share=share, gpu_h=gpu_h, usd=_usd(gpu_h, scenario), kwh=kwh)
+
+
+def _modelled(scenario: Scenario, record: Record) -> dict[Input, Figure]:
+    if scenario.get(NODES) is None:
         raise UsageError("no job has been recorded: give --nodes for the goodput to expect of a fleet")
-    per_node, rate = scenario[GPUS_PER_NODE], scenario[FAULT_RATE]
-    spares = scenario.get(SPARES) or exact(0, "nodes", PRIOR)
-    job_gpu_h, spare_gpu_h = (n.value * per_node.value * _MODEL_DAYS * 24 for n in (nodes, spares))
+    return completed(with_pool(job_fitted(scenario), record), record, spend.FORECAST_INPUTS)
+
+
+def _month(values: Values) -> dict[str, float]:
+    """Return a month's GPU-hours in the forecast's model: by use, and against restarts."""
+    model, hours = Expected(values), _MODEL_DAYS * 24
+    lost, bare = model.lost_gpu_h({}), model.lost_gpu_h({spend.SWAP_SUCCESS: 0.0})
+    per_h = {use: sum(lost[item] for item in items) for use, items in _MODELLED.items()} | {
+        "productive": max(0.0, values[NODES] * values[GPUS_PER_NODE] - sum(lost.values())),
+        "idle_spares": values[SPARES] * values[GPUS_PER_NODE],
+        "faults": values[NODES] * values[FAULT_RATE] / 24_000,
+        "swapping": lost["restarts"] + lost["swap_pauses"],
+        "restarting": bare["restarts"],
+    }
+    per_h["saved"] = per_h["restarting"] - per_h["swapping"]
+    return {name: rate * hours for name, rate in per_h.items()}
+
+
+def _expected(
+    scenario: Scenario, figures: Mapping[Input, Figure]
+) -> tuple[Figure, dict[str, Figure], Restarts]:
+    nodes, spares, per_node = (figures[one] for one in (NODES, SPARES, GPUS_PER_NODE))
+    count = min(_DRAWS_MAX, max(_DRAWS_MIN, _NODE_DRAWS_MAX // round(nodes.value)))
+    central, *drawn = map(_month, sampled(figures, count))
     # An expectation is not a measurement, even if all its inputs are.
-    size = [nodes, per_node, exact(_MODEL_DAYS, "d", "configured")]
-    faults_per_h = [end * nodes.value / 24_000 for end in _ends(rate)]
+    rests_on = [exact(_MODEL_DAYS, "d", CONFIGURED), *(figures[one] for one in spend.TIME_INPUTS)]
 
-    def lost(outage: Figure, unit_h: float, rates: list[float] = faults_per_h) -> Figure:
-        """A fault during an outage begins it again, so the job runs if none came within an outage's time."""
-        value, low, high = (
-            -math.expm1(-faults * length * unit_h) * job_gpu_h
-            for faults, length in zip(rates, _ends(outage), strict=True)
+    def figure(name: str, unit: str = GPU_H) -> Figure:
+        if name not in central:
+            return exact(0.0, GPU_H, PRIOR, "not modelled")
+        ends = sorted(month[name] for month in drawn)
+        return derived(
+            central[name], ends[count // 20], ends[-1 - count // 20], unit, rests_on, "as forecast"
         )
-        return derived(value, low, high, GPU_H, [*size, rate, outage], "one job on all nodes")
 
-    uses = dict.fromkeys(USES, exact(0.0, GPU_H, PRIOR, "not modelled"))
-    outage = (scenario[RESTART_H], 1.0) if _no_spares(spares) else (scenario[RECOVERY_S], 1 / 3600)
-    uses["stalled"] = lost(*outage)
-    uses["idle_spares"] = derived(spare_gpu_h, spare_gpu_h, spare_gpu_h, GPU_H, [*size, spares])
-    uses["productive"] = _less(exact(job_gpu_h, GPU_H, PRIOR), uses["stalled"])
-    value, low, high = (faults * _MODEL_DAYS * 24 for faults in faults_per_h)
-    count, total = derived(value, low, high, "", [*size, rate]), job_gpu_h + spare_gpu_h
-    # Both sides suffer the same faults.
-    gains = [
-        _less(lost(scenario[RESTART_H], 1, [faults] * 3), lost(*outage, [faults] * 3))
-        for faults in faults_per_h
-    ]
-    saved = derived(gains[0].value, min(g.low for g in gains), max(g.high for g in gains), GPU_H, gains)
-    if _no_spares(spares):
-        saved = derived(0, 0, 0, GPU_H, [spares])
-    restarts = _restarts(
-        scenario, count, (uses["stalled"], lost(scenario[RESTART_H], 1), saved), uses["idle_spares"]
+    uses = {use: figure(use) for use in USES}
+    compared = figure("swapping"), figure("restarting"), figure("saved")
+    total = (nodes.value + spares.value) * per_node.value * _MODEL_DAYS * 24
+    return (
+        derived(total, total, total, GPU_H, [rests_on[0], nodes, spares, per_node]),
+        uses,
+        _restarts(scenario, figure("faults", ""), compared, uses["idle_spares"]),
     )
-    return derived(total, total, total, GPU_H, [*size, spares]), uses, restarts
 
 
 def _no_spares(spares: Figure | None) -> bool:
@@ -191,9 +247,19 @@ def _priced(use: str, gpu_h: Figure, total_gpu_h: float, scenario: Scenario) -> 
     busy, idle, per_node = scenario[NODE_KW], scenario[IDLE_NODE_KW], scenario[GPUS_PER_NODE]
     # A GPU that waits in a collective draws something between the two.
     waiting = derived((busy.value + idle.value) / 2, idle.low, busy.high, "kW", [busy, idle])
-    power = {"productive": busy, "repeated_steps": busy, "idle_spares": idle}.get(use, waiting)
+    power = {
+        "productive": busy,
+        "repeated_steps": busy,
+        **dict.fromkeys(("idle_spares", *_UNUSED), idle),
+    }.get(use, waiting)
     kwh = _product(gpu_h, derived(*_ends(_scaled(power, per_node.value)), "kW", [power, per_node]), "kWh")
-    return Part(name=use, share=gpu_h.value / total_gpu_h, gpu_h=gpu_h, usd=_usd(gpu_h, scenario), kwh=kwh)
+    return Part(
+        name=use,
+        share=gpu_h.value / (total_gpu_h or math.inf),
+        gpu_h=gpu_h,
+        usd=_usd(gpu_h, scenario),
+        kwh=kwh,
+    )
 
 
 def _ends(figure: Figure) -> tuple[float, float, float]:
@@ -206,6 +272,7 @@ def _summed(figures: list[Figure]) -> tuple[float, float, float]:
 
 
 def _scaled(figure: Figure, whole: float) -> Figure:
+    whole = whole or math.inf
     return derived(figure.value / whole, figure.low / whole, figure.high / whole, FRACTION, [figure])
 
 
@@ -222,20 +289,54 @@ def _usd(gpu_h: Figure, scenario: Scenario) -> Figure:
     return _product(gpu_h, scenario[USD_PER_GPU_H], "USD")
 
 
+def cost(result: Goodput) -> str:
+    """Return what did not go into training, in a sentence that the review and the console share."""
+    losses = sorted([*result.parts[1:-1], *result.unused], key=lambda part: -part.usd.value)
+    items = ", ".join(f"{_label(p.name)} {_dollars(p.usd.value)}" for p in losses if p.usd.value >= 0.005)
+    price, lost = result.inputs[USD_PER_GPU_H.name], result.lost
+    at = ASSUMED if price.source == PRIOR else f"at {price.text}"
+    least = "at least " * (result.parts[-1].share >= 0.01)  # unknown time may hide more
+    return f"Lost and idle time cost {least}{_dollars(lost.usd.value)}{f' ({items})' * bool(items)}, {at}."
+
+
+def _dollars(usd: float) -> str:
+    """Round large sums like the tables beside them."""
+    return money(float(f"{usd:.3g}"))
+
+
+def period_cost(scenario: Scenario, ledger: Ledger) -> Cost:
+    """Return the cost of a ledger that is not empty."""
+    result = compute(scenario, ledger)
+    return Cost(
+        summary=cost(result),
+        usd=result.lost.usd.value,
+        gpu_h={part.name: part.gpu_h.value for part in (*result.parts[1:-1], *result.unused)},
+        price_assumed=scenario[USD_PER_GPU_H].source == PRIOR,
+    )
+
+
 def summary(result: Goodput) -> list[str]:
     """Return the result in plain sentences."""
     total, restarts = result.total, result.restarts
     whole = f"{_rounded(total.gpu_h, GPU_H)}, worth {_rounded(total.usd, 'USD')}"
     if result.recorded:
         whose = f"Job {result.job}" if result.job else "The fleet"
-        lines = [f"{whose} used {whole}. Of that, {result.goodput} advanced training."]
+        lines = [
+            f"{whose} used {whole}. Of that, {result.goodput} advanced training."
+            if not result.too_little
+            else f"Goodput is unknown: {result.too_little}."
+        ]
         if result.overstated_jobs:
             lines[0] += (
                 f" This overstates goodput: with quorum steps ({join_names(result.overstated_jobs)}),"
                 " the time of a slow or absent replica counts as productive."
             )
     else:
-        lines = [f"Of {whole} in {_MODEL_DAYS} days, expect at most {result.goodput} to advance training."]
+        pool = plural(round(result.inputs[SPARES.name].value), "spare")
+        lines = [
+            f"With {pool}, expect {result.goodput} to advance training, of {whole} in {_MODEL_DAYS} days."
+        ]
+    lines[0] += f" {cost(result)}"
     if _no_spares(result.inputs.get(SPARES.name)):
         lines.append("Without spares, every fault costs a restart and hot-swap saves nothing.")
     elif restarts.interruptions.value:
@@ -253,13 +354,14 @@ def summary(result: Goodput) -> list[str]:
 
 def sections(result: Goodput) -> list[Section]:
     """Return the result as a part of a document."""
-    parts = [part for part in result.parts if result.recorded or part.gpu_h.value]
+    parts = [part for part in result.parts if part.gpu_h.value]
     rows = [
         [
-            _label(part.name),
+            _label(part.name) + ", besides" * (part in result.unused),
             *(_rounded(one, unit) for one, unit in ((part.gpu_h, ""), (part.usd, "USD"), (part.kwh, ""))),
         ]
-        for part in (*parts, result.total)
+        for part in (*parts, result.total, *result.unused)
+        if part.gpu_h.value
     ]
     first = result.parts[0]
     heads = [
@@ -271,7 +373,7 @@ def sections(result: Goodput) -> list[Section]:
     blocks: list[Block] = [
         *map(Text, summary(result)),
         Text(_scope(result)),
-        charts.Stack("GPU-hours by use", GPU_H, [charts.Part(_label(p.name), p.gpu_h.value) for p in parts]),
+        *([] if result.too_little else _chart(parts)),
         Table(heads, rows),
     ]
     return [
@@ -279,6 +381,15 @@ def sections(result: Goodput) -> list[Section]:
         *_by_job(result),
         _against_restarts(result.restarts),
         assumptions(result.inputs),
+    ]
+
+
+def _chart(parts: list[Part]) -> list[Block]:
+    """Return the chart, unless it would be one bar."""
+    if sum(part.share >= 0.01 for part in parts) < 2:
+        return []
+    return [
+        charts.Stack("GPU-hours by use", GPU_H, [charts.Part(_label(p.name), p.gpu_h.value) for p in parts])
     ]
 
 
@@ -294,12 +405,7 @@ def _label(use: str) -> str:
 
 def _scope(result: Goodput) -> str:
     if not result.recorded:
-        alone = _no_spares(result.inputs.get(SPARES.name))
-        cover = "no wait for repairs" if alone else "a spare ready for every fault"
-        return (
-            f"Expected, not recorded: one job on all nodes, and {cover}. Checkpoints,"
-            " stragglers and start-up are not modelled."
-        )
+        return "Expected by the forecast's model, not recorded. Stragglers and start-up are not modelled."
     begin, end = (
         time.strftime("%Y-%m-%d %H:%M", time.gmtime(t)) for t in (result.from_unix_s, result.until_unix_s)
     )
@@ -316,7 +422,7 @@ def _by_job(result: Goodput) -> list[Section]:
         share = amount(uses["productive"] / total, FRACTION) + ", overstated" * (
             job in result.overstated_jobs
         )
-        rows.append([job, amount(total), share, loss])
+        rows.append([job, amount(total), TOO_LITTLE if _too_little(uses) else share, loss])
     title = "Goodput by job" if len(rows) == len(result.jobs) else f"Goodput of the {len(rows)} largest jobs"
     return [Section(title, [Table(["job", GPU_H, "goodput", "largest loss"], rows)])]
 

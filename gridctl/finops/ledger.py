@@ -3,7 +3,7 @@
 import functools
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from statistics import median
 from typing import Literal, NamedTuple
@@ -69,7 +69,22 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     job: str = ""  #: "": the fleet
     jobs: dict[str, Account] = {}
     spare_gpu_h: float = 0.0
+    idle_gpu_h: float = 0.0  #: of nodes with neither a rank nor a spare
+    broken_gpu_h: float = 0.0  #: of such nodes while they were out after a fault
     quorum_jobs: list[str] = []  #: of `jobs`: their ranks do not move in step, as the accounts assume
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.jobs or self.spare_gpu_h or self.idle_gpu_h or self.broken_gpu_h)
+
+
+def uncovered_s(span: tuple[float, float], covers: Iterable[tuple[float, float]]) -> float:
+    """Return the length of the part of `span` that lies in none of `covers`."""
+    (at_s, end_s), free_s = span, 0.0
+    for from_s, until_s in sorted(covers):
+        free_s += max(0.0, min(from_s, end_s) - at_s)
+        at_s = max(at_s, until_s)
+    return free_s + max(0.0, end_s - at_s)
 
 
 def account(

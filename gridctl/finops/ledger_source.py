@@ -1,10 +1,12 @@
 """Read the ledger of GPU-hours from the history."""
 
 from collections import defaultdict
+from collections.abc import Collection
 from itertools import groupby
 from operator import itemgetter
 
-from gridctl.finops.ledger import Event, Ledger, Placement, Step, account
+from gridctl.finops.ledger import Event, Ledger, Placement, Step, account, uncovered_s
+from gridctl.finops.measure import read_outages
 from gridctl.history import History
 from gridctl.history.storage.tables import quoted
 
@@ -91,9 +93,24 @@ SELECT sum(greatest(0, least(until_unix_s, {end!r}::DOUBLE) - greatest(from_unix
 FROM node_spans WHERE spare
 """
 
+# A node that has lost a GPU reports fewer, and a dead one none.
+_WITHOUT_SPARE = f"""{_PLACED}
+SELECT node, from_unix_s, coalesce(n.until_unix_s, 'inf'), greatest(1, most_gpus),
+       jobs IS NOT NULL, held_unix_s
+FROM (SELECT *, max(gpus) OVER (PARTITION BY node) AS most_gpus FROM node_spans) n
+LEFT JOIN (SELECT node, from_unix_s, max(until_unix_s) AS held_unix_s FROM placed GROUP BY ALL)
+    USING (node, from_unix_s)
+WHERE spare IS NOT TRUE
+"""
 
-def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: float) -> Ledger:
-    """Return the ledger of one job, or of all and the spares. Raises `HistoryError`."""
+
+def read_ledger(
+    history: History, job: str, since_unix_s: float, until_unix_s: float, listed: Collection[str] = ()
+) -> Ledger:
+    """Return the ledger of one job, or of the fleet. Raises `HistoryError`.
+
+    A node that is no longer `listed` is neither idle nor broken.
+    """
     ((first_s, last_s),) = history.query(_SPAN)[1]
     if first_s is None:
         return Ledger(job=job)
@@ -110,7 +127,10 @@ def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: f
             jobs[name] = account([Step(*row[1:]) for row in own], events[name], placements[name], period)
     spare_gpu_h = 0.0 if job else history.query(_SPARES.format(begin=begin, end=end))[1][0][0]
     jobs = {name: one for name, one in sorted(jobs.items()) if one.gpu_h}
+    idle_gpu_h, broken_gpu_h = (0.0, 0.0) if job else _unused_gpu_h(history, period, listed)
     return Ledger(
+        idle_gpu_h=idle_gpu_h,
+        broken_gpu_h=broken_gpu_h,
         from_unix_s=begin,
         until_unix_s=end,
         job=job,
@@ -120,3 +140,20 @@ def read_ledger(history: History, job: str, since_unix_s: float, until_unix_s: f
             name for (name,) in history.query(_QUORUM_JOBS.format(end=end))[1] if name in jobs
         ),
     )
+
+
+def _unused_gpu_h(
+    history: History, period: tuple[float, float], listed: Collection[str]
+) -> tuple[float, float]:
+    """Return the GPU-hours of idle and of broken nodes. While a node holds a rank, its time is the job's."""
+    out = defaultdict(list)
+    for one in read_outages(history):
+        out[one.node].append((one.from_unix_s, one.until_unix_s or period[1]))
+    idle_gpu_h = broken_gpu_h = 0.0
+    for node, from_s, until_s, gpus, jobs_known, held_until_s in history.query(_WITHOUT_SPARE)[1]:
+        span = max(period[0], held_until_s or from_s), min(period[1], until_s)
+        if span[0] < span[1] and (not listed or node in listed):
+            well_s = uncovered_s(span, out[node])
+            idle_gpu_h += gpus * well_s / 3600 * jobs_known
+            broken_gpu_h += gpus * max(0.0, span[1] - span[0] - well_s) / 3600
+    return idle_gpu_h, broken_gpu_h

@@ -9,15 +9,12 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.assess.rates import Gamma, prior_of, tables
+from gridctl.finops.enough import EVENTS_MIN, NODE_DAYS_MIN, too_little
 from gridctl.finops.figure import MEASURED, PRIOR, Figure, Source, amount
 from gridctl.finops.inputs import Input, common
 from gridctl.finops.record import NodeRecord, Outage, Record
 from gridctl.finops.scenario import Scenario
 from gridctl.history import History
-
-#: With less, a figure is an anecdote, and the prior stays.
-EVENTS_MIN = 5
-NODE_DAYS_MIN = 100
 
 _NODES = """
 SELECT node, min(from_unix_s), max(from_unix_s), max(gpus), arg_max(spare, from_unix_s)
@@ -83,6 +80,15 @@ def read_record(history: History, listed: Collection[str] = ()) -> Record:
     return msgspec.structs.replace(record, figures=dict(estimates))
 
 
+def read_outages(history: History) -> Iterator[Outage]:
+    """Yield each node's times out of service, without their class."""
+    events: dict[str, list[_Event]] = defaultdict(list)
+    for name, t_unix_s, what, _ in history.query(_EVENTS)[1]:
+        events[name].append((t_unix_s, what, ""))
+    for name, own in events.items():
+        yield from (Outage(node=name, from_unix_s=begin, until_unix_s=end) for begin, end, _ in _outages(own))
+
+
 def _outages(events: Sequence[_Event]) -> Iterator[tuple[float, float | None, str]]:
     """An outage ends with an uncordon, or when a node that nobody took out of service is healthy again."""
     begin: float | None = None
@@ -135,7 +141,7 @@ def fault_rate(faults: int, node_days: float) -> _Estimate:
     prior = Scenario()[common.FAULT_RATE]
     if node_days < NODE_DAYS_MIN:  # a new fleet's first faults are those of its drills
         return common.FAULT_RATE.name, msgspec.structs.replace(
-            prior, basis=f"{prior.basis}; too short a record"
+            prior, basis=f"{prior.basis}; {too_little(basis, f'{NODE_DAYS_MIN} node-days')}"
         )
     rate = prior_of(prior.low, prior.value, prior.high).updated(faults, exposure)
     ends = [rate.quantile(0.05), rate.quantile(0.95)]

@@ -9,19 +9,19 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.finops import studies
-from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure, amount
+from gridctl.finops.figure import CONFIGURED, MEASURED, PRIOR, Figure, amount
 from gridctl.finops.goodput import Goodput
-from gridctl.finops.goodput import summary as goodput_summary
+from gridctl.finops.goodput import sections as goodput_sections
 from gridctl.finops.inputs import catalogue
-from gridctl.finops.inputs.common import NODES
-from gridctl.finops.scenario import assumptions, figure_table
+from gridctl.finops.inputs.common import NODES, SPARES
+from gridctl.finops.scenario import assumptions
 from gridctl.finops.scorecard import fleet_sections, node_sections
-from gridctl.finops.scorecard.fleet import FleetScores
+from gridctl.finops.scorecard.fleet import UNKNOWN, FleetScores
 from gridctl.finops.scorecard.nodes import NodeScores
 from gridctl.finops.spares.plan import Plan
-from gridctl.finops.spares.sections import summary as spares_summary
-from gridctl.finops.spend import forecast_sections, restart_sections
+from gridctl.finops.spend import forecast, forecast_sections, restart_sections
 from gridctl.finops.spend.forecast import Forecast
+from gridctl.finops.spend.pool import recommended
 from gridctl.finops.spend.restart import Comparison
 from gridctl.finops.studies import Question, Study
 from gridctl.history.report.document import Block, Clock, Items, Section, Table, Text
@@ -42,12 +42,13 @@ _TERMS = (
     ("GPU-h", "One GPU for one hour. A lost one is capacity that was paid for, not an additional invoice."),
     ("checkpoint", "A saved copy of a training job. A restart repeats all work since the last one."),
     ("hot-swap", "Moving a failing node's work to a spare without restarting the job."),
-    ("P10, P50, P90", "The values that 10, 50 and 90 of 100 simulated cases stay below."),
+    ("goodput", "The share of the GPU-hours of jobs and spares that advances training."),
+    ("range", "The forecast's ranges hold in eight simulated cases of ten, the others in nine."),
 )
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of `finops report`. Each part is the result of its own command."""
+    """The result of `finops report`. Its parts are those of the commands, for the recommended pool."""
 
     from_unix_s: float | None  #: of the fleet's record; None without one
     until_unix_s: float | None
@@ -66,7 +67,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def inputs(self) -> dict[str, Figure]:
         """Each input once, and again for a study that used another value."""
-        found: dict[str, Figure] = {}
+        found = {
+            name: one for name, one in self.spares.inputs.items() if name == SPARES.name
+        }  # the fleet's own
         for part in self.parts:
             for name, figure in getattr(self, part).inputs.items():
                 first = found.setdefault(name, figure)
@@ -82,29 +85,40 @@ def compute(asked: Question) -> Report:
         asked.progress((len(results) + share) / len(_PARTS))
 
     asked.scenario.count(NODES)  # refuse its absence here, not in the words of one study
+    advised = asked.scenario.overridden({SPARES.name: recommended(asked.scenario, asked.record)})
     results: dict[str, Any] = {}
     for name, study in reversed(_PARTS.items()):  # a bad file is refused before the simulations
         progress(0.0)
-        results[name] = study.compute(asked._replace(progress=progress))
+        own = asked._replace(progress=progress, scenario=advised if name == "goodput" else asked.scenario)
+        results[name] = (
+            forecast.compute(asked.scenario, asked.record, progress, advised=True)
+            if name == "forecast"
+            else study.compute(own)
+        )
     record = asked.record
     period = (record.from_unix_s, record.until_unix_s) if record.nodes else (None, None)
     return Report(from_unix_s=period[0], until_unix_s=period[1], **results)
 
 
 def sections(report: Report) -> list[Section]:
-    """Return the summary, the studies, and one list of all their inputs."""
-    inputs = assumptions(report.inputs)
-    details = []
-    for name, study in report.parts.items():
-        result = getattr(report, name)
-        details += [one for one in study.sections(result) if one != assumptions(result.inputs)]
-    return [
-        Section("Summary", [Text(_scope(report)), _key_figures(report), Table([], [*_answers(report)])]),
+    """Return the answer, what explains it, the record, the scorecards, and one list of all inputs.
+
+    What lies ahead comes from the forecast's model alone. The other studies' pools and totals stay out.
+    """
+    found = [
+        Section("Summary", [*forecast_sections.lead(report.forecast), Text(_scope(report))]),
         Section("How far to trust it", [*_trust(report)]),
-        Section("Terms", [Table([], _TERMS)]),
-        *details,
-        inputs,
+        *forecast_sections.details(report.forecast),
+        restart_sections.verdict(report.restart),
     ]
+    if report.goodput.recorded:
+        first, *rest, _, _ = goodput_sections(report.goodput)
+        found += [Section("What the record shows so far", first.blocks), *rest]
+    if any(one.rating != UNKNOWN for one in report.fleet.metrics.values()):
+        found.append(fleet_sections.sections(report.fleet)[0])
+    if report.nodes.cards:
+        found += node_sections.sections(report.nodes)
+    return [*found, Section("Terms", [Table([], _TERMS)]), assumptions(report.inputs)]
 
 
 def _scope(report: Report) -> str:
@@ -114,45 +128,10 @@ def _scope(report: Report) -> str:
         first, last = (when(t_unix_s)[0][:16] for t_unix_s in (report.from_unix_s, report.until_unix_s))
         basis = f"The fleet's record runs from {first} to {last} UTC"
     return (
-        f"For {plural(report.spares.nodes, 'node')}, in US dollars. {basis}. Ranges are in brackets,"
-        " P10 to P90 for the forecast and otherwise 90 % unless noted;"
-        ' "prior" marks a result that rests on an assumption. The answers overlap, so do not add them up.'
+        f"For {plural(report.spares.nodes, 'working node')}, in US dollars. {basis}."
+        ' "prior" marks a result that rests on an assumption.'
+        " `gridctl finops spares` compares own spares with rented ones."
     )
-
-
-def _key_figures(report: Report) -> Table:
-    usd, pool = report.forecast.total.usd, report.spares
-    cost = Figure(value=usd.p50, low=usd.p10, high=usd.p90, unit=usd.unit, source=usd.source)
-    return figure_table(
-        {
-            f"cost in {plural(len(report.forecast.months), 'month')}": cost,
-            f"spares for {amount(pool.confidence, FRACTION, 6)} cover": msgspec.structs.replace(
-                pool.for_confidence, unit=""
-            ),
-            "spares for least cost": msgspec.structs.replace(pool.for_least_cost, unit=""),
-            "hot-swap's saving per job": report.restart.net_saving_usd,
-        },
-        "at a glance",
-    )
-
-
-def _answers(report: Report) -> Iterator[tuple[str, str]]:
-    goodput = report.goodput
-    lines = {
-        "forecast": forecast_sections.summary(report.forecast),
-        "spares": spares_summary(report.spares),
-        "restart": restart_sections.summary(report.restart),
-        # Its saving leaves out what hot-swap costs, and would contradict the answer above.
-        "goodput": [
-            goodput_summary(goodput)[0],
-            f"The share is {goodput.goodput.source}; the worth is {goodput.total.usd.source}."
-            if goodput.recorded
-            else "This is a best case, not a record.",
-        ],
-        "fleet": fleet_sections.summary(report.fleet),
-        "nodes": node_sections.summary(report.nodes),
-    }
-    return ((study.title, " ".join(lines[name])) for name, study in report.parts.items())
 
 
 def _trust(report: Report) -> Iterator[Block]:

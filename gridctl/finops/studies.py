@@ -59,12 +59,12 @@ def _goodput(asked: Question) -> goodput.Goodput:
     selection = {name: asked.typed.get(name, "") for name in ("job", *PERIOD)}
     what_if = [one.flag for one in goodput.MODEL_INPUTS if one.name in asked.typed]
     if asked.call and not what_if:
-        return goodput.compute(asked.scenario, asked.call("goodput.ledger", **selection))
+        return goodput.compute(asked.scenario, asked.call("goodput.ledger", **selection), asked.record)
     if any(selection.values()):
         raise UsageError(
             f"a job or a period selects from the record: leave out {[*what_if, '--no-fleet'][0]}"
         )
-    return goodput.compute(asked.scenario, Ledger())
+    return goodput.compute(asked.scenario, Ledger(), asked.record)
 
 
 def _fleet(asked: Question) -> fleet.FleetScores:

@@ -16,6 +16,8 @@ NOT_TAKEN = "not-taken"
 PROPOSER = "gridctl"
 #: The blocker that every grow has: the order of summation changes.
 GROWN = "grown"
+#: The state of a dead rank lacks what only it changed after its vote, if anything.
+NOT_PROVEN = "not-proven"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -92,6 +94,7 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
     comparison: list[str] = []  #: one line per component of both costs, with its basis
     transfer: Transfer | None = None  #: None: no state travels from process to process
     slowed_s: float = 0.0  #: what hot standbys and shadow steps add to the job's steps, in all
+    pause_gpu_h: float = 0.0  #: what `usd` prices
 
     @property
     def delay_s(self) -> float:

@@ -142,7 +142,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     #: steps after the swap that are checked against the band
     watch_steps: Annotated[int, usable(0, 10_000)] = 5
     band_steps: Annotated[int, usable(1, 10_000)] = 20  #: steps before the swap that define the band
-    price_usd_per_gpu_h: Annotated[float, usable(0, 10_000)] = 0.0  #: 0: no costs in money are shown
+    price_usd_per_gpu_h: Annotated[float, usable(0, 10_000)] = 0.0  #: 0: $2.50 is assumed
     plan_expiry_s: Annotated[float, usable(0.001, 30 * _DAY_S)] = 300.0
     clock_skew_max_s: Annotated[float, usable(0.001, _DAY_S)] = 5.0
     xid: dict[int, XidOverride] = {}

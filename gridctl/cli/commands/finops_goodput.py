@@ -11,6 +11,7 @@ from gridctl.cli.scenario import show, with_scenario
 from gridctl.errors import UsageError
 from gridctl.finops.goodput import INPUTS, MODEL_INPUTS, compute, sections
 from gridctl.finops.ledger import Ledger
+from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 
 
@@ -18,6 +19,7 @@ from gridctl.finops.scenario import Scenario
 def goodput(
     context: typer.Context,
     scenario: Scenario,
+    record: Record,
     job: Annotated[str, typer.Option(help="Account for this job only.")] = "",
     since: Annotated[str, typer.Option(help="Start at this time: 7d, 12h, or a date (default UTC).")] = "",
     until: Annotated[str, typer.Option(help="End at this time; same format as --since.")] = "",
@@ -34,5 +36,6 @@ def goodput(
     what_if += ["--no-fleet"] * context.params["no_fleet"]
     if what_if and (job or since or until):
         raise UsageError(f"--job, --since and --until select from the record: leave out {what_if[0]}")
-    result = compute(scenario, Ledger() if what_if else ledger(Console.of(context).home, job, since, until))
+    found = Ledger() if what_if else ledger(Console.of(context).home, job, since, until)
+    result = compute(scenario, found, record)
     show(result, sections(result), output)

@@ -7,7 +7,7 @@ from typing import Any
 
 from gridagent.journal import Writer
 from gridctl.assess.path_log import PathLog
-from gridctl.config import holder_name, load_fleet, load_policy, load_tenants
+from gridctl.config import holder_name, load_fleet, load_tenants
 from gridctl.config_check import config_problems
 from gridctl.control.fleet.attestor import Attestor
 from gridctl.control.fleet.guarded_agents import GuardedAgents
@@ -18,6 +18,7 @@ from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.fleet.tenancy import Tenancy
 from gridctl.control.fleet.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
+from gridctl.finops.price import priced_policy
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
@@ -60,7 +61,7 @@ class FleetState:
         self.role = role or Role()
         self.config = load_fleet(home)
         self._indexed: tuple[object, dict[str, str], dict[str, str]] | None = None
-        self.policy = load_policy(home)
+        self.policy = priced_policy(home)
         tenants = load_tenants(home)
         self._read_only, self._began_read_only = read_only, self.config.fleet.read_only
         self.tls_identity = TlsIdentity(home.trust)
@@ -208,7 +209,7 @@ class FleetState:
             return
         before, self.config_error = self.config_error, ""
         try:
-            self.config, self.policy = load_fleet(self.home), load_policy(self.home)
+            self.config, self.policy = load_fleet(self.home), priced_policy(self.home)
             self._on_policy(self.policy)
             self.tenancy.define(load_tenants(self.home), self.policy)
             self.tls_identity.reload()
@@ -222,5 +223,11 @@ class FleetState:
 
 
 def _mtimes(home: Home) -> list[int]:
-    files = (home.fleet_file, home.policy_file, home.tenants_file, home.trust / "operator.crt")
+    files = (
+        home.fleet_file,
+        home.policy_file,
+        home.finops_file,
+        home.tenants_file,
+        home.trust / "operator.crt",
+    )
     return [path.stat().st_mtime_ns if path.exists() else 0 for path in files]

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from gridctl.config import load_policy
 from gridctl.control.hosted.calls import hosted
+from gridctl.finops.price import priced_policy
 from gridctl.home import Home
 from gridctl.model.policy import Policy
 
@@ -11,7 +11,7 @@ from gridctl.model.policy import Policy
 @hosted
 def policy(home: Home) -> Policy:
     """Return policy.toml, or the defaults. Raises `ConfigError`."""
-    found = load_policy(home)
+    found = priced_policy(home)
     if not home.tenant:
         return found
     rollout = found.rollout and replace(found.rollout, canary_jobs=found.rollout.canary_jobs and "(hidden)")

@@ -2,10 +2,11 @@
 
 import msgspec
 
-from gridctl.config import load_fleet, load_policy
+from gridctl.config import load_fleet
 from gridctl.control.hosted.calls import hosted
 from gridctl.finops.figure import CONFIGURED, exact
 from gridctl.finops.inputs.common import NODES, USD_PER_GPU_H
+from gridctl.finops.price import priced_policy
 from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.scenario_file import read_scenario
@@ -23,11 +24,11 @@ def record(home: Home) -> Record:
 
         found = read_record(open_history(home), listed)
     figures = dict(found.figures)
-    if price := load_policy(home).price_usd_per_gpu_h:
-        figures[USD_PER_GPU_H.name] = exact(price, USD_PER_GPU_H.unit, CONFIGURED, home.policy_file.name)
+    if price := priced_policy(home).price_usd_per_gpu_h:
+        figures[USD_PER_GPU_H.name] = exact(price, USD_PER_GPU_H.unit, CONFIGURED, "the site's price")
     if not home.tenant:  # the site's size, budget and purchase prices are not a tenant's to see
         if listed:
             figures.setdefault(NODES.name, exact(len(listed), NODES.unit, CONFIGURED, home.fleet_file.name))
         if home.finops_file.exists():
-            figures = Scenario(figures).overridden(read_scenario(home.finops_file)).figures
+            figures = Scenario(figures).overridden(read_scenario(home.finops_file, Scenario(figures))).figures
     return msgspec.structs.replace(found, figures=figures)

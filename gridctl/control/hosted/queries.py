@@ -12,6 +12,7 @@ from gridctl.config import load_policy, load_tenants
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.errors import UsageError
+from gridctl.finops.price import priced_policy
 from gridctl.history import History, HistoryError
 from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.history.query import ask as saved
@@ -60,7 +61,7 @@ def ask(home: Home, name: str, period: tuple[str, str], where: str, by: str, *, 
     if name not in known:
         raise UsageError(f"unknown question {name!a}; `gridctl ask` lists them")
     scope, history = saved.parse_options(*period, where, by), open_history(home)
-    sql = saved.compose(history, known[name], scope, load_policy(home))
+    sql = saved.compose(history, known[name], scope, priced_policy(home))
     return Answer(known[name], scope, sql, _query(history, sql, None) if run else None)
 
 

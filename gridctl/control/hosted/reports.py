@@ -13,9 +13,10 @@ from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.control.hosted.queries import open_history
 from gridctl.errors import ConfigError, UsageError
+from gridctl.finops.price import priced_policy
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import Source, read
-from gridctl.history.review.facts import Budget, Review
+from gridctl.history.review.facts import Budget, Cost, Review
 from gridctl.home import Home
 from gridctl.ports import archive
 from gridctl.ports.recording.writer import Recorder
@@ -25,14 +26,17 @@ from gridctl.ports.recording.writer import Recorder
 def incident_sources(home: Home, incidents: list[str]) -> list[Source]:
     """Return the input of each incident's report. Raises `Refused` for an unknown one."""
     history = open_history(home)
-    return [read(history, incident) for incident in incidents]
+    price = priced_policy(home).price_usd_per_gpu_h or None
+    return [msgspec.structs.replace(read(history, name), usd_per_gpu_h=price) for name in incidents]
 
 
 @hosted
 def review(home: Home, week: str, from_unix_s: float, until_unix_s: float) -> Review:
     """Return a week's review."""
-    from gridctl.control.hosted import finops
+    from gridctl.control.hosted import finops, goodput
     from gridctl.finops.budget import outlook
+    from gridctl.finops.goodput import period_cost
+    from gridctl.finops.scenario import Scenario
     from gridctl.history.review import source
     from gridctl.history.review.levels import levels
 
@@ -40,9 +44,14 @@ def review(home: Home, week: str, from_unix_s: float, until_unix_s: float) -> Re
     targets = levels(history, load_policy(home), home.questions, from_unix_s, min(until_unix_s, now_unix_s))
     made = source.read(history, week, from_unix_s, until_unix_s, now_unix_s, targets)
     try:
-        budget = outlook(finops.record(home), made)
+        record = finops.record(home)
+        if not (ledger := goodput.between(home, from_unix_s, until_unix_s)).is_empty:
+            made = msgspec.structs.replace(made, cost=period_cost(Scenario(record.figures), ledger))
+        budget = outlook(record, made)
     except (ConfigError, UsageError) as error:  # the rest of the review does not depend on it
         budget = Budget(summary=f"no forecast: {error}")
+        if made.cost.usd is None:
+            made = msgspec.structs.replace(made, cost=Cost(summary=f"cost unknown: {error}"))
     return msgspec.structs.replace(made, budget=budget)
 
 

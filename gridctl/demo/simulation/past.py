@@ -81,7 +81,9 @@ def _incident(t_s: float, node: str, kind: str, why: str) -> Iterator[_Entry]:
         incident | {"state": "closed", "verdict": "true_fault", "who": "ann", "reason": "swapped"},
     )
     repaired = {"what": "uncordon", "node": node, "who": "ann", "reason": "repaired"}
-    yield t_s + chance.uniform(0.1, 0.9) * _DAY_S, "audit", repaired
+    t_s += chance.uniform(0.1, 0.9) * _DAY_S
+    yield t_s, "audit", repaired
+    yield t_s, "facts", _facts(node)  # its rank is back
 
 
 def _plan(t_s: float, node: str, key: str) -> Plan:

@@ -3,6 +3,7 @@
 from gridctl.assess.costs import priors
 from gridctl.finops.figure import FRACTION
 from gridctl.finops.inputs import Input
+from gridctl.model.price import ASSUMED_USD_PER_GPU_H
 
 _KNOWN = priors()
 _TRACE = "the public InfiniteHBD trace; the range is a judgement"
@@ -45,7 +46,7 @@ USD_PER_GPU_H = Input(
     "usd_per_gpu_h",
     "USD/GPU-h",
     "What a working GPU-hour costs you.",
-    (1.5, 2.5, 4),
+    (1.5, ASSUMED_USD_PER_GPU_H, 4),
     _PRICE,
     most=10_000,
     aliases=("gpu hour", "gpu", "price_usd_per_gpu_h"),
@@ -99,7 +100,7 @@ EGRESS_USD_PER_TB = Input(
     "USD/TB",
     "Price of checkpoint traffic.",
     (20, 40, 60),
-    "the hot-swap briefing",
+    "default",
     most=100_000,
     aliases=("egress", "transfer", "data transfer"),
 )

@@ -5,7 +5,6 @@ from typing import NamedTuple
 from gridctl.finops.inputs import Input
 
 BOOLEAN = "yes/no"
-_BRIEFING = "the hot-swap briefing"
 
 
 class Metric(NamedTuple):
@@ -23,10 +22,10 @@ def _metric(
     name: str, title: str, unit: str, weight: int, target: int = 0, *, at_least: bool = False
 ) -> Metric:
     weighed = Input(
-        f"weight_{name.partition('_')[0]}", "", f"Relative weight of {title}.", weight, _BRIEFING, choice=True
+        f"weight_{name.partition('_')[0]}", "", f"Relative weight of {title}.", weight, choice=True
     )
     text = f"{'Lower' if at_least else 'Upper'} limit for {title}."
-    limit = Input(f"target_{name}", unit, text, target, _BRIEFING, choice=True) if target else None
+    limit = Input(f"target_{name}", unit, text, target, choice=True) if target else None
     return Metric(name, title, unit, weighed, limit, at_least)
 
 

@@ -8,11 +8,13 @@ from typing import Any
 import msgspec
 
 from gridagent.plural import plural
+from gridctl.finops.enough import WRITTEN_BYTES_MIN, too_little
 from gridctl.finops.figure import MEASURED, Figure, amount, derived, exact
 from gridctl.finops.inputs.scorecard import BOOLEAN, CHECKPOINT, ENCRYPTION, HANDOFF, POWER
 from gridctl.finops.record import Outage, Record
 from gridctl.history import History
 from gridctl.history.storage.tables import BOUNDARY_STEPS
+from gridctl.model import units
 
 UNCLASSIFIED = "unclassified"
 
@@ -49,6 +51,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     node_h: float = 0.0
     drivers: list[str] = []  #: the newest of each node; "" is unknown
     figures: dict[str, Figure] = {}  #: by metric
+    too_little: dict[str, str] = {}  #: by metric: why what was seen gives no figure
     power_limit_w: float | None = None
     mtbf_h: Figure | None = None
     mtbf_least_h: float = 0.0  #: 95 %, one-sided; known even without a fault
@@ -84,7 +87,7 @@ FROM (SELECT t_unix_s, one.node AS node, one.bytes AS bytes, one.write_s / one.b
       FROM (SELECT t_unix_s, unnest(json_transform(data -> '$.slowest',
                    '[{{"node": "VARCHAR", "write_s": "DOUBLE", "bytes": "DOUBLE"}}]')) AS one
             FROM row_checkpoints WHERE NOT rehearsed(job))) x {_THEN}
-WHERE isfinite(pace) AND pace > 0 GROUP BY class"""
+WHERE isfinite(pace) AND pace > 0 GROUP BY class, bytes >= {WRITTEN_BYTES_MIN} ORDER BY median(bytes)"""
 #: The time and the generation keep out other runs of the job's name, and steps that were rolled back.
 _SWAPS = f"""
 SELECT class, run, x.node, coalesce(x.job, ''), boundary_step,
@@ -127,6 +130,7 @@ def read_evidence(history: History, record: Record) -> list[Evidence]:
         msgspec.structs.replace(
             _reliability(name, spans[name], [Fault(**_fields(Fault, row)) for row in faults[name]], record),
             figures=dict(_figures(pauses[name], writes[name], power[name])),
+            too_little=_too_small(writes[name]),
             power_limit_w=power[name][0][1] if power[name] else None,
             swaps=[Swap(**_fields(Swap, row)) for row in swaps[name]],
         )
@@ -176,12 +180,20 @@ def _ends_h(hours: float, events: int) -> tuple[float, float]:
     return hours / float(gammaincinv(events + 1, 0.95)), hours / float(gammaincinv(events, 0.05))
 
 
+def _too_small(writes: _Rows) -> dict[str, str]:
+    if not writes or (size_bytes := writes[-1][4]) >= WRITTEN_BYTES_MIN:
+        return {}
+    found = f"a node writes {units.size(size_bytes)} of a checkpoint"
+    return {CHECKPOINT.name: too_little(found, units.size(WRITTEN_BYTES_MIN))}
+
+
 def _figures(pauses: _Rows, writes: _Rows, power: _Rows) -> Iterator[tuple[str, Figure]]:
     for metric, rows, event in ((HANDOFF, pauses, "swap"), (CHECKPOINT, writes, "checkpoint")):
         for low, median, high, count, size_bytes, encrypted in rows:
-            size = f" of {amount(size_bytes / 1e6, 'MB')}" if size_bytes else ""
+            size = f" of {units.size(size_bytes)}" if size_bytes else ""
             basis = f"median, P5 and P95 of {plural(count, event)}{size}"
-            yield metric.name, derived(median, low, high, metric.unit, (), basis)
+            if metric is HANDOFF or size_bytes >= WRITTEN_BYTES_MIN:
+                yield metric.name, derived(median, low, high, metric.unit, (), basis)
             if encrypted:
                 basis = f"gridctl encrypted {encrypted} of {plural(count, event)}"
                 yield ENCRYPTION.name, exact(1, BOOLEAN, MEASURED, basis)

@@ -1,4 +1,4 @@
-"""Rate a fleet against the node-recovery briefing's Low, Standard and High resilience. Pure."""
+"""Rate a fleet as of Low, Standard or High resilience. Pure."""
 
 from collections.abc import Mapping
 from typing import NamedTuple

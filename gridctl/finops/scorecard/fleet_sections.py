@@ -42,7 +42,7 @@ def sections(result: FleetScores) -> list[Section]:
         Scenario().value(common.FAULT_RATE) * HOURS_PER_YEAR / 24 / Scenario().value(common.GPUS_PER_NODE)
     )
     notes.append(
-        f"The columns are the briefing's. Published fleets have about {amount(published, digits=2)}"
+        f"The columns are gridctl's defaults. Published fleets have about {amount(published, digits=2)}"
         " failures per 1,000 GPU-years, far more than Low allows."
     )
     table = Table(["metric", "value (range)", "source", "Low / Standard / High", "rating"], rows)

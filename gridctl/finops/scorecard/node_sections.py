@@ -4,6 +4,7 @@ import datetime
 from collections.abc import Iterator
 
 from gridagent.plural import plural
+from gridctl.finops.enough import EVENTS_MIN, KNOWN_SHARE_MIN, NODE_DAYS_MIN, too_little
 from gridctl.finops.figure import CONFIGURED, FRACTION, Figure, amount
 from gridctl.finops.inputs.scorecard import BOOLEAN, METRICS, Metric
 from gridctl.finops.scorecard.evidence import Evidence
@@ -20,6 +21,9 @@ def summary(result: NodeScores) -> list[str]:
         return ["No node class is on record. To score nodes on offer, give --candidates FILE."]
     best, *others = result.cards
     unknown = best.score.high - best.score.value
+    if all(1 - (card.score.high - card.score.value) < KNOWN_SHARE_MIN for card in result.cards):
+        known = f"{amount(1 - unknown, FRACTION)} of the targets of {best.name} can be judged"
+        return [f"No score yet: {too_little(known, amount(KNOWN_SHARE_MIN, FRACTION))}."]
     rest = f"; {amount(unknown, FRACTION)} is unknown" if unknown else ""
     declared = ", counting what its vendor declares" * (best.score.source == CONFIGURED)
     lines = [f"{best.name} meets {best.score.text} of the weighted hot-swap targets{declared}{rest}."]
@@ -32,7 +36,11 @@ def summary(result: NodeScores) -> list[str]:
 def sections(result: NodeScores) -> list[Section]:
     """Return the ranking, a section for each card, and the rules."""
     bars = [Bar(c.name, 100 * c.score.value, 100 * c.score.low, 100 * c.score.high) for c in result.cards]
-    ranking = [Bars("Score, and how far unknowns could raise it", "%", bars)] if bars else []
+    ranking = (
+        [Bars("Score, and how far unknowns could raise it", "%", bars)]
+        if len({bar.value for bar in bars}) > 1
+        else []
+    )
     return [
         Section("Node scorecard", [Text(" ".join(summary(result))), *ranking]),
         *(Section(card.name, [*_card(card)]) for card in result.cards),
@@ -48,6 +56,8 @@ def _card(card: Card) -> Iterator[Block]:
         if line.figure and line.figure != line.declared:
             declared = f"; declared: {_value(line.declared)}" if line.declared else ""
             facts.append((metric.title, line.figure.basis + declared))
+    if card.evidence:
+        facts += [(m.title, why) for m in METRICS if (why := card.evidence.too_little.get(m.name))]
     yield Table([], [*facts, *(_reliability(card, card.evidence) if card.evidence else ())])
     if faults := card.evidence.faults if card.evidence else []:
         when = Clock(datetime.UTC).utc_and_local
@@ -78,9 +88,16 @@ def _value(figure: Figure | None) -> str:
 def _reliability(card: Card, evidence: Evidence) -> Iterator[tuple[str, str]]:
     swaps = evidence.swaps
     yield "record", f"{plural(evidence.nodes, 'node')}, {amount(evidence.node_h, 'node-hours')}"
+    faults, node_days = len(evidence.faults), evidence.node_h / 24
+    enough = faults >= EVENTS_MIN and node_days >= NODE_DAYS_MIN
+    few = too_little(
+        f"{plural(faults, 'fault')} in {amount(node_days, 'node-days')}",
+        f"{EVENTS_MIN} in {NODE_DAYS_MIN} or more",
+    )
+    bound = f"; above {amount(evidence.mtbf_least_h, 'h')} (95 %)" * (node_days >= NODE_DAYS_MIN)
     for title, figure, otherwise in (
-        ("MTBF of a node", evidence.mtbf_h, f"no fault: above {amount(evidence.mtbf_least_h, 'h')} (95 %)"),
-        ("MTTR", evidence.mttr_h, "unknown: no repair has ended"),
+        ("MTBF of a node", evidence.mtbf_h if enough else None, few + bound),
+        ("MTTR", evidence.mttr_h if enough else None, "unknown: no repair has ended" if enough else few),
         ("training loss change", card.training_loss_change, "unknown: none stored" if swaps else "no swaps"),
         (
             "validation loss change",

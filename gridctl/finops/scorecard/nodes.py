@@ -1,4 +1,4 @@
-"""Score node classes and candidates on the hot-swap briefing's five metrics. Pure."""
+"""Score node classes and candidates on five metrics of hot-swap. Pure."""
 
 import math
 import re
@@ -19,8 +19,7 @@ Verdict = Literal["met", "partly", "missed", "unknown"]
 #: The first NVIDIA driver that cuda-checkpoint supports.
 _CHECKPOINTING_DRIVER = 550
 _NOTES = (
-    "The briefing's weights add up to 80 %, so weights are normalised. Its checkpoint target has lost its"
-    " comparison sign and is read as at most 200 s/TB. Every weight and numeric target is an input.",
+    "Every weight and numeric target is a default that a flag changes. Weights are scaled to 100 % in all.",
     "Only a target that is met earns its weight; an unknown earns nothing. Declared figures are not checked.",
     "Software cannot save and restore firmware state, so that figure is the vendor's. Process checkpointing"
     f" is inferred from the driver's version (NVIDIA {_CHECKPOINTING_DRIVER} or later) and earns nothing.",

@@ -17,9 +17,12 @@ from gridctl.finops.scenario import Scenario
 from gridctl.finops.spares.capacity import Costs, Mix, Year
 from gridctl.finops.spares.down import Down, enough
 from gridctl.finops.spares.fit import IMPLIED, fitted
+from gridctl.finops.spend.pool import recommended
 
 OWN, LEAST_COST, CURRENT, BINOMIAL, NONE = "own", "least cost", "current", "binomial", "none"
-BURST = "own + burst"
+BURST, RECOMMENDED = "own + burst", "recommended"
+#: Percentages of the nodes. Scripts find them in JSON and CSV by these names, which no page shows.
+SHARES = {f"briefing {percent} %": percent for percent in (3, 5, 6, 8)}
 _DRAWS_MIN, _DRAWS_MAX = 60, 400
 _NODE_DRAWS_MAX = 2_000_000
 _PAIRS = (("own", "reserved"), ("own", "on_demand"), ("own", "spot"), ("reserved", "on_demand"))
@@ -41,6 +44,7 @@ class Option(msgspec.Struct, frozen=True, kw_only=True):
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `finops spares`."""
 
+    recommended: Figure  #: as in the forecast and the report
     spares: int  #: own spares, for the objective
     objective: str  #: confidence or least_cost
     nodes: int
@@ -81,9 +85,11 @@ def compute(
     best = [model.least_cost() for model in models]
 
     sizes = {NONE: 0, LEAST_COST: best[0], BINOMIAL: binomial[0]}
-    sizes |= {f"briefing {percent} %": _share(nodes, percent) for percent in (3, 5, 6, 8)}
+    sizes |= {name: _share(nodes, percent) for name, percent in SHARES.items()}
     if scenario.get(SPARES):
         sizes[CURRENT] = scenario.count(SPARES)
+    advice = recommended(scenario, record)
+    sizes[RECOMMENDED] = round(advice.value)
 
     mixes = [*((name, Mix(own=size)) for name, size in sizes.items()), *_kinds(models[0], confidence, nodes)]
     options = []
@@ -93,6 +99,7 @@ def compute(
     kinds = options[len(sizes) :]
     implied = scenario[spares.DOWN_FRACTION].basis == IMPLIED
     return Plan(
+        recommended=advice,
         spares=best[0] if least_cost else needed[0],
         objective="least_cost" if least_cost else "confidence",
         nodes=nodes,

@@ -5,7 +5,18 @@ from collections.abc import Sequence
 from gridctl.finops.figure import FRACTION, MEASURED, PRIOR, Figure, amount, weakest
 from gridctl.finops.inputs.spares import CORRELATION
 from gridctl.finops.scenario import Scenario, assumptions
-from gridctl.finops.spares.plan import BINOMIAL, BURST, CURRENT, LEAST_COST, NONE, OWN, Option, Plan
+from gridctl.finops.spares.plan import (
+    BINOMIAL,
+    BURST,
+    CURRENT,
+    LEAST_COST,
+    NONE,
+    OWN,
+    RECOMMENDED,
+    SHARES,
+    Option,
+    Plan,
+)
 from gridctl.history.report.charts import Bar, Bars, Part, Stack
 from gridctl.history.report.document import Section, Table, Text
 
@@ -13,17 +24,24 @@ _TESTED_NODES = 400
 
 
 def summary(plan: Plan) -> list[str]:
-    """Return the two answers in plain sentences, the objective's first."""
-    options = plan.options
-    lines = [
-        f"For {_plural(plan.nodes, 'node')}, a pool of {_count(plan.for_confidence)} replaces every failed"
-        f" node {amount(plan.confidence, FRACTION, 6)} of the time. With the work lost while it is empty,"
-        f" it costs {options[OWN].usd_per_year} a year.",
-        f"Of own pools, {_count(plan.for_least_cost)} would cost least: {options[LEAST_COST].usd_per_year}"
-        f" a year with the lost work"
-        + (f", against {options[NONE].usd_per_year} with none." if plan.for_least_cost.value else "."),
-    ]
-    return lines if plan.objective == "confidence" else lines[::-1]
+    """Return the recommendation in plain sentences, after the answer to `--least-cost` if that was asked."""
+    options, advice = plan.options, plan.recommended
+    lines = [f"Hold {_plural(advice.value, 'spare')} for {_plural(plan.nodes, 'node')}, for {advice.basis}."]
+    if advice.value != plan.for_confidence.value:
+        lines.append(
+            f"They replace every failed node {options[RECOMMENDED].covered.text} of the time;"
+            f" {amount(plan.confidence, FRACTION, 6)} would take {_count(plan.for_confidence)}."
+        )
+    elif plan.for_confidence.interval:
+        lines.append(
+            f"Within the inputs' ranges, {amount(plan.confidence, FRACTION, 6)} cover takes"
+            f" {_count(plan.for_confidence)}."
+        )
+    cheapest = (
+        f"Counting only spares and the work lost while waiting for one, {_count(plan.for_least_cost)} would"
+        f" cost least: {options[LEAST_COST].usd_per_year} a year. With restarts, the advice is this:"
+    )
+    return lines if plan.objective == "confidence" else [cheapest, *lines]
 
 
 def sections(plan: Plan) -> list[Section]:
@@ -45,21 +63,24 @@ def sections(plan: Plan) -> list[Section]:
         notes.append(f"The correlation is that of {_TESTED_NODES} nodes; a larger fleet's may be lower.")
     if plan.for_least_cost.source == PRIOR:
         notes.append("These figures rest on priors: see the inputs, and set your own before you buy.")
-    sizes = [(one.name, one) for one in plan.sizes] + [("confidence", options[OWN])]
+    labels = {name: f"{percent} % of the nodes" for name, percent in SHARES.items()}
+    hidden = (NONE, BINOMIAL, LEAST_COST if plan.objective == "confidence" else "")
+    sizes = [(labels.get(one.name, one.name), one) for one in plan.sizes if one.name not in hidden]
+    sizes.append((f"{amount(plan.confidence, FRACTION, 6)} cover", options[OWN]))
     sizes.sort(key=lambda named: named[1].nodes[OWN])
     kinds = [(one.name, one) for one in plan.kinds]
     cheapest = options[plan.cheapest]
     parts = [Part(item, usd.value) for item, usd in cheapest.items.items() if usd.value]
     return [
-        Section("Spare pool", [*map(Text, summary(plan)), Text(" ".join(notes))]),
-        Section("Own spares: how many", [_table(sizes), _bars(sizes, LEAST_COST)]),
+        Section("Spare pool", [Text(" ".join(summary(plan))), Text(" ".join(notes))]),
+        Section("Own spares: how many", [_table(sizes)]),
         Section(
             "Own or rented",
             [
                 Text(_verdict(plan)),
                 _table(kinds),
-                _bars(kinds, plan.cheapest),
-                Stack(f"A year of the cheapest: {cheapest.name}", "USD", parts),
+                *[_bars(kinds, plan.cheapest)] * (len(kinds) > 1),
+                *[Stack(f"A year of the cheapest: {cheapest.name}", "USD", parts)] * (len(parts) > 1),
             ],
         ),
         assumptions(plan.inputs),
@@ -77,7 +98,10 @@ def _plural(count: float, noun: str) -> str:
 
 def _verdict(plan: Plan) -> str:
     cheapest = plan.options[plan.cheapest]
-    text = f"The cheapest of these is {cheapest.name} ({_nodes(cheapest)})."
+    text = (
+        f"Of the ways to hold the pool for {amount(plan.confidence, FRACTION, 6)} cover, the cheapest is"
+        f" {cheapest.name} ({_nodes(cheapest)})."
+    )
     if not cheapest.meets_confidence:
         text += " It misses the confidence, as rented nodes come late or not at all."
         safe = min(
@@ -107,4 +131,4 @@ def _bars(options: Sequence[tuple[str, Option]], cheapest: str) -> Bars:
         Bar(name, usd.value, usd.low, usd.high, "cheapest" * (name == cheapest))
         for name, usd in costs.items()
     ]
-    return Bars(f"A year of spares and lost work; source: {weakest(costs.values())}", "USD", bars)
+    return Bars(f"A year of spares and waiting only; source: {weakest(costs.values())}", "USD", bars)

@@ -6,11 +6,11 @@ That ties the two choices together: more spares mean fewer restarts, which allow
 
 from collections.abc import Sequence
 
-from gridctl.finops.inputs.common import NODES, SPARES
+from gridctl.finops.inputs.common import NODES, SPARES, USD_PER_GPU_H
 from gridctl.finops.inputs.spares import CORRELATION
-from gridctl.finops.inputs.spend import CHECKPOINT_INTERVAL_S, SWAP_SUCCESS
+from gridctl.finops.inputs.spend import CHECKPOINT_INTERVAL_S, RESTART_MULTIPLIER, SWAP_SUCCESS
 from gridctl.finops.spares.down import Down, above
-from gridctl.finops.spend.hourly import TINY, Hour, down_fraction, faults_per_h, hour, idled_nodes
+from gridctl.finops.spend.hourly import LOSSES, TINY, Hour, down_fraction, faults_per_h, hour, idled_nodes
 from gridctl.finops.spend.values import Numbers, Values
 
 #: Pool sizes that one round of the search tries, at even steps and again at growing ones.
@@ -60,6 +60,15 @@ class Expected:
             usd = {item: usd.get(item, 0.0) + share * more for item, more in cost.usd.items()}
             lost_gpu_h = lost_gpu_h + share * cost.lost_gpu_h
         return Hour(usd, lost_gpu_h)
+
+    def lost_gpu_h(self, plan: Values) -> dict[str, float]:
+        """Return the GPU-hours that jobs lose in a mean hour, by item."""
+        usd = self.hour(plan | {USD_PER_GPU_H: 1.0, RESTART_MULTIPLIER: 1.0}).usd
+        return {item: float(usd[item]) for item in LOSSES}
+
+    def covered(self, spares: int) -> float:
+        """Return the share of the time in which every failed node has a spare."""
+        return min(1.0, float(self._free[0, min(spares, self._nodes) + 1]))
 
     def best(self, plan: Values, intervals_s: Sequence[float]) -> Values:
         """Return the plan with the cheapest pair of a pool size and one of the intervals."""

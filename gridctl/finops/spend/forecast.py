@@ -10,12 +10,14 @@ from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario
 from gridctl.finops.spend.expected import Expected
 from gridctl.finops.spend.hourly import HOURS_PER_MONTH, LABELS
+from gridctl.finops.spend.pool import recommended, with_pool
 from gridctl.finops.spend.simulation import added, simulate
 from gridctl.finops.spend.values import END, Figures, Numbers, Values, at_scores, completed, drawn, uncertain
 
 INPUTS = spend.FORECAST_INPUTS
 #: The vendor's repair times to compare, as multiples of the scenario's.
 _REPAIR_FACTORS = (0.25, 0.5, 2)
+_BASIS = "the mean at central inputs; the range is P10 to P90"
 _RESTS_ON: dict[str, tuple[Input, ...]] = {
     "spares": (common.SPARES, *spend.SPARE_PRICES),
     "storage": (common.NODES, spend.JOB_NODES, *spend.STORAGE_INPUTS),
@@ -66,9 +68,34 @@ class Sensitivity(msgspec.Struct, frozen=True, kw_only=True):
     source: Source  #: of the input
 
 
+class Pool(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole period with a pool of one size, at central inputs."""
+
+    spares: int
+    covered: float  #: share of the time in which every failed node has a spare
+    usd: float
+
+
+class Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole period at central inputs, so that all values add up. Ranges are P10 to P90."""
+
+    recommended: Figure  #: spares
+    held: int | None  #: the fleet's or the scenario's pool
+    spares: int  #: the pool that the other figures are for
+    usd: Figure
+    dearer: float  #: the share of the simulated futures that cost more
+    items: dict[str, Figure]
+    gpu_h: float  #: of working nodes and spares
+    lost_gpu_h: Figure  #: by jobs
+    spare_gpu_h: float
+    goodput: Figure  #: the share of `gpu_h` that is neither
+    pools: list[Pool]
+
+
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `finops forecast`."""
 
+    answer: Answer
     total: Period
     months: list[Period]
     expected_usd: Figure
@@ -79,17 +106,26 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
 
 def by_month(scenario: Scenario, record: Record) -> list[Period]:
     """Return only the forecast's months. Raises `UsageError`."""
-    figures = completed(scenario, record, INPUTS)
+    figures = completed(with_pool(scenario, record), record, INPUTS)
     return _periods(figures, simulate(drawn(figures, scenario.count(spend.RUNS))))[:-1]
 
 
 def compute(
-    scenario: Scenario, record: Record, progress: Callable[[float], None] = lambda _: None
+    scenario: Scenario,
+    record: Record,
+    progress: Callable[[float], None] = lambda _: None,
+    *,
+    advised: bool = False,
 ) -> Forecast:
-    """Return the forecast, and tell `progress` the share that is done. Raises `UsageError`."""
+    """Return the forecast, and tell `progress` the share that is done. Raises `UsageError`.
+
+    It is for the scenario's pool. If there is none, or if `advised`, it is for the recommended one.
+    """
     import numpy as np
 
-    figures = completed(scenario, record, INPUTS)
+    advice, held = recommended(scenario, record), scenario.get(common.SPARES)
+    pool = held if held and not advised else advice
+    figures = completed(scenario.overridden({common.SPARES.name: pool}), record, INPUTS)
     central, draws = at_scores(figures, {}), drawn(figures, scenario.count(spend.RUNS))
     terms = [(False, 1.0), (True, 1.0), *((False, factor) for factor in _REPAIR_FACTORS)]
 
@@ -99,10 +135,17 @@ def compute(
             yield month
 
     def expected(values: Values, p10: float, p90: float) -> Figure:
-        basis = "the mean at central inputs; the range is P10 to P90"
-        return derived(_expected_usd(values), p10, p90, "USD", _estimates(figures), basis)
+        return derived(_expected_usd(values), p10, p90, "USD", _estimates(figures), _BASIS)
 
-    *months, total = _periods(figures, simulated(draws, 0))
+    costs = []
+
+    def noted(months: Iterable[dict[str, Numbers]]) -> Iterator[dict[str, Numbers]]:
+        for month in months:
+            costs.append(month["usd"])
+            yield month
+
+    *months, total = _periods(figures, noted(simulated(draws, 0)))
+    answer = _answer(figures, total, sum(costs), advice, held)
     repair = []
     for done, (deferred, factor) in enumerate(terms, 1):
         values = _repaired(central, deferred, factor)
@@ -117,12 +160,56 @@ def compute(
             )
         )
     return Forecast(
+        answer=answer,
         total=total,
         months=months,
-        expected_usd=expected(central, total.usd.p10, total.usd.p90),
+        expected_usd=answer.usd,
         repair=repair,
         sensitivity=sorted(_sensitivity(figures), key=lambda one: -abs(one.at_high_usd - one.at_low_usd)),
         inputs={one.name: figure for one, figure in figures.items()},
+    )
+
+
+def _answer(
+    figures: Figures, total: Period, runs_usd: Numbers, advice: Figure, held: Figure | None
+) -> Answer:
+    central = at_scores(figures, {})
+    model, hours = Expected(central), central[spend.MONTHS] * HOURS_PER_MONTH
+    mean, best = model.hour({}), round(advice.value)
+
+    def figure(per_h: Numbers, spread: Spread, name: str) -> Figure:
+        return derived(per_h * hours, spread.p10, spread.p90, spread.unit, _estimates(figures, name), _BASIS)
+
+    usd, lost = (
+        figure(mean.total_usd, total.usd, "usd"),
+        figure(mean.lost_gpu_h, total.lost_gpu_h, "lost_gpu_h"),
+    )
+    job_gpu_h, spare_gpu_h = (
+        central[one] * central[common.GPUS_PER_NODE] * hours for one in (common.NODES, common.SPARES)
+    )
+    gpu_h = job_gpu_h + spare_gpu_h
+    value, low, high = (max(0.0, job_gpu_h - end) / gpu_h for end in (lost.value, lost.high, lost.low))
+    step = max(1, best // 4)
+    sizes = {round((held or advice).value), *(max(0, best + step * far) for far in range(-2, 3))}
+    return Answer(
+        recommended=advice,
+        held=round(held.value) if held else None,
+        spares=round(central[common.SPARES]),
+        usd=usd,
+        dearer=float((runs_usd > usd.value + 0.005).mean()),
+        items={item: figure(mean.usd[item], total.items[item], item) for item in LABELS},
+        gpu_h=gpu_h,
+        lost_gpu_h=lost,
+        spare_gpu_h=spare_gpu_h,
+        goodput=derived(value, low, high, FRACTION, [lost], _BASIS),
+        pools=[
+            Pool(
+                spares=size,
+                covered=model.covered(size),
+                usd=float(model.hour({common.SPARES: size}).total_usd * hours),
+            )
+            for size in sorted(sizes)
+        ],
     )
 
 

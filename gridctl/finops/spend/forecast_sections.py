@@ -1,92 +1,138 @@
 """Lay out the forecast."""
 
+import msgspec
+
 from gridagent.plural import plural
-from gridctl.finops.figure import FRACTION, PRIOR, amount
-from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, SPARES
+from gridctl.finops.figure import FRACTION, PRIOR, Figure, amount
+from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, USD_PER_GPU_H
 from gridctl.finops.inputs.spend import EGRESS_SHARE, JOB_NODES, REPAIR_WINDOW_DAYS
-from gridctl.finops.scenario import assumptions
-from gridctl.finops.spend.forecast import Forecast, Period, Spread
+from gridctl.finops.scenario import assumptions, figure_table
+from gridctl.finops.spend.forecast import Answer, Forecast
 from gridctl.finops.spend.hourly import LABELS
-from gridctl.history.report.charts import Band, Point, Swing, Tornado
-from gridctl.history.report.document import Section, Table, Text
+from gridctl.history.report.charts import Swing, Tornado
+from gridctl.history.report.document import Block, Section, Table, Text
+from gridctl.model.price import ASSUMED
 
 _SWINGS_MAX = 8
+#: If more of the futures cost more than the total, the reader is told.
+_SKEWED = 0.6
 
 
 def summary(result: Forecast) -> list[str]:
-    """Return the forecast in plain sentences."""
-    total = result.total
-    p10, p50, p90, _ = _amounts(total.usd)
+    """Return the recommendation and the total in plain sentences, then what they assume."""
+    answer, usd = result.answer, result.answer.usd
+    pool = plural(answer.spares, "spare")
     found = [
-        f"Over {plural(len(result.months), 'month')}, failures, checkpoints and"
-        f" {plural(round(result.inputs[SPARES.name].value), 'spare')} will cost about {p50}:"
-        f" {p10} to {p90} in eight cases of ten ({total.usd.source})."
+        _advice(answer),
+        f"With {pool}, failures and the protection against them cost {amount(usd.value, 'USD')} in"
+        f" {plural(len(result.months), 'month')}"
+        + (f" ({usd.interval} in eight cases of ten)." if usd.interval else "."),
     ]
-    if result.inputs[JOB_NODES.name].source == PRIOR:
-        found.append("This takes all nodes as one job; smaller jobs lose less to each fault.")
-    if (billed := result.inputs[EGRESS_SHARE.name]).source == PRIOR:
-        found.append(f"It assumes that {billed.text} of checkpoint traffic is billed.")
-    if total.over_budget:
+    if over := result.total.over_budget:
         found.append(
             f"A budget of {result.inputs[BUDGET_USD_PER_MONTH.name].text} is too small in"
-            f" {amount(total.over_budget.value, FRACTION, 2)} of the simulated cases."
+            f" {amount(over.value, FRACTION, 2)} of the simulated cases."
         )
+    if answer.dearer > _SKEWED:
+        found.append(
+            f"The inputs' ranges reach further up than down: {amount(answer.dearer, FRACTION, 2)} of the"
+            " simulated cases cost more, so leave room in a budget."
+        )
+    price = result.inputs[USD_PER_GPU_H.name]
+    found.append(f"Lost time is valued {ASSUMED if price.source == PRIOR else f'at {price.text}'}.")
+    if result.inputs[JOB_NODES.name].source == PRIOR:
+        found.append("All nodes are taken as one job; smaller jobs lose less to each fault.")
+    if (billed := result.inputs[EGRESS_SHARE.name]).source == PRIOR:
+        found.append(f"It is assumed that {billed.text} of checkpoint traffic is billed.")
     return found
 
 
-def sections(result: Forecast) -> list[Section]:
-    """Return the sections for the terminal, the console and the report."""
-    budget = result.inputs.get(BUDGET_USD_PER_MONTH.name)
-    points = [Point(f"month {one.month}", one.usd.p10, one.usd.p50, one.usd.p90) for one in result.months]
-    band = Band("Spend by month", "USD", points, budget.value if budget else None)
+def _advice(answer: Answer) -> str:
+    best, usd = round(answer.recommended.value), {pool.spares: pool.usd for pool in answer.pools}
+    advice = f"Hold {plural(best, 'spare')}, for {answer.recommended.basis}"
+    if answer.held is None or answer.held == best:
+        return advice + (", as you do." if answer.held == best else ".")
+    saved = usd[answer.held] - usd[best]
+    change = f"{amount(abs(saved), 'USD')} {'less' if saved >= 0 else 'more'}"
+    return f"{advice}: {change} than with the {answer.held:,} that you have."
+
+
+def lead(result: Forecast) -> list[Block]:
+    """Return the answer, its figures, and what it assumes."""
+    answer, lines = result.answer, summary(result)
+    figures = {
+        f"cost in {plural(len(result.months), 'month')}": answer.usd,
+        "goodput": answer.goodput,
+        "lost by jobs": answer.lost_gpu_h,
+    }
+    hours = (
+        f"Goodput is what remains of {amount(answer.gpu_h, 'GPU-h')} after the jobs' losses and"
+        f" {amount(answer.spare_gpu_h, 'GPU-h')} of idle spares."
+    )
     return [
-        Section("Spend forecast", [Text(" ".join(summary(result))), band]),
-        Section(
-            "Where it goes",
-            [_items(result.total), Text("The means add up to the total; percentiles do not.")],
-        ),
-        _repair(result),
-        _sensitivity(result),
-        assumptions(result.inputs),
+        Text(" ".join(lines[:2])),
+        figure_table(figures, f"with {plural(answer.spares, 'spare')}"),
+        Text(" ".join([hours, *lines[2:]])),
     ]
 
 
-def _amounts(spread: Spread) -> list[str]:
-    unit = "USD" if spread.unit == "USD" else ""
-    return [amount(one, unit) for one in (spread.p10, spread.p50, spread.p90, spread.mean)]
+def details(result: Forecast) -> list[Section]:
+    """Return the sections that explain the answer. Other choices show as differences from it."""
+    return [_items(result.answer), _pools(result.answer), _repair(result), _sensitivity(result)]
 
 
-def _items(total: Period) -> Table:
-    spreads = {LABELS[item]: spread for item, spread in total.items.items()}
-    spreads |= {"total": total.usd, "lost GPU-hours": total.lost_gpu_h, "faults": total.faults}
-    rows = [[name, *_amounts(spread), spread.source] for name, spread in spreads.items()]
-    return Table(["item", "P10", "P50", "P90", "mean", "source"], rows)
+def sections(result: Forecast) -> list[Section]:
+    """Return the sections for the terminal and the console."""
+    return [Section("Spend forecast", lead(result)), *details(result), assumptions(result.inputs)]
+
+
+def _items(answer: Answer) -> Section:
+    items = sorted(answer.items.items(), key=lambda item: -item[1].value)
+    figures = {LABELS[item]: _whole(usd) for item, usd in items if usd.high >= 0.5} | {"total": answer.usd}
+    note = Text("The values add up to the total; their ranges do not.")
+    return Section("Where the money goes", [figure_table(figures, "item"), note])
+
+
+def _whole(usd: Figure) -> Figure:
+    value, low, high = (float(f"{round(end):.3g}") for end in (usd.value, usd.low, usd.high))
+    return msgspec.structs.replace(usd, value=value, low=low, high=high)
+
+
+def _difference(usd: float) -> str:
+    return f"{amount(abs(round(usd)), 'USD')} {'more' if usd > 0 else 'less'}" if round(usd) else "the same"
+
+
+def _pools(answer: Answer) -> Section:
+    best = next(pool for pool in answer.pools if pool.spares == answer.recommended.value)
+    rows = [
+        [
+            f"{pool.spares:,}" + " (now)" * (pool.spares == answer.held),
+            "recommended" if pool is best else _difference(pool.usd - best.usd),
+            amount(pool.covered, FRACTION),
+        ]
+        for pool in answer.pools
+    ]
+    return Section(
+        f"Why {plural(best.spares, 'spare')}",
+        [
+            Table(["spares", "cost", "time in which every failed node has one"], rows),
+            Text("To size the pool for a share of the time, set --confidence."),
+        ],
+    )
 
 
 def _repair(result: Forecast) -> Section:
-    immediate, deferred = (one.usd for one in result.repair[:2])
-    more_usd = deferred.value - immediate.value
-    verdict = (
-        f"Deferring repairs to a visit every {result.inputs[REPAIR_WINDOW_DAYS.name].text} costs"
-        f" {amount(round(abs(more_usd)), 'USD', 2)} {'more' if more_usd > 0 else 'less'}"
-        f" than immediate repair, at central inputs ({deferred.source}). Each row has its cheapest pool."
-        " What a shorter repair time saves is the most to pay a vendor for it."
-        " Expected costs leave out the doubt about the inputs, which the percentiles include."
-    )
+    base = result.repair[0]
     rows = [
         [
-            "deferred" if one.deferred else "immediate",
+            f"at a visit every {result.inputs[REPAIR_WINDOW_DAYS.name].text}" if one.deferred else "at once",
             amount(one.repair_h, "h"),
-            f"{one.spares:,}",
-            one.usd.text,
-            one.usd.interval,
+            "the base" if one is base else _difference(one.usd.value - base.usd.value),
         ]
         for one in sorted(result.repair, key=lambda one: (one.deferred, one.repair_h))
     ]
-    return Section(
-        "Terms of repair",
-        [Text(verdict), Table(["repair", "vendor's time", "spares", "expected", "P10 to P90"], rows)],
-    )
+    note = "What a shorter repair time saves is the most to pay for it. Each row has its cheapest pool."
+    return Section("Terms of repair", [Text(note), Table(["repair", "vendor's time", "cost"], rows)])
 
 
 def _sensitivity(result: Forecast) -> Section:

@@ -20,6 +20,8 @@ LABELS = {
     "egress": "checkpoint egress",
     "repairs": "repairs",
 }
+#: The items that are time lost by jobs.
+LOSSES = ("waiting", "restarts", "swap_pauses", "checkpoint_stalls", "swap_overhead")
 #: The weekly fault rate of the public InfiniteHBD trace varies by this share of its mean.
 _BURST_CV = 0.6
 TINY = 1e-100

@@ -26,10 +26,11 @@ from gridctl.finops.scenario import Scenario
 from gridctl.finops.spend.expected import Expected
 from gridctl.finops.spend.forecast import chance
 from gridctl.finops.spend.hourly import TINY, Hour
-from gridctl.finops.spend.values import END, Figures, Numbers, Values, at_scores, completed, drawn
+from gridctl.finops.spend.pool import with_pool
+from gridctl.finops.spend.values import END, Figures, Numbers, Values, at_scores, completed, sampled
 
 INPUTS = RESTART_INPUTS
-#: The hot-swap briefing's restart multipliers, after the plain cost, and its prices of a TB.
+#: The scenarios' factors on a restart's cost, and their prices of a TB.
 MULTIPLIERS = (1, 2, 5)
 USD_PER_TB = (20, 40, 60)
 #: Round intervals from ten seconds to a day. The cost is flat around its least.
@@ -58,7 +59,7 @@ class Strategy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """One of the briefing's scenarios, and the best plan with hot-swap in it."""
+    """One scenario, and the best plan with hot-swap in it."""
 
     restart_multiplier: float
     egress_usd_per_tb: float
@@ -101,25 +102,22 @@ def compute(
     """Return the comparison, and tell `progress` the share that is done. Raises `UsageError`."""
     import numpy as np
 
-    figures = completed(_one_job(scenario), record, INPUTS)
+    figures = completed(with_pool(_one_job(scenario), record), record, INPUTS)
     rests_on = [one for name, one in figures.items() if name not in (SEED, JOB_NODES)]
-    central, draws = at_scores(figures, {}), drawn(figures, _DRAWS)
+    samples = sampled(figures, _DRAWS)
+    central = samples[0]
     model, hours = Expected(central), central[JOB_DAYS] * 24
     cases: list[Values] = [
         {RESTART_MULTIPLIER: times, EGRESS_USD_PER_TB: usd} for times in MULTIPLIERS for usd in USD_PER_TB
     ]
     # In pairs of restart and hot-swap: the best, those of the cases, those as set.
     plans = [*(plan for case in ({}, *cases) for plan in _best_pair(model, central, case)), _RESTARTS, {}]
-    samples = [
-        central,
-        *({one: v[i] if np.ndim(v) else v for one, v in draws.items()} for i in range(_DRAWS)),
-    ]
     cost = _priced(samples, plans, lambda share: progress(0.8 * share))
     usd = cost.total_usd * hours
 
-    def figure(sampled: Numbers, unit: str = "USD") -> Figure:
-        low, high = np.quantile(sampled[1:], (0.05, 0.95))
-        return derived(sampled[0], low, high, unit, rests_on, "a mean; the range is that of the inputs")
+    def figure(results: Numbers, unit: str = "USD") -> Figure:
+        low, high = np.quantile(results[1:], (0.05, 0.95))
+        return derived(results[0], low, high, unit, rests_on, "a mean; the range is that of the inputs")
 
     def strategy(index: int) -> Strategy:
         plan = central | plans[index]

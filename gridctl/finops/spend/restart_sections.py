@@ -17,8 +17,8 @@ def summary(result: Comparison) -> list[str]:
     nodes = plural(round(result.inputs[NODES.name].value), "node")
     job = f"a job of {nodes} and {result.inputs[JOB_DAYS.name].text}"
     usd = amount(abs(net.value), "USD")
-    verdict = f"saves {usd} against" if net.value > 0 else f"does not pay: it costs {usd} more than"
-    found = [f"For {job}, hot-swap {verdict} well-tuned restarts, adoption included ({net.source})."]
+    outcome = f"saves {usd} against" if net.value > 0 else f"does not pay: it costs {usd} more than"
+    found = [f"For {job}, hot-swap {outcome} well-tuned restarts, adoption included ({net.source})."]
     if net.interval:
         found.append(
             f"The saving may be {net.interval}; it is above zero in"
@@ -30,11 +30,16 @@ def summary(result: Comparison) -> list[str]:
 def sections(result: Comparison) -> list[Section]:
     """Return the sections for the terminal, the console and the report."""
     return [
-        Section("Restart or hot-swap", [Text(" ".join(summary(result))), _returns(result)]),
+        verdict(result),
         _plans(result),
         _scenarios(result),
         assumptions(result.inputs),
     ]
+
+
+def verdict(result: Comparison) -> Section:
+    """Return whether hot-swap pays, and how soon."""
+    return Section("Restart or hot-swap", [Text(" ".join(summary(result))), _returns(result)])
 
 
 def _returns(result: Comparison) -> Table:
@@ -99,7 +104,7 @@ def _scenarios(result: Comparison) -> Section:
         for case in result.scenarios
     ]
     note = (
-        "The hot-swap briefing puts a restart at 2 to 5 times its labour and compute, and checkpoint traffic"
+        "The scenarios put a restart at 1 to 5 times its labour and compute, and checkpoint traffic"
         f" at $20 to $60 a TB. Here {result.inputs[EGRESS_SHARE.name].text} of that traffic is billed"
         f" ({EGRESS_SHARE.flag}). Spares and interval are the best with hot-swap."
     )

@@ -34,7 +34,7 @@ def completed(scenario: Scenario, record: Record, inputs: Iterable[Input]) -> di
             down.quantile(nodes, scenario.value(CONFIDENCE)),
             "nodes",
             weakest(scenario.used(DOWN_INPUTS).values()),
-            f"enough {scenario[CONFIDENCE].text} of the time",
+            f"a spare for every failed node {scenario[CONFIDENCE].text} of the time",
         ),
     }
     scenario = Scenario(implied | _split_restart(scenario) | scenario.figures)
@@ -103,3 +103,12 @@ def drawn(figures: Figures, count: int) -> Values:
         for one in uncertain(figures)
     }
     return at_scores(figures, scores)
+
+
+def sampled(figures: Figures, count: int) -> list[Values]:
+    """Return the central values, then `count` draws."""
+    import numpy as np
+
+    draws = drawn(figures, count)
+    rows = ({one: v[at] if np.ndim(v) else v for one, v in draws.items()} for at in range(count))
+    return [at_scores(figures, {}), *rows]

@@ -6,7 +6,7 @@
     subject   the rows of the view that the header's `subject` names, for the requested time and nodes, each
               with `scope` (the --by value) and its node's attributes at the time; rows of `node_spans` are
               clipped to the time range
-    asked     one row: since_unix_s, until_unix_s, usd_per_gpu_h (null without a price), slo_NAME
+    asked     one row: since_unix_s, until_unix_s, usd_per_gpu_h, price_note (null if one is set), slo_NAME
 """
 
 import contextlib
@@ -26,6 +26,7 @@ from gridctl.history import VIEWS, History
 from gridctl.history.query.condition import condition
 from gridctl.model.filter import parser as where
 from gridctl.model.policy import Policy
+from gridctl.model.price import ASSUMED, ASSUMED_USD_PER_GPU_H
 
 #: Columns that results can be grouped by; the default is the whole fleet.
 BY = ("node_class", "rack", "driver", "node")
@@ -151,10 +152,11 @@ def _parameters(options: QueryOptions, policy: Policy) -> Mapping[str, str]:
     values = {
         "since_unix_s": options.since_unix_s,
         "until_unix_s": options.until_unix_s,
-        "usd_per_gpu_h": price or None,
+        "usd_per_gpu_h": price or ASSUMED_USD_PER_GPU_H,
         **{f"slo_{name}": value for name, value in msgspec.to_builtins(policy.slo).items()},
     }
-    return {name: f"{'NULL' if v is None else repr(float(v))}::DOUBLE" for name, v in values.items()}
+    numbers = {name: f"{'NULL' if v is None else repr(float(v))}::DOUBLE" for name, v in values.items()}
+    return numbers | {"price_note": "NULL::VARCHAR" if price else f"'{ASSUMED}'"}
 
 
 def _spans() -> str:

@@ -51,7 +51,7 @@ def report(source: Source) -> facts.Report:
         node=_node(source.facts),
         summary=[],
         times=times,
-        cost=_cost(cutovers, choices, times.stood_s),
+        cost=_cost(cutovers, choices, times.stood_s, source.usd_per_gpu_h),
         evidence=evidence,
         archives=[_archive(found) for found in incident.evidence],
         suppressed=sorted(suppressed, key=lambda found: (found.t_unix_s, found.seq)),
@@ -340,7 +340,9 @@ def _run(folded: _IncidentState, name: str) -> Run:
     return next(run for run in folded.runs if run.id == name)
 
 
-def _cost(cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None) -> facts.Cost | None:
+def _cost(
+    cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None, price: float | None
+) -> facts.Cost | None:
     if not cutovers:
         return None
     waited = (
@@ -348,7 +350,7 @@ def _cost(cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float
     )
     gpu_h = sum(gpus * seconds for gpus, seconds in waited) / HOUR_S
     priced = [(o.usd, o.gpu_h) for c in choices for o in c.options if o.usd and o.gpu_h]
-    price = priced[-1][0] / priced[-1][1] if priced else None
+    price = price or (priced[-1][0] / priced[-1][1] if priced else None)
     return facts.Cost(
         gpu_h=gpu_h,
         how=" + ".join(f"{plural(gpus, 'GPU')} x {units.duration(seconds)}" for gpus, seconds in waited),

@@ -12,6 +12,7 @@ from gridctl.history.report.plots import NOT_STORED
 from gridctl.model import units
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.maintenance import TICKETS
+from gridctl.model.price import priced
 from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.
@@ -185,7 +186,7 @@ def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
         yield "GPU time lost", "unknown: no handover"
         return
     yield "GPU time lost", f"{units.gpu_time(cost.gpu_h)} ({cost.how})"
-    known = "price unknown" if cost.usd is None else units.money(cost.usd)
+    known = priced(cost.gpu_h, cost.usd)
     at = "" if cost.usd_per_gpu_h is None else f", at {units.money(cost.usd_per_gpu_h)} per GPU-hour"
     yield "cost in USD", known + at
 
@@ -257,7 +258,7 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
         [
             option.action,
             units.gpu_time(option.gpu_h),
-            units.money(option.usd),
+            priced(option.gpu_h, option.usd),
             option.rejected or "chosen",
             "; ".join(option.parts),
         ]

@@ -18,9 +18,10 @@ from gridctl.model.hostlist import compress
 from gridctl.model.ladder import LadderEvent
 from gridctl.model.plan_text import routes_of
 from gridctl.model.plans import Plan
+from gridctl.model.price import priced
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import ENDS, Run
-from gridctl.model.units import duration, gpu_time, money
+from gridctl.model.units import duration, gpu_time
 
 #: Of runs and follow-ups, and of the characters of a quoted text. Later sections have them all.
 _LISTED_MAX, _QUOTE_MAX = 3, 240
@@ -106,7 +107,7 @@ class _Story:
 
     def _exit(self) -> str:
         """Return how the first process ended, or what else stopped the job; "" if that is not recorded."""
-        lines = [line for found in self._evidence for line in found.lines]
+        lines = [entry.what for entry in self._report.timeline if entry.kind == "note"]
         told = [
             *(line.removeprefix(dead_ranks.EXIT) for line in lines if line.startswith(dead_ranks.EXIT)),
             *(event.trouble.text for event in self._events if event.trouble),
@@ -204,7 +205,7 @@ class _Story:
             if (stalled_s := self._stalled_s()) is not None:
                 return f"at least {duration(stalled_s)} of all the job's GPUs; their number is unknown"
             return "unknown, since no pause or stall was measured"
-        price = "no price is recorded" if cost.usd is None else money(cost.usd)
+        price = priced(cost.gpu_h, cost.usd)
         repeated = any(self._plans[run.plan].cost.steps_lost for run in self._moved)
         waited = f"{gpu_time(cost.gpu_h)} of waiting ({cost.how}; {price})"
         return waited + ", plus the repeated steps" * repeated

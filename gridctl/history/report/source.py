@@ -53,6 +53,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     boundary: list[Row] = []  #: steps near the cutovers
     blind: dict[str, str] = {}
     unread: int = 0  #: malformed records of the incident
+    usd_per_gpu_h: float | None = None  #: the site's price; None: that of the incident's decisions, if any
 
 
 def read(history: History, incident: str) -> Source:

@@ -35,6 +35,7 @@ def _summary(review: Review, clock: Clock) -> list[str]:
     verdicts = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in review.verdicts.items())
     lines = [
         f"from {clock.format(review.from_unix_s)} to {clock.format(review.until_unix_s)}",
+        review.cost.summary,
         f"incidents: {review.opened} opened, {review.closed} closed" + (f" ({verdicts})" if verdicts else ""),
         f"node faults: {review.faults}",
         f"handovers: {moves.committed} committed, {moves.turned_back} aborted or not reached,"

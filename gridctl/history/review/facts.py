@@ -82,6 +82,15 @@ class Budget(msgspec.Struct, frozen=True, kw_only=True):
     crossed: list[str] | None = None  #: thresholds; None if they could not be checked
 
 
+class Cost(msgspec.Struct, frozen=True, kw_only=True):
+    """The week's lost and idle time, as `finops goodput` has it."""
+
+    summary: str
+    usd: float | None = None
+    gpu_h: dict[str, float] = {}  #: by use
+    price_assumed: bool = False
+
+
 class Review(msgspec.Struct, frozen=True, kw_only=True):
     """A week, from Monday 00:00 UTC to the next."""
 
@@ -102,3 +111,4 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
     overrides: list[Override]
     left_open: list[Open]
     budget: Budget = Budget(summary="no forecast")
+    cost: Cost = Cost(summary="cost unknown: no GPU-hours are on record")

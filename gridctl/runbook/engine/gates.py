@@ -25,6 +25,7 @@ def digest(plan: Plan) -> str:
     fields["steps"] = msgspec.Raw(msgspec.json.encode(plan.steps, order="deterministic"))  # without a copy
     if not plan.unverified:
         del fields["unverified"]  # plans that were journaled before this field existed keep their digests
+    del fields["cost"]["pause_gpu_h"]  # it follows from the pause, and older releases do not know it
     if not plan.cost.slowed_s:
         del fields["cost"]["slowed_s"]
     if plan.cost.transfer is None:

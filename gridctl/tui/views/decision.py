@@ -7,6 +7,7 @@ import msgspec
 
 from gridctl.model import units
 from gridctl.model.findings import SEVERITIES
+from gridctl.model.price import priced
 from gridctl.tui.data.times import clock
 from gridctl.tui.widgets.text import short
 
@@ -59,7 +60,7 @@ def _alternative(alternative: "Alternative", *, chosen: bool) -> Iterator[str]:
 
 
 def _cost(cost: "Cost") -> str:
-    return units.gpu_time(cost.gpu_h) + ("" if cost.usd is None else f", {units.money(cost.usd)}")
+    return f"{units.gpu_time(cost.gpu_h)}, {priced(cost.gpu_h, cost.usd)}"
 
 
 def finding_lines(found: Sequence[ReportedFinding]) -> Iterator[str]:

@@ -13,6 +13,7 @@ from gridctl.errors import GridctlError, UsageError
 from gridctl.history.query import row_file
 from gridctl.history.report.document import Document, Section, Table
 from gridctl.home import Home
+from gridctl.model.price import ASSUMED
 from gridctl.tui.views.history import chart, export
 from gridctl.tui.views.history.editor import completion
 from gridctl.tui.views.history.questions import total_cost
@@ -55,7 +56,8 @@ def test_completion(typed: str, rest: str) -> None:
 def test_an_unknown_cost_is_not_zero() -> None:
     names = ["gpu_h", "usd", "unmeasured"]
     assert total_cost(Result(names, [[None, None, 1], [0.0, 0.0, 0]])) == "Total: unknown (1 unmeasured)"
-    assert total_cost(Result(names, [[1.5, None, 0]])) == "Total: 1.5 GPU-h, no price is set"
+    assumed = Result([*names, "note"], [[1.5, 3.75, 0, ASSUMED]])
+    assert total_cost(assumed) == "Total: 1.5 GPU-h, 3.75 USD at an assumed $2.50/GPU-h"
 
 
 def test_csv_has_no_formulas_and_json_is_exact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

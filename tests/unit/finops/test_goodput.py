@@ -8,7 +8,7 @@ import pytest
 
 from gridctl.errors import UsageError
 from gridctl.finops.goodput import compute, sections
-from gridctl.finops.ledger import Account, Event, Ledger, Placement, Step, account
+from gridctl.finops.ledger import Account, Event, Ledger, Placement, Step, account, uncovered_s
 from gridctl.finops.scenario import Scenario
 
 pytestmark = pytest.mark.quick
@@ -127,8 +127,15 @@ def test_prices_energy_and_restarts() -> None:
 
 
 def test_the_expectation_agrees_with_a_simulation() -> None:
-    result = compute(Scenario.of(nodes=4800, faults_per_1000_node_days=5, recovery_s=900), Ledger())
-    rng = random.Random(1)
+    only_pauses = {
+        "spares": 1,
+        "down_fraction": 0,
+        "swap_success": 1,
+        "swap_overhead": 0,
+        "checkpoint_stall_s": 0,
+    }
+    scenario = Scenario.of(nodes=4800, faults_per_1000_node_days=5, recovery_s=900, **only_pauses)
+    result, rng = compute(scenario, Ledger()), random.Random(1)
     gaps_h = [rng.expovariate(1) for _ in range(50_000)]
     assert result.goodput.value == pytest.approx(
         sum(max(0, h - 0.25) for h in gaps_h) / sum(gaps_h), rel=0.01
@@ -141,14 +148,37 @@ def test_the_expectation_agrees_with_a_simulation() -> None:
 
 def test_without_spares_every_fault_is_a_restart() -> None:
     none, some = (compute(Scenario.of(nodes=128, spares=count), Ledger()) for count in (0, 4))
-    assert none.restarts.hot_swap_gpu_h == some.restarts.restart_gpu_h
+    assert none.restarts.hot_swap_gpu_h == none.restarts.restart_gpu_h
     assert none.restarts.saved_usd.high == 0
     assert "saves nothing" in sections(none)[0].blocks[1].text
     assert "before its overhead" in sections(some)[0].blocks[1].text
 
 
 def test_no_part_prints_larger_than_the_total() -> None:
-    shown = sections(compute(Scenario.of(nodes=8, usd_per_gpu_h=3.1), Ledger()))
-    productive, *_, total = shown[0].blocks[-1].rows
+    ledger = Ledger(jobs={"lm": Account(gpu_h={"productive": 46_080})})
+    shown = sections(compute(Scenario.of(usd_per_gpu_h=3.1), ledger))
+    productive, total = shown[0].blocks[-1].rows
     assert productive[1:3] == total[1:3] == ["46,100", "$143,000"]
-    assert "saved, less idle spares" not in [row[0] for row in shown[1].blocks[0].rows]
+    assert "Stack" not in str(shown), "a chart of one bar shows nothing"
+
+
+@pytest.mark.parametrize(
+    "ledger",
+    [
+        Ledger(jobs={"lm": Account(gpu_h={"productive": 1, "unknown": 1999})}),
+        Ledger(spare_gpu_h=5),
+        Ledger(broken_gpu_h=5),
+    ],
+)
+def test_no_goodput_is_stated_from_too_little(ledger: Ledger) -> None:
+    shown = str(sections(compute(Scenario(), ledger)))
+    assert "Goodput is unknown: too little data" in shown
+    assert "advanced training" not in shown
+
+
+def test_uncovered_time_against_counting() -> None:
+    rng = random.Random(0)
+    for _ in range(200):
+        span, *covers = (tuple(sorted(rng.sample(range(30), 2))) for _ in range(rng.randint(1, 5)))
+        free = [t for t in range(*span) if not any(a <= t < b for a, b in covers)]
+        assert uncovered_s(span, covers) == len(free)

@@ -210,3 +210,12 @@ def test_the_review_sets_the_budget_beside_the_forecast(
     assert review.budget.over_budget == over
     assert ("over the monthly budget" in text) == bool(over)
     assert ("5 faults in the week" in text) == (over is not None)
+
+
+def test_no_pace_is_drawn_from_a_tiny_checkpoint(tmp_path: Path) -> None:
+    home, slowest = Home.at(tmp_path), [{"node": "n1", "write_s": 1.26, "bytes": 27_000}]
+    events = [*story(), (HOUR, "checkpoint", {"job": "lm", "slowest": slowest})]
+    written(home.journal, sorted(events, key=lambda event: event[0]))
+    result = nodes.compute(Scenario(), scorecard.classes(home))
+    assert {card.metrics["checkpoint_s_per_tb"].verdict for card in result.cards} == {"unknown"}
+    assert "too little data (a node writes 27.0 kB" in str(node_sections.sections(result))

@@ -130,7 +130,7 @@ def test_an_item_has_the_source_of_its_own_inputs():
 
 
 def test_the_widest_input_comes_first():
-    assert forecast_of(node_usd="0..10000000").sensitivity[0].input == "node_usd"
+    assert forecast_of(node_usd="0..10000000", spares=12).sensitivity[0].input == "node_usd"
 
 
 @pytest.mark.parametrize(("call_out_usd", "defer"), [(0, False), (50_000, True)])
@@ -176,7 +176,7 @@ def test_hot_swap_never_pays_without_faults():
 
 def test_one_job_is_not_charged_for_the_fleets_spares():
     fleet = Scenario({"nodes": exact(4096, "nodes", MEASURED), "spares": exact(300, "nodes", MEASURED)})
-    assert restart.compute(fleet.edited({"job_nodes": "128"}), Record()).restart_as_set.spares == 12
+    assert restart.compute(fleet.edited({"job_nodes": "128"}), Record()).restart_as_set.spares == 8
 
 
 @pytest.mark.parametrize(

@@ -187,7 +187,7 @@ def test_lost_gpu_hours(history: History) -> None:
         ("turned back", 1, pytest.approx(32 * 0.5 / 3600)),
     ]
     assert [row["usd"] for row in rows][1:3] == [pytest.approx(6.4), None]
-    assert all(row["usd"] is None and "price" in row["note"] for row in answer(history, "lost-gpu-hours"))
+    assert all("assumed" in row["note"] for row in answer(history, "lost-gpu-hours"))
 
 
 def test_incident_cost_adds_up_to_the_lost_hours(history: History) -> None:
@@ -205,7 +205,7 @@ def test_recovered_cost(history: History) -> None:
     assert part(found, wanted) == wanted
     assert (found["mean_power_w"], found["kwh_per_recovered_gpu_h"]) == (None, None)
     assert "no power samples" in found["note"]
-    assert answer(history, "recovered-cost")[0]["usd_per_recovered_gpu_h"] is None
+    assert answer(history, "recovered-cost")[0]["usd_per_recovered_gpu_h"] == pytest.approx(2.5 * spent / 52)
 
 
 def test_slo(history: History) -> None:

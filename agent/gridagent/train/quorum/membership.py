@@ -21,9 +21,10 @@ from gridagent.train.transport.encrypted import KeyPair
 from gridagent.wire.quorum import QUORUM, Admit, Peer, QuorumSettings, Ticket
 
 _JOIN_S = 30.0
+_CHARTER = "briefing"  # the service's name on the wire, which running jobs of older releases answer to
 
 
-class Briefing(msgspec.Struct):
+class Charter(msgspec.Struct):
     """What a new process gets from a live rank before it runs the script."""
 
     rules: QuorumSettings  #: without the folders
@@ -37,10 +38,10 @@ class Membership:
     """A process's place in a job."""
 
     mesh: Mesh
-    briefing: Briefing
+    charter: Charter
 
     def __post_init__(self) -> None:
-        self.mesh.services["briefing"] = lambda _step: msgspec.msgpack.encode(self.briefing)
+        self.mesh.services[_CHARTER] = lambda _step: msgspec.msgpack.encode(self.charter)
 
 
 #: Set before the script runs, in a process that replaces another.
@@ -77,7 +78,7 @@ def found(settings: QuorumSettings, ranks_per_replica: int) -> Membership:
         raise SessionError(f"ranks 0 and {odd[0]} differ in {QUORUM}*: give all ranks the same settings")
     mesh.start(Ticket(run=runs[0], ranks_per_replica=ranks_per_replica, peers=list(peers)))
     recording = CONTEXT.registry.recording.dump()
-    return Membership(mesh, Briefing(rules[0], CONTEXT.script, list(supervisors), recording))
+    return Membership(mesh, Charter(rules[0], CONTEXT.script, list(supervisors), recording))
 
 
 def _gather(own: bytes) -> list[bytes]:
@@ -107,26 +108,26 @@ def admit(mesh: Mesh, request: Admit) -> Ticket:
 
 
 def rejoin(mesh: Mesh, settings: QuorumSettings) -> None:
-    """Get the briefing over a started mesh, before the script runs. Raises `SessionError`."""
+    """Get the charter over a started mesh, before the script runs. Raises `SessionError`."""
     global rejoined
     deadline_s = time.monotonic() + _JOIN_S
     try:
-        while not (data := _ask_for_briefing(mesh)):
+        while not (data := _ask_for_charter(mesh)):
             if time.monotonic() > deadline_s:
                 raise SessionError(f"no replica of run {mesh.ticket.run} answers: has the job ended?")
             time.sleep(0.05)
-        briefing = msgspec.msgpack.decode(data, type=Briefing)
-        if briefing.rules != _rules(settings):
+        charter = msgspec.msgpack.decode(data, type=Charter)
+        if charter.rules != _rules(settings):
             raise SessionError(f"this process differs from the job in {QUORUM}*: give it the same settings")
     except SessionError:
         mesh.hang_up()
         raise
-    CONTEXT.registry.recording.load(briefing.recording)
-    rejoined = Membership(mesh, briefing)
+    CONTEXT.registry.recording.load(charter.recording)
+    rejoined = Membership(mesh, charter)
 
 
-def _ask_for_briefing(mesh: Mesh) -> bytearray | None:
-    answers = (mesh.call(rank, "briefing") for rank in mesh.counterparts if mesh.hears(rank))
+def _ask_for_charter(mesh: Mesh) -> bytearray | None:
+    answers = (mesh.call(rank, _CHARTER) for rank in mesh.counterparts if mesh.hears(rank))
     return next(filter(None, answers), None)
 
 

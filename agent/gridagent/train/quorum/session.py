@@ -14,6 +14,7 @@ import torch
 
 from gridagent import wire
 from gridagent.launcher.pod.reports import Report, keep_reporting
+from gridagent.output.capture import label
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import unwrapped
 from gridagent.train.data.loops import Loops
@@ -86,7 +87,7 @@ class QuorumSession:
         mesh = self._mesh = member.mesh
         folder = Path(settings.record, mesh.ticket.run)
         if membership.rejoined:
-            if member.briefing.script != CONTEXT.script:
+            if member.charter.script != CONTEXT.script:
                 raise SessionError(
                     "the script or its modules differ from the job's: restore the job's version"
                 )
@@ -124,7 +125,7 @@ class QuorumSession:
                 f"quorum steps with {needed} of {replicas} replicas: the run is not bit-identical to a"
                 f" synchronous one, but can be replayed from {folder}"
             )
-        return member.briefing.supervisors
+        return member.charter.supervisors
 
     def _connect(self, supervisors: list[str]) -> None:
         runtime = self.runtime
@@ -292,6 +293,8 @@ class QuorumSession:
         runtime = self.runtime
         if is_new := not runtime.is_owner:
             runtime.is_owner = True
+            if CONTEXT.spare:
+                label(runtime.job, runtime.rank, "move")
             runtime.take_over(self.step)
             OUTPUTS.release()
             for callback in self._callbacks:  # before the step, whose random numbers they must not use

@@ -2,15 +2,16 @@
 -- subject: incidents at opened_unix_s
 -- meaning: The GPU-hours and money that jobs lost to each incident, highest first.
 -- computed: The pauses and stalls of lost-gpu-hours, summed per incident. The cost is that times
---   price_usd_per_gpu_h in policy.toml.
--- unknown: Repairs, idle nodes, slow steps, and crashes that did not involve gridctl are not counted. If no
+--   the price of a GPU-hour.
+-- unknown: Repairs, idle nodes, slow steps, and crashes that did not involve gridctl are not counted:
+--   `gridctl finops goodput` has them. If no
 --   handover ended a stall, or a run failed after its cutover, the time lost is unknown.
 -- columns:
 --   scope          the fleet, or the --by value of the incident's node; null if unknown
 --   incident       incident id
 --   node           affected node
 --   gpu_h          GPU-hours lost in events of known duration; null if there are only others
---   usd            their cost; null without a price
+--   usd            their cost
 --   kind           kind of the first cause
 --   unmeasured     events of unknown duration, which add to the cost
 --   opened_unix_s  time of the triggering event
@@ -40,7 +41,7 @@ SELECT scope, s.incident, node, CASE WHEN l.incident IS NULL THEN 0 ELSE known_g
        nullif(concat_ws('; ',
            CASE WHEN l.incident IS NULL THEN 'no pause or stall was recorded' END,
            CASE WHEN unknown_events > 0 THEN 'events of unknown duration: ' || unknown_events END,
-           CASE WHEN usd_per_gpu_h IS NULL THEN 'no price: set price_usd_per_gpu_h in policy.toml' END), '')
+           price_note), '')
            AS note
 FROM asked, subject s LEFT JOIN lost l ON l.incident = s.incident
 ORDER BY scope, gpu_h DESC NULLS FIRST, s.incident

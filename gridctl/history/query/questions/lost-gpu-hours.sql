@@ -4,7 +4,7 @@
 -- computed: pause: a running job's pause for a committed handover. turned back: the pause of an aborted
 --   cutover. standing: a stall, from the first finding that a rank died or is silent until the job resumed.
 --   Each is multiplied by the job's GPUs; on CPU a rank counts as one. The cost is that times
---   price_usd_per_gpu_h in policy.toml.
+--   the price of a GPU-hour.
 -- unknown: Crashes and restarts that did not involve gridctl are not seen. If no handover ended a stall
 --   (stood and not brought on), or a run failed after its cutover (failed after the cut), the time until the
 --   job resumed is unknown and the row has no hours. Node clocks may differ by seconds.
@@ -14,7 +14,7 @@
 --   events  number of events
 --   known   events with a known duration
 --   gpu_h   GPU-hours of those events; null if no duration is known
---   usd     their cost; null without a price
+--   usd     their cost
 --   note    caveats
 WITH stood AS MATERIALIZED (
     SELECT incident, run, from_unix_s, until_unix_s FROM stands
@@ -46,8 +46,7 @@ SELECT scope, cause, count(*) AS events, count(gpu_h) AS known, sum(gpu_h) AS gp
            CASE WHEN scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
            CASE WHEN count(*) > count(gpu_h)
                THEN 'events of unknown duration: ' || (count(*) - count(gpu_h)) END,
-           CASE WHEN any_value(usd_per_gpu_h) IS NULL
-               THEN 'no price: set price_usd_per_gpu_h in policy.toml' END), '')
+           any_value(price_note)), '')
            AS note
 FROM lost, asked
 GROUP BY scope, cause

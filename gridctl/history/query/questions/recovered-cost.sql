@@ -4,7 +4,7 @@
 -- computed: Recovered is the expected cost of waiting when the plan was made (deferred_gpu_h; for a stalled
 --   job, the cost of the alternative watch, a restart from a checkpoint). Spent is the measured pause (for a
 --   stalled job, the time until it resumed) times all the job's GPUs, plus the GPUs of the moved ranks during
---   the run's preparation. Money uses price_usd_per_gpu_h in policy.toml. Energy uses the mean power_w of the
+--   the run's preparation. Money uses the price of a GPU-hour. Energy uses the mean power_w of the
 --   GPUs on the job's nodes and the spares when the plans were made.
 -- unknown: What would have happened without the handover: recovered hours are an estimate, often from a base
 --   rate. The cost of idle spares is not included (`gridctl ask spare-use`).
@@ -14,7 +14,7 @@
 --   recovered_gpu_h  expected GPU-hours saved
 --   spent_gpu_h      measured GPU-hours spent
 --   gpu_h_per_recovered_gpu_h  spent over recovered
---   usd_per_recovered_gpu_h    the same in USD; null without a price
+--   usd_per_recovered_gpu_h    the same in USD
 --   mean_power_w     mean power per GPU; null without power samples
 --   kwh_per_recovered_gpu_h    energy; null without power samples
 --   note             caveats
@@ -52,7 +52,7 @@ SELECT s.scope, swaps, recovered_gpu_h, spent_gpu_h,
            CASE WHEN s.scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
            CASE WHEN all_swaps > swaps
                THEN (all_swaps - swaps) || ' more with unknown recovered or spent hours' END,
-           CASE WHEN usd_per_gpu_h IS NULL THEN 'no price: set price_usd_per_gpu_h in policy.toml' END,
+           price_note,
            CASE WHEN mean_power_w IS NULL THEN 'no power samples' END,
            'recovered hours are an estimate'), '') AS note
 FROM asked, summed s

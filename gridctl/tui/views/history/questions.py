@@ -1,7 +1,8 @@
 """The saved questions, with their filters, as a table and a chart."""
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, ClassVar
 
 from textual.app import ComposeResult
@@ -9,11 +10,13 @@ from textual.binding import Binding, BindingType
 from textual.containers import Horizontal, Vertical
 
 from gridctl.control.hosted.caller import Caller
+from gridctl.model.price import ASSUMED, AT_ASSUMED
 from gridctl.tui.views.history.base import PERIOD
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.lines import Line, TextPane, paragraph
 from gridctl.tui.views.history.result import Result, shown
 from gridctl.tui.views.history.rows import RowsView
+from gridctl.tui.views.history.task import Task
 from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.table import Column, Table
 
@@ -55,6 +58,9 @@ class QuestionsView(RowsView):
         column: Column[Question] = Column("name", "question", lambda question: question.name, share=1)
         self.menu = Picker([column], column.value, lambda _: self.enter(self.table))
         self.explanation = TextPane()
+        self.costing = Task(self, lambda why: self._show_cost(f"Cost of lost and idle time unknown: {why}"))
+        self.tasks.append(self.costing)
+        self._given: Mapping[str, str] = {}
         self.stops = [self.menu, *self.stops, self.explanation]
         self._question, self._sql, self._about = _COSTS[0], "", ""
 
@@ -81,6 +87,8 @@ class QuestionsView(RowsView):
 
     def reload(self) -> None:
         given, name, self._sql = self.filters.apply(), self._question, ""
+        self._given = given
+        self.costing.cancel()
         if not self.menu.rows:
             self.fetch("Answer", lambda call: call("queries.questions"), self._list)
             return
@@ -112,11 +120,17 @@ class QuestionsView(RowsView):
         names, rows = answer.rows or ([], [])
         self._sql = answer.sql
         self.show(Result(names, rows, meanings=answer.question.columns))
-        if rows and answer.question.name in _COSTS:
-            warnings = [f"WARNING: {text}" for text in self.asking.warnings]
-            self.announce(
-                "\n".join([*warnings, total_cost(self.result)]), "warn" if warnings else "foreground bold"
-            )
+        if answer.question.name in _COSTS:
+            self._show_cost()
+            if not self._given["where"]:  # the ledger is the whole fleet's
+                self.costing.start(partial(_fleet_cost, self._given), self._show_cost)
+
+    def _show_cost(self, fleet: str = "") -> None:
+        warnings = [f"WARNING: {text}" for text in self.asking.warnings]
+        below = f"Pauses and stalls below. {total_cost(self.result)}" if self.result.rows else ""
+        self.announce(
+            "\n".join(filter(None, [*warnings, fleet, below])), "warn" if warnings else "foreground bold"
+        )
 
     def action_edit(self) -> None:
         """Open the SQL of the answer in the editor."""
@@ -126,6 +140,14 @@ class QuestionsView(RowsView):
             self.console.say("there is no answer yet whose SQL could be edited")
 
 
+def _fleet_cost(given: Mapping[str, str], call: Caller) -> str:
+    from gridctl.finops.goodput import period_cost
+    from gridctl.finops.scenario import Scenario
+
+    ledger = call("goodput.ledger", job="", since=given["since"], until=given["until"])
+    return "" if ledger.is_empty else period_cost(Scenario(call("finops.record").figures), ledger).summary
+
+
 def total_cost(result: Result) -> str:
     """Add up one of `_COSTS`, and say what the sum lacks."""
     rows = [dict(zip(result.names, row, strict=True)) for row in result.rows]
@@ -133,7 +155,9 @@ def total_cost(result: Result) -> str:
     gpu_h, usd = ([row[name] for row in rows if row[name] is not None] for name in ("gpu_h", "usd"))
     if unknown and not any(gpu_h):
         return f"Total: unknown ({unknown} unmeasured)"
-    money = f"{shown('usd', sum(usd))} USD" if usd else "no price is set"
+    money = f"{shown('usd', sum(usd))} USD"
+    if any(ASSUMED in (row.get("note") or "") for row in rows):
+        money += f" {AT_ASSUMED}"
     total = f"{shown('gpu_h', sum(gpu_h))} GPU-h, {money}"
     return f"At least {total} ({unknown} unmeasured)" if unknown else f"Total: {total}"
 

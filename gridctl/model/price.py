@@ -1,0 +1,12 @@
+"""The price of a GPU-hour where none is set, and the words that say so."""
+
+from gridctl.model.units import money
+
+ASSUMED_USD_PER_GPU_H = 2.5
+AT_ASSUMED = f"at an assumed {money(ASSUMED_USD_PER_GPU_H)}/GPU-h"
+ASSUMED = f"{AT_ASSUMED}; set price_usd_per_gpu_h in policy.toml"
+
+
+def priced(gpu_h: float, usd: float | None) -> str:
+    """Format a cost. `usd` is None if no price was set."""
+    return f"{money(gpu_h * ASSUMED_USD_PER_GPU_H)} {AT_ASSUMED}" if usd is None else money(usd)
