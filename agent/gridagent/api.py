@@ -31,6 +31,7 @@ from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.purge import Remains
 from gridagent.ops.snapshots import Snapshots
+from gridagent.output.store import OutputStore
 from gridagent.peers import Meetings
 from gridagent.probe import round_trip_us
 from gridagent.sessions import Sessions
@@ -55,6 +56,7 @@ from gridagent.wire.batches import CONTENT_TYPE
 from gridagent.wire.exposure import Inquiry
 from gridagent.wire.fabric import PathProbe, SetupRequest
 from gridagent.wire.lanes import Part
+from gridagent.wire.output import OutputQuery
 
 T = TypeVar("T")
 
@@ -89,6 +91,7 @@ class Node(Protocol):
     snapshots: Snapshots
     checkpoints: Checkpoints
     remains: Remains
+    output: OutputStore
     prober: Prober
     host_setup: HostSetup
 
@@ -120,6 +123,7 @@ class Service:
                 web.get("/v1/stream", self._for_roles(READERS, self._stream)),
                 web.get("/v1/devices", self._for_roles(READERS, self._devices)),
                 web.get("/v1/launch", self._for_roles(OPERATOR, self._launch)),
+                web.post("/v1/output", self._for_roles(READERS, self._output)),
                 web.post("/v1/lease", self._for_roles(OPERATOR, self._lease)),
                 web.post("/v1/freeze", self._for_roles(OPERATOR, self._freeze)),
                 web.post("/v1/ops", self._for_roles(OPERATOR, self._submit)),
@@ -223,6 +227,9 @@ class Service:
         if spec is None:
             raise Refused("not-found", f"rank {rank} of {job!a} was not started here with `gridagent exec`")
         return _json(spec)
+
+    async def _output(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.output.answer(await _body(request, OutputQuery)))
 
     async def _lease(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         return _json(self._node.lease.acquire(await _body(request, LeaseRequest)))

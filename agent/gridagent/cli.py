@@ -181,6 +181,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     from gridagent.launcher.command import default_job, starts_launcher
     from gridagent.launcher.detect import SUPERVISED, launcher_name
     from gridagent.launcher.spec import LaunchError, check_job, command_to_run, place_in_job, register
+    from gridagent.output.capture import capture, label
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
 
@@ -210,7 +211,9 @@ def _exec(arguments: argparse.Namespace) -> int:
     supervised = has_peers and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
     if supervised:
         os.environ[SUPERVISED] = supervised
+    capture(home.socket)
     environment = register(home, config, job, argv)
+    label(job, place_in_job()[0])
     if resumes:
         environment["GRIDAGENT_RESUME"] = "1"
     has_node_pid = REPORT_TO not in os.environ
@@ -244,6 +247,7 @@ def _run_with_restarts(
     from gridagent.launcher.runner.main import Runner
     from gridagent.launcher.slot import leave_out_spares
     from gridagent.launcher.spec import place_in_job
+    from gridagent.output.capture import capture
     from gridagent.wire.runner import RunnerStatus
 
     place_in_job(or_alone=True)
@@ -253,6 +257,7 @@ def _run_with_restarts(
         print(f"gridagent: no agent is running in {home.root}: no restart until one starts", file=sys.stderr)
     resumes = _resumes(arguments, home, job) if is_rank else arguments.resume
     status = RunnerStatus(job, world_size, "idle", local_rank=local_rank, resumes=resumes)
+    capture(home.socket)
     return Runner(home, config, arguments.argv, options, status).run(rank if is_rank else -1)
 
 
@@ -306,6 +311,7 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 def _park(arguments: argparse.Namespace) -> int:
     from gridagent.environment import POOL
     from gridagent.launcher.spec import session_environment
+    from gridagent.output.capture import capture
     from gridagent.users.guest_home import home_of_caller
 
     if find_spec("torch") is None:
@@ -319,6 +325,7 @@ def _park(arguments: argparse.Namespace) -> int:
         os.environ.get("SLURM_JOB_NAME", "").startswith(POOL_JOB) and "GRIDAGENT_SLOT" not in os.environ
     ):
         os.environ[POOL] = "1"
+    capture(home.socket, anew=False)
     activity = (
         "waiting for a rank"
         if _agent_is_listening(home)

@@ -57,6 +57,7 @@ from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.starts import StartQuestions
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.ops.traffic import TrafficWatch
+from gridagent.output.store import OutputStore
 from gridagent.peers import Meetings
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
@@ -158,6 +159,7 @@ class Daemon:
         self._rehearsal = rehearsal.NodeRehearsal(
             home, config, self.sessions, self._cordons, self.checkpoints, self._coverage
         )
+        self.output = OutputStore(home.socket)
         holders = Holders(home.root / "holders.json", self._boot)
         self.remains = Remains(holders, self.sessions, self.checkpoints, self.snapshot_keys, self.log)
         self.dispatcher = Dispatcher(
@@ -194,7 +196,9 @@ class Daemon:
             "node.reset": self._reset,
             **dict.fromkeys(maintenance.KINDS, self._maintenance),
             **dict.fromkeys(rehearsal.KINDS, self._rehearsal),
-            "node.purge": Purge(self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons),
+            "node.purge": Purge(
+                self.remains, self.snapshots.snapshot_store, self.sessions, self._cordons, self.output
+            ),
             "fabric.setup": self.host_setup,
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
@@ -304,6 +308,7 @@ class Daemon:
             self._housekeeping(),
             self._rehearsal.sweep(),
             self._disk.run(),
+            self.output.sweep(),
             self._traffic.run(),
             self._read_source("beat", Heartbeat(self._boot)),
         ]

@@ -27,6 +27,7 @@ from gridagent.wire import (
     StreamRecord,
 )
 from gridagent.wire.batches import CONTENT_TYPE, Shedder, Unpacked, Unpacker
+from gridagent.wire.output import OutputQuery, OutputSegment
 from gridctl.errors import GridctlError
 from gridctl.ports.lines import Lines
 
@@ -115,6 +116,9 @@ class Agents:
 
     async def launch(self, url: str, job: str, rank: int) -> LaunchSpec:
         return await self._call("GET", f"{url}/v1/launch", LaunchSpec, params={"job": job, "rank": rank})
+
+    async def output(self, url: str, query: OutputQuery) -> list[OutputSegment]:
+        return await self._call("POST", f"{url}/v1/output", list[OutputSegment], body=query, read_s=LIST_S)
 
     async def lease(self, url: str, request: LeaseRequest) -> LeaseReply:
         return await self._call("POST", f"{url}/v1/lease", LeaseReply, body=request)

@@ -114,6 +114,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.network", "gridagent.surroundings", "gridagent.lanes.marks",
         "gridagent.agent_link", "gridagent.duration", "gridagent.launcher.exit_barrier",
         "gridagent.launcher.runner.options", "gridagent.launcher.runner.borrowed",
+        "gridagent.output", "gridagent.command_progress", "gridagent.host_memory",
     )  # fmt: skip
     unexpected = {
         n

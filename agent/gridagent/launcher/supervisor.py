@@ -31,6 +31,7 @@ from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
 from gridagent.launcher.spec import LaunchError
+from gridagent.output.capture import drain
 
 _POLL_S, _PROBE_S = 0.05, 1.0
 #: How many of the following ranks are notified of this one's end; each then passes its own end on.
@@ -85,6 +86,7 @@ class Supervisor:
             child.send_signal(self._signal)
         threading.Thread(target=self._accept, daemon=True).start()
         status = self._wait(child)
+        drain()
         requeue_if_due(status, lambda: self._signals)
         Path(self._entry.name).unlink(missing_ok=True)
         if status < 0:  # launchers report the signal by its name; the core dump is the rank's

@@ -11,6 +11,7 @@ from gridagent.ops.cordon import Cordons
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.snapshot_keys import SnapshotKeys
 from gridagent.ops.snapshot_store import SnapshotStore
+from gridagent.output.store import OutputStore
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest, plain
 from gridagent.wire.exposure import Gone, Inquiry, PurgeReport
@@ -79,8 +80,15 @@ class Remains:
 class Purge:
     """The `Effect`. Checkpoints stay: they are encrypted, and may be the only copy. It kills no job."""
 
-    def __init__(self, remains: Remains, store: SnapshotStore, sessions: Sessions, cordons: Cordons) -> None:
-        self._remains, self._store = remains, store
+    def __init__(
+        self,
+        remains: Remains,
+        store: SnapshotStore,
+        sessions: Sessions,
+        cordons: Cordons,
+        output: OutputStore,
+    ) -> None:
+        self._remains, self._store, self._output = remains, store, output
         self._sessions, self._cordons = sessions, cordons
 
     def check(self, request: OpRequest) -> None:
@@ -100,4 +108,5 @@ class Purge:
         while self._remains.processes() and time.monotonic() < until_s:
             await asyncio.sleep(_POLL_S)
         files = await asyncio.to_thread(self._store.purge)
+        files = [*files, *await asyncio.to_thread(self._output.purge)]
         return plain(PurgeReport([*self._remains.processes(), *map(str, files)]))

@@ -30,6 +30,7 @@ from gridagent import wire
 from gridagent.environment import resumes_by_itself
 from gridagent.launcher.pod.reports import Report, keep_reporting
 from gridagent.names import job_name_error
+from gridagent.output.capture import label
 from gridagent.plural import plural
 from gridagent.surroundings import seal
 from gridagent.train import device, gpu_choice
@@ -561,6 +562,8 @@ class Session:
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.standbys.follower = True, None
             self.runtime.send_hello()
+            if CONTEXT.spare:
+                label(self.job, self.rank, "move")
             print_notice(
                 f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}"
             )

@@ -31,15 +31,16 @@ def guest_folder(socket: Path, uid: int) -> Path:
 def make_guest_folder(socket: Path, uid: int) -> None:
     """Create what is missing of a guest's folder. Raises `OSError`."""
     folder = guest_folder(socket, uid)
-    if (link := folder / socket.name).is_symlink():
+    if (link := folder / socket.name).is_symlink() and (folder / "output").is_dir():
         return
     for passable in (folder.parent, folder):
         _make_passable(passable)
     (folder / RECORDS_FOLDER).mkdir(mode=0o700, exist_ok=True)
-    for name in ("launch", "handovers", "marks", "exits"):
+    for name in ("launch", "handovers", "marks", "exits", "output"):
         (folder / name).mkdir(mode=0o700, exist_ok=True)
         os.chown(folder / name, uid, -1)
-    link.symlink_to(f"../../{socket.name}")  # last: it shows that the rest is there
+    if not link.is_symlink():
+        link.symlink_to(f"../../{socket.name}")  # last: it shows that the rest is there
 
 
 def open_home(home: Home, config: AgentConfig) -> None:

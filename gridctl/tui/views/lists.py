@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any
+from typing import Any, ClassVar
 
 from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
 
 from gridctl.errors import UsageError
 from gridctl.model.filter.parser import Where, parse
@@ -220,6 +221,12 @@ class JobsView(ListView):
     name, command, shown = "jobs", "gridctl jobs", columns.JOBS
     none = "No known jobs: start ranks with `gridagent exec --job NAME -- COMMAND` on a node."
     key = staticmethod(lambda job: job.name)
+    hints = {**ListView.hints, "jobs.logs": "logs"}
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("L", "logs", "The job's output", id="jobs.logs")]
+
+    def action_logs(self) -> None:
+        if self.table.cursor:
+            self.console.go("logs", self.table.cursor)
 
     def subject(self) -> Subject | None:
         return Subject("job", self.table.cursor) if self.table.cursor else None

@@ -87,19 +87,54 @@ class Written(Message):
         self.records, self.why = records, why
 
 
-class LogView(ListView):
-    """The journal, newest last; a cursor on the last row follows it. Subscribes when first opened."""
+class TailView(ListView):
+    """Lines that keep coming, newest last; a cursor on the last row follows them."""
 
-    name, command, shown = "log", "gridctl audit show", COLUMNS
-    none = "No journal records received yet."
-    hints = {"replay.pause": "pause", **ListView.hints}
     key = staticmethod(lambda line: str(line.at))
 
     def __init__(self) -> None:
         super().__init__()
         self._lines: deque[Line] = deque(maxlen=LINES_MAX)
-        self._seq = self._at = 0
+        self._at = 0
         self._painted: list[Line] = []  #: what stays on screen during a pause
+
+    def apply_change(self, change: Change) -> None:
+        """Repaint after a reconnect or a pause; the fleet state has nothing else for this view."""
+        if change.whole and self.is_current:
+            self._paint()
+
+    def notes(self) -> list[str]:
+        waiting = self._at - (self._painted[-1].at + 1 if self._painted else 0)
+        return [f"paused, {waiting} new"] * self.console.paused + super().notes()
+
+    def _append(self, line: Line) -> None:
+        self._lines.append(line)
+        self._at += 1
+
+    def _paint(self) -> None:
+        if self.console.paused:
+            return
+        self._painted = list(self._lines)
+        order = self.table.order
+        at_end = not order or self.table.cursor == order[-1]
+        self.table.show(self._rows(self.picture))
+        if at_end and self.table.order and not self.table.frozen:
+            self.table.move_to(self.table.order[-1])
+
+    def _rows(self, picture: Picture) -> list[Any]:
+        return [] if self.console.replaying else self._painted
+
+
+class LogView(TailView):
+    """The journal. Subscribes when first opened."""
+
+    name, command, shown = "log", "gridctl audit show", COLUMNS
+    none = "No journal records received yet."
+    hints = {"replay.pause": "pause", **ListView.hints}
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._seq = 0
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -107,20 +142,11 @@ class LogView(ListView):
         row = self.row()
         return Subject("incident", row.incident) if row is not None and row.incident else None
 
-    def apply_change(self, change: Change) -> None:
-        """Repaint after a reconnect or a pause; the fleet state has nothing else for this view."""
-        if change.whole and self.is_current:
-            self._paint()
-
     def open(self, about: str) -> None:
         if self._thread is None and not self.console.replaying:
             self._thread = threading.Thread(target=self._follow, name="log", daemon=True)
             self._thread.start()
         self._paint()
-
-    def notes(self) -> list[str]:
-        waiting = self._at - (self._painted[-1].at + 1 if self._painted else 0)
-        return [f"paused, {waiting} new"] * self.console.paused + super().notes()
 
     def opened(self, row: Line) -> None:
         if row.incident:
@@ -146,20 +172,6 @@ class LogView(ListView):
             return  # the gap is already marked
         self._append(Line(seq=0, at=self._at, text=text))
 
-    def _append(self, line: Line) -> None:
-        self._lines.append(line)
-        self._at += 1
-
-    def _paint(self) -> None:
-        if self.console.paused:
-            return
-        self._painted = list(self._lines)
-        order = self.table.order
-        at_end = not order or self.table.cursor == order[-1]
-        self.table.show(self._rows(self.picture))
-        if at_end and self.table.order and not self.table.frozen:
-            self.table.move_to(self.table.order[-1])
-
     def _follow(self) -> None:
         """Post the latest records in one batch, then each new one. Runs in its own thread."""
         while not self._stopped.is_set():
@@ -181,6 +193,3 @@ class LogView(ListView):
             if not self._stopped.is_set():
                 self.post_message(Written([], why))
             self._stopped.wait(RECONNECT_S)
-
-    def _rows(self, picture: Picture) -> list[Any]:
-        return [] if self.console.replaying else self._painted

@@ -60,6 +60,7 @@ _PLACES = (
     Place("xid", "hardware.gpu:XidView", "NODE/GPU/XID: its meaning and log lines", "gpus", about=True),
     # Jobs and their protection
     Place("job", "job:JobView", "a job's ranks, loss and step time", "jobs", about=True),
+    Place("logs", "output:OutputView", "JOB or JOB/RANK: its output, live", "logs", about=True),
     Place("rehearsals", "rehearsals:RehearsalsView", "rehearsed swaps", "rehearsals"),
     Place("protection", "operations.protection:ProtectionView", "snapshot and checkpoint cadence", "jobs"),
     Place("checkpoints", "operations.protection:CheckpointsView", "verify, restore, pin", "checkpoint ls"),

@@ -42,6 +42,7 @@ from gridagent.launcher.runner.options import Options
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
+from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire.runner import (
     FENCE_S,
@@ -97,6 +98,7 @@ class Runner:
         os.environ.update(session_environment(home, config, status.job), GRIDAGENT_SLOT=status.job)
         self._id = name or session_of(own_uid(), secrets.token_hex(8))  # own_uid reads those variables
         os.environ[ATTEMPT] = str(status.attempt)
+        status = msgspec.structs.replace(status, hold_s=hold_s())
         self._command = command_to_run(argv)
         self._launcher, self._store = launcher_name(os.environ), find_store(os.environ)
         self._epoch = 0
@@ -190,6 +192,7 @@ class Runner:
         if not self._status.borrowed:
             status = status_after(self._stop_note, status) if self._status.rank >= 0 else status
             requeue_if_due(status, lambda: self._signals)
+        drain()
         return _for_shell(status)
 
     def _loop(self) -> int:
@@ -226,6 +229,8 @@ class Runner:
         if resume:
             environment["GRIDAGENT_RESUME"] = "1"
         command = place.with_local_rank(self._command, os.environ["LOCAL_RANK"])
+        drain()
+        label(self._status.job, rank, "restart" if self._status.state == "stopped" else "start")
         self._child = self._children.start(command, environment)
         self._epoch, self._asked_to_save, self._failures = 0, False, 0
         self._enter("running", rank=rank, failure=None, process="", parking=False, started_unix_s=time.time())

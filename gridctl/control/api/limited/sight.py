@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 import msgspec
+from aiohttp import web
 from msgspec.structs import replace
 
 from gridagent.journal import Tail
@@ -28,6 +29,8 @@ _OF_THE_MACHINE = """
     cordon_reason cordon_owner quarantined fence lease_holder lease_left_s cert_not_after_unix_s attestation
     complete resets power_caps wire gpu_serials sources unmonitored disk
 """.split()
+#: Where a rule leaves the caller's sight for a handler that limits its own answer.
+SIGHT = cast("web.RequestKey[Sight]", getattr(web, "RequestKey", str)("sight"))
 
 
 class NotTheirs(Refused):

@@ -1,0 +1,1 @@
+"""Keep what ranks print, for `gridctl logs`."""

@@ -1,0 +1,225 @@
+"""Serve a rank's output. It stays on the nodes, so this costs nothing until somebody asks."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from itertools import islice, pairwise
+from math import inf
+
+from aiohttp import web
+
+from gridagent.journal import Tail
+from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
+from gridctl.control.api.limited.sight import BATCH, SIGHT, Sight
+from gridctl.control.api.routes import Route, any_segment, json_response, read_body, shielded
+from gridctl.control.fleet.state import FleetState
+from gridctl.errors import Refused
+from gridctl.journal.stays import RankStay, RankStays, tenants_of
+from gridctl.model.fleet import JobIndex
+from gridctl.model.logs import LogLine, LogQuery, Logs
+from gridctl.model.runbooks import RESTART
+from gridctl.model.team import VIEWER
+from gridctl.ports.agents import AgentError, AgentRefused
+from gridctl.visible import visible
+
+ANSWER_S = 15.0
+#: In a larger fleet only the nodes are asked on which the rank was seen, if there are any.
+_ASK_ALL_MAX = _PARALLEL = 64
+#: A process may start this long after its run has ended.
+_LATE_S = 5.0
+_GAP = "gap"
+
+
+class LogRoutes:
+    """Reads the journal when it is first asked."""
+
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet, self._stays, self._reading = fleet, RankStays(), asyncio.Lock()
+        self._tail: Tail | None = None
+
+    def routes(self) -> list[Route]:
+        return [Route("POST", f"/v1/logs/{any_segment('id')}", VIEWER, self._logs)]
+
+    async def _logs(self, request: web.Request) -> web.StreamResponse:
+        query = await read_body(request, LogQuery)
+        await shielded(self._catch_up())
+        if query.cursor is None:
+            await self._fleet.survey(set())
+        job, sight = request.match_info["id"], request.get(SIGHT)
+        stream = _Stream(self._fleet, job, query, self._stays.by_job.get(job, {}), sight)
+        return json_response(await stream.gather())
+
+    async def _catch_up(self) -> None:
+        async with self._reading:
+            self._tail = self._tail or Tail(self._fleet.home.journal)
+            records = self._tail.new()
+            while batch := list(islice(records, BATCH)):
+                for record in batch:
+                    self._stays.take(record)
+                await asyncio.sleep(0)
+
+
+class _Stream:
+    """One answer. With a `sight`, it has only the processes that the journal shows to be that tenant's."""
+
+    def __init__(
+        self,
+        fleet: FleetState,
+        job: str,
+        query: LogQuery,
+        ranks: dict[int, dict[str, list[RankStay]]],
+        sight: Sight | None,
+    ) -> None:
+        self._fleet, self._job, self._query, self._sight = fleet, job, query, sight
+        self._stays = ranks.get(query.rank, {})
+        self._live = JobIndex(sight.nodes() if sight else fleet.nodes.values()).get(job)
+        self._world_size = self._live.world_size if self._live else 0
+        self._is_known = bool(ranks or self._live)
+        self._cursor = {node: dict(read) for node, read in (query.cursor or {}).items()}
+        #: The nodes on which the rank was seen, each with the time at which it came.
+        self._expected = {
+            node: own[0].from_unix_s
+            for node, stays in self._stays.items()
+            if (own := [stay for stay in stays if not sight or stay.tenant == sight.tenant])
+        }
+        for rank in self._live.ranks if self._live and not sight else ():
+            if rank.rank == query.rank:
+                self._expected.setdefault(rank.node, time.time())
+        self._gaps: list[LogLine] = []
+
+    async def gather(self) -> Logs:
+        """Raises `Refused` for a job or rank of which nothing is known."""
+        names, limit = self._nodes_to_ask(), asyncio.Semaphore(_PARALLEL)
+        answers = await asyncio.gather(*(self._ask(name, limit) for name in names))
+        found = [one for answer in answers for one in answer]
+        found.sort(key=lambda one: one[1].started_unix_s - one[2])
+        if not (found or self._expected or self._query.cursor is not None):
+            self._explain_nothing()
+        lines = [
+            line for at in range(len(found)) for line in self._lines(*found[at], found[at - 1][0] * (at > 0))
+        ]
+        lines = _last(sorted(lines, key=lambda line: line.t_unix_s), self._query.tail)
+        return Logs(
+            lines=sorted(self._gaps + lines, key=lambda line: line.t_unix_s),
+            cursor=self._cursor,
+            world_size=self._world_size,
+            is_running=any(segment.is_open for _, segment, _ in found) or self._is_running(),
+        )
+
+    def _nodes_to_ask(self) -> list[str]:
+        nodes, names = self._fleet.nodes, set(self._expected)
+        if not self._sight:
+            names |= self._cursor.keys() & nodes.keys()
+            if self._query.cursor is None and (len(nodes) <= _ASK_ALL_MAX or not names):
+                names |= nodes.keys()
+        return sorted(names)
+
+    def _explain_nothing(self) -> None:
+        job, rank = ascii(self._job[:80]), self._query.rank
+        if not self._is_known:
+            silent = sum(not node.reachable for node in self._fleet.nodes.values())
+            unasked = f" ({silent} did not answer)" * bool(silent)
+            raise Refused(
+                "unknown-job", f"no node has output of rank {rank} of {job}{unasked}: see `gridctl jobs`"
+            )
+        if rank >= self._world_size:
+            ranks = f"its ranks are 0 to {self._world_size - 1}" if self._world_size else "try a lower one"
+            raise Refused("unknown-rank", f"the job {job} has no rank {rank}: {ranks}")
+        self._gaps.append(_line(time.time(), "", _GAP, f"rank {rank} has not been seen on any node"))
+
+    def _is_running(self) -> bool:
+        statuses = [node.status for node in self._fleet.nodes.values() if node.status and node.reachable]
+        ranks = {rank.job for status in statuses for rank in status.ranks if rank.connected}
+        return self._job in ranks | {
+            one.job for status in statuses for one in status.runners if one.connected
+        }
+
+    async def _ask(self, name: str, limit: asyncio.Semaphore) -> list[tuple[str, OutputSegment, float]]:
+        """Return a node's segments, each with the node and its clock's skew."""
+        node, query = self._fleet.nodes.get(name), self._query
+        if node is None or not node.reachable:
+            self._gap(name, "cannot be reached" if node else "has left the fleet")
+            return []
+        tail = LINES_MAX if query.tail is None else min(query.tail, LINES_MAX)
+        asked = OutputQuery(job=self._job, rank=query.rank, tail=tail, after=self._cursor.get(name, {}))
+        try:
+            async with limit, asyncio.timeout(ANSWER_S):
+                segments = await self._fleet.agents.output(node.url, asked)
+        except (AgentError, TimeoutError) as error:
+            why = "cannot be reached"
+            if isinstance(error, AgentRefused):
+                older = error.code == "not-found"
+                why = "has an agent that keeps no output (upgrade it)" if older else f"refused ({error})"
+            self._gap(name, why)
+            return []
+        if self._sight:
+            starts = pairwise([*(segment.started_unix_s - node.skew_s for segment in segments), inf])
+            owners = [tenants_of(self._stays.get(name, ()), *times) for times in starts]
+            segments = [one for one, of in zip(segments, owners, strict=True) if of == {self._sight.tenant}]
+        if segments:
+            self._cursor.get(name, {}).pop(_GAP, None)
+        else:
+            self._gap(name, "keeps none (expired, purged, or not started by a current `gridagent exec`)")
+        return [(name, segment, node.skew_s) for segment in segments]
+
+    def _gap(self, node: str, why: str) -> None:
+        """Say once that a node of the rank gives no output."""
+        read = self._cursor.get(node, {})
+        if (node in self._expected or read) and _GAP not in read:
+            self._cursor[node] = read | {_GAP: 0}
+            text = f"output of rank {self._query.rank} on {node} is missing: {node} {why}"
+            self._gaps.append(_line(time.time() if read else self._expected[node], node, _GAP, text))
+
+    def _lines(self, node: str, segment: OutputSegment, skew_s: float, before: str) -> Iterator[LogLine]:
+        read, t_unix_s = self._cursor.setdefault(node, {}), segment.started_unix_s - skew_s
+        if segment.id not in read:
+            yield self._marker(node, segment.how, t_unix_s, before)
+        read[segment.id] = segment.end
+        if segment.is_cut:
+            at_unix_s = segment.lines[0][0] - skew_s if segment.lines else t_unix_s
+            yield _line(
+                max(t_unix_s, at_unix_s), node, _GAP, f"earlier output on {node} is beyond the limits"
+            )
+        for at_unix_s, text, is_note in segment.lines:
+            t_unix_s = max(t_unix_s, at_unix_s - skew_s)  # a clock that is set back must not reorder them
+            yield _line(t_unix_s, node, _GAP if is_note else "output", text)
+
+    def _marker(self, node: str, how: str, t_unix_s: float, before: str) -> LogLine:
+        origin, why = self._cause(node, t_unix_s) if how != "start" else ("", "")
+        origin = origin or before
+        if how == "move":
+            text = f"moved {f'from {origin} ' * bool(origin)}to {node}"
+        else:
+            verb = "restarted" if how == "restart" else "started again" if before else "started"
+            text = f"{verb} on {node}" + f", was on {origin}" * (origin not in ("", node))
+        kind = how if how in ("move", "restart") else "start"
+        return _line(t_unix_s, node, kind, f"rank {self._query.rank} {text}{why}")
+
+    def _cause(self, node: str, t_unix_s: float) -> tuple[str, str]:
+        """Return the node that the rank left, and the reason, from the run that was under way."""
+        state, sight = self._fleet.state, self._sight
+        for run in sorted(state.all_runs(), key=lambda run: -run.started_unix_s):
+            if run.job != self._job or (sight and run.id not in sight.share.runs):
+                continue
+            plan = state.plans.get(run.plan)
+            is_then = run.started_unix_s - 1 <= t_unix_s <= (run.ended_unix_s or inf) + _LATE_S
+            if plan and is_then and (plan.moves or plan.runbook == RESTART):
+                origins = [
+                    m.origin for m in plan.moves if (m.rank, m.target.node) == (self._query.rank, node)
+                ]
+                incident = (sight.incidents if sight else state.incidents).get(run.incident)
+                why = f"{f': {incident.title}' if incident else ''} (run {run.id} by {run.who})"
+                return "".join(origins[:1]), sight.masked(why) if sight else why
+        return "", ""
+
+
+def _line(t_unix_s: float, node: str, kind: str, text: str) -> LogLine:
+    return LogLine(t_unix_s=t_unix_s, node=node, kind=kind, text=visible(text))
+
+
+def _last(lines: list[LogLine], tail: int | None) -> list[LogLine]:
+    """Return the last `tail` lines of output, with the markers before and between them."""
+    outputs = [at for at, line in enumerate(lines) if line.kind == "output"]
+    if tail is None or (tail and tail > len(outputs)):
+        return lines
+    return lines[outputs[-tail] :] if tail else []
