@@ -1,6 +1,6 @@
 """Picture each screen of the console: on the simulated fleet, then while `gridctl demo` really swaps a node.
 
-python docs/pictures/make.py [FOLDER] [--size 80x24 --size 200x60] [--only simulation|swap]
+python docs/pictures/make.py [FOLDER] [--size 80x24 --size 200x60] [--only simulation|swap|stalls]
 """
 
 import argparse
@@ -8,6 +8,7 @@ import asyncio
 import html
 import os
 import re
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,7 +18,8 @@ from textual.widgets import Static
 from gridctl.client.api import Client
 from gridctl.control import ensure
 from gridctl.control.hosted import config
-from gridctl.demo import Options, run
+from gridctl.demo import Options, in_temporary_folder, run
+from gridctl.demo.night.fleet import JOB, NightFleet
 from gridctl.demo.simulation import Simulation, world
 from gridctl.home import Home
 from gridctl.model.live import Live
@@ -31,7 +33,7 @@ from gridctl.tui.views.detail import PageView
 from gridctl.tui.views.registry import PLACES
 
 Size = tuple[int, int]
-SIZE = (120, 34)
+SIZE, SMALL = (120, 34), (80, 24)
 #: A screen is ready when it has not changed for this long, apart from its numbers and charts.
 SETTLED_S = 0.8
 #: Pictures must not fetch fonts: any local monospace font will do.
@@ -90,7 +92,9 @@ class Photographer:
 
     async def takes(self, name: str) -> None:
         for size, folder in self._folders.items():
-            await self._pilot.resize_terminal(*size)
+            # The manual shows that a plan's verdict fits the smallest terminal.
+            is_small = name == "plan" and folder == Path(__file__).parent
+            await self._pilot.resize_terminal(*(SMALL if is_small else size))
             await self._pilot.pause()
             drawn = self._app.export_screenshot(title=self._title, simplify=True)
             (folder / f"{name}.svg").write_text(_BRAILLE.sub(on_the_grid, _FONT.sub("", drawn)))
@@ -178,6 +182,41 @@ def at_the_console(client: Client, _: Plan, folders: dict[Size, Path]) -> str:
     return client.view("runs", Run)[-1].id
 
 
+async def stalls(fleet: NightFleet, folders: dict[Size, Path]) -> None:
+    """Kill a rank and then a node, and bring the job back with the key that fixes."""
+    app = console(fleet.home, lambda: Client(fleet.home))
+    faults = {
+        "dead-rank": lambda: os.kill(fleet.pid_of(2), signal.SIGKILL),
+        "lost-node": lambda: fleet.signal_node("n2", signal.SIGKILL),
+    }
+    async with app.run_test(size=SMALL) as pilot:
+        camera = Photographer(pilot, app, folders, "gridctl: a stalled job")
+        await camera.until(lambda: sum(spare.state == "parked" for spare in app.picture.spares) == 2)
+        await camera.presses("A")
+        for name, cause in faults.items():
+            await camera.presses("0")
+            cause()
+            await camera.until(lambda: any(s.fix.plans and s.fix.incident for s in app.picture.stalls))
+            fix = app.picture.stalls[0].fix
+            await camera.settles()
+            await camera.takes(name)
+            app.command(f"incident {fix.incident}")
+            await camera.settles()
+            await camera.takes(f"{name}-incident")
+            await camera.presses("a")
+            await camera.takes(f"{name}-menu")
+            await camera.presses("escape", "f")
+            await camera.until(lambda: "To apply" in camera.page("runbook"))
+            await camera.presses("a", "a")
+            await camera.asked()
+            await camera.presses("tab")
+            await camera.types(fix.node or JOB)
+            await camera.presses("enter")
+            await camera.types(name)
+            await camera.presses("enter", "tab", "enter")
+            await camera.until(lambda: "DONE" in camera.page("runbook") and not app.picture.stalls)
+
+
 def terminal_size(text: str) -> Size:
     columns, lines = text.split("x")
     return int(columns), int(lines)
@@ -187,16 +226,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", nargs="?", type=Path, default=Path(__file__).parent)
     parser.add_argument("--size", action="append", type=terminal_size, help="each gets a subfolder")
-    parser.add_argument("--only", choices=("simulation", "swap"))
+    parser.add_argument("--only", choices=("simulation", "swap", "stalls"))
     args = parser.parse_args()
     folders = {(w, h): args.folder / f"{w}x{h}" for w, h in args.size} if args.size else {SIZE: args.folder}
     for folder in folders.values():
         folder.mkdir(parents=True, exist_ok=True)
-    if args.only != "swap":
+    if args.only in (None, "simulation"):
         with Simulation() as simulation:
             asyncio.run(tour(simulation, folders))
-    if args.only != "simulation":
+    if args.only in (None, "swap"):
         run(Options(), lambda client, plan: at_the_console(client, plan, folders))
+    if args.only in (None, "stalls"):
+        with in_temporary_folder(lambda root: NightFleet(root, "ddp")) as fleet:
+            fleet.start("")
+            fleet.launch(())
+            asyncio.run(stalls(fleet, folders if args.size else {SMALL: args.folder}))
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from gridctl.actions import (
     cadence,
     checkpoints,
     fabric,
+    fixing,
     incidents,
     maintenance,
     nodes,
@@ -23,6 +24,7 @@ from gridctl.errors import UsageError
 
 #: In menu order.
 VERBS: tuple[Verb[Any], ...] = (
+    *fixing.VERBS,
     *planning.VERBS,
     *nodes.VERBS,
     *maintenance.VERBS,

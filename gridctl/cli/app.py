@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from importlib import import_module
 from typing import Annotated, Any, NoReturn
@@ -13,7 +13,7 @@ from typer.core import TyperGroup
 import gridctl
 from gridctl import contexts
 from gridctl.cli import pager
-from gridctl.cli.commands.registry import TASKS
+from gridctl.cli.commands.registry import FIRST, TASKS
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
 from gridctl.cli.numbers import bounded
@@ -36,6 +36,7 @@ _SUGGESTIONS = {
     "drain": "swap",
     "evacuate": "swap",
     "console": "tui",
+    "repair": "fix",
 }
 
 
@@ -80,10 +81,19 @@ class _Root(TyperGroup):
         return super().resolve_command(context, args)
 
     def format_commands(self, _context: Any, formatter: Any) -> None:
-        width = max(map(len, _COMMANDS))
         for task, commands in TASKS.items():
-            with formatter.section(task):
-                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
+            _write_commands(formatter, task, commands)
+
+    def format_options(self, context: Any, formatter: Any) -> None:
+        _write_commands(formatter, "Start here", [name for name in FIRST if name in _COMMANDS])
+        super().format_options(context, formatter)
+
+
+def _write_commands(formatter: Any, title: str, names: Iterable[str]) -> None:
+    summaries = {name: summary for commands in TASKS.values() for name, (_, summary) in commands.items()}
+    width = max(map(len, summaries))
+    with formatter.section(title):
+        formatter.write_dl([(name.ljust(width), summaries[name]) for name in names])
 
 
 root = typer.Typer(

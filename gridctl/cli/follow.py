@@ -80,13 +80,16 @@ def confirm_and_apply(
     runbook: str,
     page: Callable[[Plan], Page],
     reason: str,
-    form: Format,
+    form: Format | None,
     *,
     yes: bool,
     dry_run: bool,
     detach: bool,
 ) -> Run | None:
-    """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run."""
+    """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run.
+
+    Without a `form`, a run that succeeds is not printed.
+    """
     if not dry_run:
         console.require_writable("apply a plan")
     plan = console.controller.get("plan", plan_id, Plan)
@@ -95,7 +98,7 @@ def confirm_and_apply(
             "bad-request", f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
         )
     if dry_run:
-        present(calls_page(console.controller.dry_run(plan.id)), form)
+        present(calls_page(console.controller.dry_run(plan.id)), form or Format.table)
         return None
     if not yes and sys.stdin.isatty():
         print_preview(page(plan))
@@ -118,7 +121,7 @@ def _report_news(run: Run, reported: dict[str, str]) -> None:
         print_notice("Two processes contradict the third. Waiting for the controller's conclusion.")
 
 
-def follow(console: Console, run: Run, form: Format, *, detach: bool = False) -> Run:
+def follow(console: Console, run: Run, form: Format | None, *, detach: bool = False) -> Run:
     """Wait until a run ends or needs an operator, and return it.
 
     Raises:
@@ -126,7 +129,7 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
         NoResponse: the controller stopped responding.
     """
     if detach:
-        present(run_page(run), form)
+        present(run_page(run), form or Format.table)
         print_notice(f"The run continues. To follow it: gridctl run attach {run.id}")
         return run
     reported: dict[str, str] = {}
@@ -149,7 +152,8 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     except NoResponse:
         print_notice(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
         raise
-    present(run_page(run), form)
+    if form or run.state != "done":
+        present(run_page(run), form or Format.table)
     if run.state == "done":
         if run.targets and run.identity:
             for line in (_result(run), *(f"Unverified: {text}" for text in run.unverified)):

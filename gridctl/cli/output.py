@@ -17,6 +17,8 @@ CELL_MIN = 6
 GAP = "  "
 ELLIPSIS = "…"
 #: The only column and fact that is coloured: elsewhere "open" or "done" may mean anything.
+#: The label of a fact that is printed loudly.
+STALLED = "STALLED"
 STATE = "state"
 
 #: SGR colour code -> states shown in it. The word is always printed too.
@@ -28,6 +30,7 @@ _SGR = {
         "unreachable",
         "fail",
         "faulty",
+        "died",
         "open",
         "held",
         "expired",
@@ -92,6 +95,7 @@ class Column:
     show: Callable[[Any], str] | None = None
     wraps: bool = False  #: wrap instead of truncating; last column only
     label: str = ""  #: the table's heading, if it differs from `title`, which CSV and filters use
+    cell: Callable[[Any], str] | None = None  #: in place of `show`, where the text needs the whole item
 
     @property
     def heading(self) -> str:
@@ -104,6 +108,8 @@ class Column:
 
     def text(self, item: Any) -> str:
         """Return the item's cell text, escaped for a terminal."""
+        if self.cell:
+            return escape(self.cell(item)) or "-"
         value = self.value(item)
         return escape(self.show(value) if self.show else flatten(value)) or "-"
 

@@ -15,6 +15,7 @@ from gridagent.plural import plural
 from gridctl.cli import pager
 from gridctl.cli.output import (
     GAP,
+    STALLED,
     STATE,
     Column,
     Format,
@@ -108,7 +109,7 @@ class Page:
         """Render the page as text."""
         if self.vertical:
             columns = self.shown or self.columns
-            return _facts([(c.heading, c.text(self.items[0])) for c in columns], colour)
+            return _facts([*self.facts, *((c.heading, c.text(self.items[0])) for c in columns)], colour)
         rows = table(self.shown or self.columns, self.items, width=width, colour=colour)
         if rows and self.title:
             rows = f"{escape(self.title)}\n{rows}"
@@ -130,6 +131,7 @@ def _facts(facts: Sequence[tuple[str, object]], colour: bool, width: int | None 
         shown = [(name * (not at), line) for name, text in shown for at, line in enumerate(wrap(text, room))]
     if colour:
         shown = [(name, colour_state(text) if name == STATE else text) for name, text in shown]
+        shown = [(name, f"\x1b[1;7;31m{text}\x1b[0m" if name == STALLED else text) for name, text in shown]
     return "".join(f"{name and name + ':':<{label_width}}{text}\n" for name, text in shown)
 
 
@@ -223,8 +225,10 @@ def fetch_and_present(
     last: Any = None
     while True:
         shown = page(value)
-        if shown.data != last:
-            last = shown.data
+        # On a screen, a stalled job's countdown runs although its data stays the same.
+        now = shown.data, [fact for fact in shown.facts if redraw and fact[0] == STALLED]
+        if now != last:
+            last = now
             emit("\x1b[H\x1b[2J" if redraw else "")
             present(shown, form, streaming=True)
         time.sleep(WATCH_S)

@@ -32,6 +32,7 @@ from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.kubernetes.reporter import NodeReporter
 from gridctl.control.ladder.manager import Ladder
+from gridctl.control.ladder.scenes import Scenes
 from gridctl.control.maintenance.manager import MaintenanceManager
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.pool import SparePool
@@ -87,7 +88,9 @@ class Controller:
         )
         self.monitor.switches = partial(leaf_switches, fleet)
         self.assessor = Assessor(fleet, self.monitor)
+        self.scenes = Scenes(fleet, self.monitor)
         self.notifier = Notifier(fleet)
+        self.notifier.scene = self.scenes.now
         self.signer = JournalSigner(home, fleet.state)
         self.poll_timer = PollTimer(fleet.poll, self._nodes_changed)
         self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)

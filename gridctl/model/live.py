@@ -10,6 +10,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.model.fixes import Fix, Stall
 from gridctl.model.fleet import Spare
 from gridctl.model.proofs import Proved
 from gridctl.model.quorum import Quorum
@@ -103,6 +104,9 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int
     step_s: float = 0.0  #: the slowest rank's median
     loss: float | None = None  #: the newest that a rank reported
+    no_loss: str = ""  #: as in `RankStatus`: not finite if any rank's is, none if no rank reports a loss
+    ended: str = ""  #: as in `Job`
+    ended_why: str = ""
     nodes: list[str] = []
     missing: list[str] = []  #: inactive ranks, such as "3:lost"
     adoptions: list[str] = []  #: see `Job.adoptions`
@@ -135,6 +139,7 @@ class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     nodes: str = ""  #: the hostlist of a shared cause
     choice: str = ""  #: the action chosen after weighing costs and spares, which may differ from `decision`
     remedy: str = ""  #: the strongest action that its findings call for
+    fix: Fix | None = None  #: its recommended action; None: closed, a replay, or an older controller
 
 
 class MaintenanceRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -181,6 +186,7 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     figures: list[Figures] = []  #: for nodes where nothing else changed
     gone: list[str] = []  #: nodes removed from the fleet
     jobs: list[JobRow] | None = None
+    stalls: list[Stall] | None = None
     spares: list[Spare] | None = None
     incidents: list[IncidentRow] | None = None
     runs: list[Run] | None = None  #: unfinished runs and the newest finished ones, with their steps
@@ -195,6 +201,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     health: Health | None = None
     nodes: dict[str, NodeRow] = {}
     jobs: list[JobRow] = []
+    stalls: list[Stall] = []  #: the job that exits first is in front
     spares: list[Spare] = []
     incidents: list[IncidentRow] = []
     runs: list[Run] = []
@@ -233,6 +240,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
             health=before.health if line.health is None else line.health,
             nodes=nodes,
             jobs=before.jobs if line.jobs is None else line.jobs,
+            stalls=before.stalls if line.stalls is None else line.stalls,
             spares=before.spares if line.spares is None else line.spares,
             incidents=before.incidents if line.incidents is None else line.incidents,
             runs=before.runs if line.runs is None else line.runs,
@@ -257,6 +265,7 @@ def update_between(before: Picture | None, now: Picture) -> Live:
         figures=figures,
         gone=[name for name in known.nodes if name not in now.nodes],
         jobs=None if now.jobs == known.jobs else now.jobs,
+        stalls=None if now.stalls == known.stalls else now.stalls,
         spares=None if now.spares == known.spares else now.spares,
         incidents=None if now.incidents == known.incidents else now.incidents,
         runs=None if now.runs == known.runs else now.runs,

@@ -7,7 +7,17 @@ from typing import Any
 
 from gridctl.model.actions import strength
 from gridctl.model.findings import SEVERITIES, Finding, worse
-from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank, Sample, active_ranks, state_of, unmonitored
+from gridctl.model.fleet import (
+    ACTIVE_STATES,
+    NOT_FINITE,
+    Job,
+    Node,
+    Rank,
+    Sample,
+    active_ranks,
+    state_of,
+    unmonitored,
+)
 from gridctl.model.hostlist import compress
 from gridctl.model.live import LETTERS, IncidentRow, JobRow, MaintenanceRow, NodeRow, Safeguards, Saved
 from gridctl.model.maintenance import ACTIVE, Maintenance
@@ -139,6 +149,7 @@ def job_row(job: Job, saved: Saved | None = None, proved: Proved | None = None) 
     """Return a job's row."""
     working = [rank for rank in job.ranks if rank.state in ACTIVE_STATES]
     newest = max(working, key=lambda rank: rank.step, default=None)
+    loss, no_loss = _loss(working)
     return JobRow(
         name=job.name,
         tenant=job.tenant if job.ranks and job.ranks[0].protection.tenant_by else "",
@@ -148,7 +159,10 @@ def job_row(job: Job, saved: Saved | None = None, proved: Proved | None = None) 
         epoch=job.epoch,
         step=job.step,
         step_s=round(max((rank.step_s_median for rank in working), default=0.0), 3),
-        loss=newest.loss if newest else None,
+        loss=loss,
+        no_loss=no_loss,
+        ended=job.ended,
+        ended_why=job.ended_why,
         nodes=sorted({rank.node for rank in job.ranks}),
         missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*ACTIVE_STATES, "finished")]
         + [f"{rank}:absent" for rank in job.absent],
@@ -159,6 +173,14 @@ def job_row(job: Job, saved: Saved | None = None, proved: Proved | None = None) 
         safeguards=_safeguards(working) if working else None,
         t_step_unix_s=newest.t_step_unix_s if newest else 0.0,
     )
+
+
+def _loss(ranks: Sequence[Rank]) -> tuple[float | None, str]:
+    """Return a job's `loss` and `no_loss`. In a pipeline, only the last stage has a loss."""
+    if diverged := next((rank for rank in ranks if rank.no_loss in NOT_FINITE), None):
+        return None, diverged.no_loss
+    newest = max((rank for rank in ranks if rank.no_loss != "none"), key=lambda rank: rank.step, default=None)
+    return (newest.loss, "") if newest else (None, "none" if ranks else "")
 
 
 def _safeguards(ranks: Sequence[Rank]) -> Safeguards:
@@ -214,6 +236,7 @@ def incident_row(incident: Incident) -> IncidentRow:
         run=incident.runs[-1] if incident.runs else "",
         part_of=incident.part_of,
         nodes="" if incident.node else compress(incident.nodes),
+        fix=incident.fix,
         choice=str(incident.choice.get("action", "")),
         remedy=max((str(f["action"]) for f in incident.findings if "action" in f), key=strength, default=""),
     )

@@ -38,6 +38,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridagent.wire.proof import IDENTICAL
+from gridctl.model.fixes import Fix
 from gridctl.model.proofs import RankProof
 from gridctl.model.transfers import Outcome
 
@@ -146,12 +147,13 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     links: list[dict[str, Any]] = []  #: likewise; value is the address
     findings: list[dict[str, Any]] = []
     decision: dict[str, Any] = {}
-    choice: dict[str, Any] = {}  #: the latest recommendation, with the cost of each alternative
+    choice: dict[str, Any] = {}  #: the latest assessment of its node, with the cost of each alternative
     plans: list[str] = []
     runs: list[str] = []
     evidence: list[dict[str, Any]] = []  #: the newest audit record of each collection, oldest first
     timeline: list[TimelineEntry] = []
     tenant: str = ""  #: when it was opened: its job's, or without a job its node's
+    fix: Fix | None = None  #: its recommended action while it is open; never journaled
 
 
 class IncidentAction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -89,6 +89,10 @@ def _incident_lines(incident: Subject) -> list[str]:
     ]
     about = [f"{incident.id} {one_line(incident.title)} [{incident.labels['severity']}]", *where]
     lines = [", ".join([*about, f"since {utc(incident.opened_unix_s)}"])]
+    if incident.exit_unix_s and not incident.closed:
+        lines.append(f"  STALLED: the job exits at {utc(incident.exit_unix_s)} unless it is recovered")
+    if incident.fix and not incident.closed:
+        lines.append(f"  recommended: {one_line(incident.fix)}")
     lines += [f"  {one_line(why)}" for why in incident.why[:3]]
     lines += [f"  {one_line(line)}" for news in list(incident.news.values())[:LINES_MAX] for line in news[:3]]
     if incident.closed and incident.outcome:
@@ -258,6 +262,7 @@ def webhook(message: Message) -> dict[str, Any]:
                 "title": subject.title,
                 "opened_unix_s": subject.opened_unix_s,
                 "closed": subject.closed,
+                "fix": subject.fix,
             }
             for subject in message.subjects
         ],

@@ -36,6 +36,8 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
     acked_by: str = ""
     closed: bool = False
     outcome: str = ""  #: why it was closed
+    fix: str = ""  #: its recommended action
+    exit_unix_s: float = 0.0  #: when its stalled job exits; 0: it is not stalled, or that is unknown
     news: dict[str, list[str]] = {}  #: "INCIDENT[ WHAT]" of a consequence -> its lines; each is sent once
 
     @property

@@ -49,7 +49,7 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
         f"{job.name} has not finished a step for {quiet_s:.0f} s. gridctl has not verified that it is waiting"
         f" for {node.name}",
         "ranks that wait outside an attempt (in an evaluation or a checkpoint) exit instead of stalling",
-        f"afterwards: gridctl recover node {node.name}{'' if node.reachable else ' --assume-dead'}",
+        f"afterwards the job is stalled: gridctl fix {job.name}",
     ]
     return JobCommand(members=members, steps=[Step(name="fence", text=text, calls=calls)], notes=notes)
 

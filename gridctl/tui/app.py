@@ -330,6 +330,11 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self.resume()
         self.action_flow.menu()
 
+    def action_fix(self) -> None:
+        """Plan the recommended action for the selection, or else for the stalled job."""
+        self.resume()
+        self.action_flow.fix()
+
     def action_arm(self) -> None:
         """Toggle between armed and read-only."""
         if self.action_flow.arming.left_s:

@@ -25,6 +25,7 @@ _KEYS = (
     Binding("w", "local('wide')", "all columns", id="console.wide"),
     Binding("F", "local('freeze')", "freeze the order of rows", id="console.freeze"),
     Binding("a", "acts", "actions", id="console.acts"),
+    Binding("f", "fix", "plan the recommended action", id="console.fix"),
     Binding("A", "arm", "arm or disarm", id="console.arm"),
     Binding("m", "local('mode')", "colours", id="console.mode"),
     Binding("s", "local('sort')", "sort by the next column", id="console.sort"),

@@ -188,6 +188,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             stops=True,
             preemption=runtime.preemption,
             auto_resume=resumes_by_itself(),
+            waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
         ),
         seat=CONTEXT.seat,
         gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],

@@ -54,6 +54,7 @@ class Runtime:
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.in_cutover = False  #: a handover's deadlines limit how long the training thread waits
         self.aborted = False  #: the training thread is blocked in an aborted step
+        self.waits_until_unix_s = 0.0  #: when it then gives up
         self.absent: list[int] = []  #: ranks that the job continues without
         self.shrunk_for_good = False  #: with a process or an agent that is too old to move shares
         self.preemption: Preemption | None = None

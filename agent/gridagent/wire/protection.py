@@ -117,6 +117,7 @@ class Protection(Message):
     stops: bool = False  #: it and its agent follow `Preempt` and `Seal`
     preemption: Preemption | None = None
     auto_resume: bool = False  #: the job's next start restores its newest checkpoint by itself
+    waits_until_unix_s: float = 0.0  #: while it is blocked in an aborted step: when it gives up and exits
 
 
 class Following(Message):

@@ -84,6 +84,7 @@ class RunnerStatus(Message):
     parking: bool = False  #: its child is a spare, or about to be one
     resumes: bool = False  #: it was launched with --resume
     hang_s: float = 0.0  #: from --hang-timeout; 0: the policy decides
+    hold_s: float = 0.0  #: how long it waits for a restart before it exits; 0: it is too old to say
     checkpoint_signal: str = ""
     borrowed: bool = False  #: it was a spare of the pool, and returns there
     gpus: list[int] = []

@@ -24,15 +24,20 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
+from gridctl.cli.stalls import stall_facts
 from gridctl.client.protection import protection_of
+from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
+from gridctl.model.fixes import Stall
 from gridctl.model.fleet import (
+    ACTIVE_STATES,
     Job,
     Node,
     Rank,
     Spare,
     disk_warning,
     join_names,
+    loss_text,
     ranks_of,
     state_of,
     superseded_ranks,
@@ -149,20 +154,24 @@ RANKS = (
         lambda s: f"{s * 1000:.0f} ms" if s else "-",
         label="step time",
     ),
-    Column("loss", lambda r: r.loss, lambda loss: "-" if loss is None else f"{loss:.4f}"),
+    Column("loss", lambda r: r.loss, cell=lambda r: loss_text(r.loss, r.no_loss, ".4f")),
     Column("pid", lambda r: r.pid),
     Column("session", lambda r: r.session),
 )
 
 JOBS = (
     Column("name", lambda j: j.name),
-    Column("state", lambda j: j.state),
-    Column("ranks", lambda j: len(j.ranks)),
+    Column("state", lambda j: j.state, cell=lambda j: j.ended or j.state),
+    Column(
+        "ranks", lambda j: len(j.ranks), cell=lambda j: str(sum(r.state in ACTIVE_STATES for r in j.ranks))
+    ),
     Column("world_size", lambda j: j.world_size),
     Column("epoch", lambda j: j.epoch, label="generation"),
     Column("step", lambda j: j.step),
     Column("nodes", lambda j: sorted({rank.node for rank in j.ranks})),
 )
+#: Shown while a job that has ended is listed.
+ENDED = Column("ended_why", lambda j: j.ended_why, wraps=True, label="first exit")
 
 SPARES = (
     Column("node", lambda s: s.node),
@@ -191,6 +200,7 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
             "nodes_unmonitored": [node.name for node in nodes if unmonitored(node)],
             "nodes_low_on_disk": [node.name for node in nodes if disk_warning(node)],
             "jobs": [job.name for job in console.controller.view("jobs", Job)],
+            "stalled": to_full_builtins(stalls_of(console.controller)),
             "spares_parked": sum(
                 spare.state == "parked" for spare in console.controller.view("spares", Spare)
             ),
@@ -234,7 +244,11 @@ _SHOWN = {"nodes_unmonitored": _with_pointer, "nodes_low_on_disk": _with_pointer
 
 
 def _fleet_page(found: dict[str, Any]) -> Page:
-    columns = [Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None) for key in found]
+    columns = [
+        Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None)
+        for key in found
+        if key != "stalled"
+    ]
     shown = [
         Column(
             column.title,
@@ -248,7 +262,8 @@ def _fleet_page(found: dict[str, Any]) -> Page:
     shown.sort(key=lambda column: (*_ALWAYS, *_IF_ANY).index(column.title))
     if warning := lag_warning(found.get("lag_s", 0.0)):
         shown.append(Column("warning", lambda _: warning))
-    return Page(data=found, columns=columns, items=[found], vertical=True, shown=shown)
+    facts = stall_facts(msgspec.convert(found.get("stalled", []), list[Stall]))
+    return Page(data=found, columns=columns, items=[found], vertical=True, shown=shown, facts=facts)
 
 
 def nodes(
@@ -291,12 +306,15 @@ def jobs(
     def page(found: list[Job]) -> Page:
         if not name:
             empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
-            return listing(found, JOBS, empty, where)
+            is_wanted = output is Format.table and any(job.ended_why for job in found)
+            return listing(found, (*JOBS, ENDED) if is_wanted else JOBS, empty, where)
         by_name = {job.name: job for job in found}
         job = by_name.get(job_names.full_name(name, by_name))
         if job is None:
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
-        facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]
+        facts: list[tuple[str, Any]] = [("job", job.name), ("state", job.ended or job.state)]
+        facts += [("first exit", job.ended_why)] * bool(job.ended_why)
+        facts += [("generation", job.epoch), ("step", job.step)]
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
         facts += [("user", user_of(rank)) for rank in job.ranks[:1] if rank.owner and rank.owner.guest]
         facts += _protection(job)
@@ -305,7 +323,13 @@ def jobs(
         job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
         return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)
 
-    fetch_and_present(lambda: console.controller.view("jobs", Job), page, output, watch)
+    def with_stalls(found: list[Job]) -> Page:
+        full_name = job_names.full_name(name, [job.name for job in found]) if name else ""
+        stalls = [stall for stall in stalls_of(console.controller) if full_name in ("", stall.job)]
+        shown = page(found)
+        return dataclasses.replace(shown, facts=[*stall_facts(stalls), *shown.facts])
+
+    fetch_and_present(lambda: console.controller.view("jobs", Job), with_stalls, output, watch)
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:

@@ -1,5 +1,6 @@
 """`gridctl incidents` and `gridctl incident show`: what went wrong, what was decided, what was done."""
 
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -20,7 +21,10 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
+from gridctl.cli.stalls import stall_facts
+from gridctl.client.stalls import stalls_of
 from gridctl.model import units
+from gridctl.model.fixes import Stall
 from gridctl.model.hostlist import compress
 from gridctl.model.runs import Incident
 
@@ -39,6 +43,7 @@ INCIDENTS = (
     Column("assigned_to", lambda i: i.assigned_to),
     Column("title", lambda i: i.title),
 )
+FIXES = (Column("id", lambda i: i.id), Column("fix", lambda i: i.fix.line, label="what to do", wraps=True))
 TIMELINE = (
     Column("t_unix_s", lambda m: m.t_unix_s, local_time),
     Column("kind", lambda m: m.kind),
@@ -82,7 +87,10 @@ def incidents(
         if not members:  # a member is listed only if its cause is not
             listed = {incident.id for incident in filter_items(found, INCIDENTS, where)}
             found = [incident for incident in found if incident.part_of not in listed]
-        return listing(found, INCIDENTS, empty, where)
+        shown_page = listing(found, INCIDENTS, empty, where)
+        open_ones = [incident for incident in shown_page.items if incident.fix]
+        below = [Page(data=None, columns=FIXES, items=open_ones, title="Recommended")] * bool(open_ones)
+        return replace(shown_page, facts=stall_facts(stalls_of(console.controller)), below=below)
 
     if len(fetch_and_present(fetch, page, output, watch)) > shown > 0:
         print_notice(f"output truncated to the newest {plural(shown, 'incident')}; --limit 0 prints all")
@@ -106,21 +114,13 @@ def _evidence(incident: Incident) -> str:
     return warning or f"none collected: gridctl collect {incident.id}"
 
 
-def _command(incident: Incident) -> str:
-    """Return the reset or reboot command, if the decision or a finding calls for one."""
-    from gridctl.runbook.reset import command_for
-
-    items = (item for item in (incident.decision, *incident.findings) if item)
-    commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in items]
-    command = next(filter(None, commands), "")
-    return f"when the node is idle: {command}" if command else ""
-
-
-def _page(incident: Incident) -> Page:
+def _page(incident: Incident, stalls: list[Stall]) -> Page:
     facts: list[tuple[str, object]] = [
+        *stall_facts([s for s in stalls if incident.fix and s.fix.line == incident.fix.line])[:1],
+        ("title", incident.title),
+        ("recommended", incident.fix and incident.fix.line),
         ("incident", incident.id),
         ("state", incident.state),
-        ("title", incident.title),
         ("kind", incident.kind),
         ("node", incident.node),
         ("nodes", compress(incident.nodes)),
@@ -138,25 +138,26 @@ def _page(incident: Incident) -> Page:
         ("plans", " ".join(incident.plans)),
         ("runs", " ".join(incident.runs)),
         ("evidence", _evidence(incident)),
-        ("command", _command(incident)),
     ]
     choice = incident.choice
     if choice:
-        facts += choice_facts(choice, choice["p_24h"], choice["basis"])
+        facts += choice_facts(choice, choice["p_24h"], choice["basis"], "assessment")
     below = [alternatives(choice.get("alternatives", []))]
     return Page(
         data=to_full_builtins(incident), columns=TIMELINE, items=incident.timeline, facts=facts, below=below
     )
 
 
-def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple[str, object]]:
-    """Return the recommended action as facts of a page."""
+def choice_facts(
+    choice: dict[str, Any], p_24h: float, basis: str, label: str = "recommended"
+) -> list[tuple[str, object]]:
+    """Return the assessment of a node as facts of a page."""
     wanted = choice["wanted"]
     remark = "" if wanted == choice["action"] else f" (preferred: {wanted})"
     automatic = ", automatic" if choice["automatic"] else ""
     close = "; a close call" if choice["uncertain"] else ""
     return [
-        ("recommended", f"{choice['action']}{automatic}{remark}"),
+        (label, f"{choice['action']}{automatic}{remark}"),
         *(("" if index else "because", line) for index, line in enumerate(choice["why"])),
         ("forecast", f"P(fault in 24 h) {p_24h:.2g}: {basis}"),
         ("cheapest", f"{choice['cheapest']}{close}"),
@@ -182,6 +183,11 @@ def show(
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Show an incident's findings, decision, runs and timeline."""
+    """Show an incident's recommended action, findings, runs and timeline."""
     console = Console.of(context)
-    fetch_and_present(lambda: console.controller.get("incident", incident, Incident), _page, output, watch)
+    fetch_and_present(
+        lambda: console.controller.get("incident", incident, Incident),
+        lambda found: _page(found, stalls_of(console.controller)),
+        output,
+        watch,
+    )

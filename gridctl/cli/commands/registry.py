@@ -1,5 +1,8 @@
 """Every command by task: where it is defined, and its line in `gridctl --help`."""
 
+#: The commands that `gridctl --help` opens with.
+FIRST = ("tui", "fleet", "incidents", "fix", "logs", "diagnose", "doctor", "demo")
+
 #: Task -> command -> ("module:name" in commands/, summary). With the summaries, `--help` imports no command.
 TASKS = {
     "Set up": {
@@ -33,12 +36,14 @@ TASKS = {
         "nodes": ("fleet:nodes", "List nodes and what runs on them."),
         "gpus": ("gpus:gpus", "Show each GPU's readings, errors and processes."),
         "jobs": ("fleet:jobs", "List training jobs and their ranks."),
+        "logs": ("logs:logs", "Print a rank's output, across its moves and restarts."),
         "risk": ("risk:risk", "Show each node's failure risk and the recommended action."),
         "topology": ("topology:topology", "Show racks, switches and cooling zones."),
         "latency": ("topology:latency", "Measure the latency between nodes."),
         "fabric": ("fabric:app", "Measure the paths between nodes, and set up their lanes."),
     },
     "Handle an incident": {
+        "fix": ("fix:fix", "Do what is recommended for an incident, job or node."),
         "incidents": ("incidents:incidents", "List open incidents."),
         "incident": ("incident:app", "Show, acknowledge, close or report an incident."),
         "diagnose": ("diagnose:diagnose", "Explain a log or a tool's output."),

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gridctl import __version__
 from gridctl.control.runs.rollout import rollout_status
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import WAITING, Node, Spare, jobs, spares, state_of
+from gridctl.model.fleet import WAITING, Node, Spare, spares, state_of
 from gridctl.model.live import Health, JobRow, NodeRow, Picture
 from gridctl.model.rows import incident_row, job_row, maintenance_rows, node_row
 
@@ -65,6 +66,7 @@ class PictureBuilder:
         nodes = [controller.fleet.nodes[name] for name in sorted(controller.fleet.nodes)]
         parked = spares(nodes)
         recent_incidents = state.incidents.recent(now_unix_s)
+        scene = controller.scenes.now()
         unended = set(state.unfinished_runs())
         hidden = set([run for run in state.runs if run not in unended][:-RUNS_ENDED_MAX])
         return Picture(
@@ -72,8 +74,9 @@ class PictureBuilder:
             health=self._health(),
             nodes=self._rows(nodes, parked, now_unix_s),
             jobs=self._jobs(nodes),
+            stalls=list(scene.stalls.values()),
             spares=parked,
-            incidents=[incident_row(incident) for incident in recent_incidents],
+            incidents=[incident_row(scene.with_fix(incident)) for incident in recent_incidents],
             runs=[state.run(run) for run in state.runs if run not in hidden],
             maintenances=maintenance_rows(state.maintenance.maintenances.values()),
         )
@@ -127,7 +130,7 @@ class PictureBuilder:
         if begun_s < self._jobs_due_s:
             return self._picture.jobs
         saved, prover = self._controller.fleet.state.saved, self._controller.prover
-        rows = [job_row(job, saved.get(job.name), prover.proved(job)) for job in jobs(nodes)]
+        rows = [job_row(job, saved.get(job.name), prover.proved(job)) for job in listed_jobs(nodes)]
         self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
         return rows
 

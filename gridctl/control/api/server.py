@@ -21,6 +21,7 @@ from gridctl.control.api.attestation import AttestationRoutes
 from gridctl.control.api.fabric import FabricRoutes
 from gridctl.control.api.limited.guard import TenantGuard
 from gridctl.control.api.live import LIVE_S, PictureBuilder
+from gridctl.control.api.logs import LogRoutes
 from gridctl.control.api.routes import (
     ADMISSION,
     Route,
@@ -42,17 +43,17 @@ from gridctl.control.incidents.evidence import collect
 from gridctl.control.maintenance import manager, quarantine
 from gridctl.control.runs import placement, rollout
 from gridctl.control.slurm.manager import CHANGES, LISTS
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import jobs
 from gridctl.model.live import update_between
 from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.notices import SilenceRequest
 from gridctl.model.plans import Gate, Request
 from gridctl.model.rehearsals import Rehearsal, RehearsalRequest
-from gridctl.model.runs import IncidentAction
+from gridctl.model.runs import Incident, IncidentAction
 from gridctl.model.slurm import SlurmRequest
 from gridctl.model.team import ADMIN, OPERATOR, VIEWER, StopRequest
 
@@ -96,6 +97,7 @@ class Service:
             *self._approvals.routes(),
             *AttestationRoutes(controller.fleet).routes(),
             *FabricRoutes(controller.fleet, controller.path_probes).routes(),
+            *LogRoutes(controller.fleet).routes(),
             *devices.routes(controller),
             *digest.routes(controller.fleet),
             *keys.routes(controller),
@@ -200,11 +202,12 @@ class Service:
         views: dict[str, Callable[[], Any]] = {
             "nodes": lambda: nodes,
             "judged-nodes": lambda: controller.assessor.with_verdicts(nodes),
-            "jobs": lambda: jobs(nodes),
+            "jobs": lambda: listed_jobs(nodes),
             "spares": lambda: placement.judged_spares(controller.fleet, nodes),
             "slots": lambda: controller.spare_pool.rows(),
-            "incidents": lambda: state.incidents.all(_limit(request)),
-            "open-incidents": state.incidents.open,
+            "incidents": lambda: self._with_fixes(state.incidents.all(_limit(request))),
+            "open-incidents": lambda: self._with_fixes(state.incidents.open()),
+            "stalls": lambda: list(controller.scenes.now().stalls.values()),
             "plans": lambda: list(state.plans.values()),
             "runs": state.all_runs,
             "rehearsals": lambda: list(state.rehearsals.values())[-_limit(request) :],
@@ -228,13 +231,16 @@ class Service:
         find: dict[str, Callable[[str], Any]] = {
             "run": state.run,
             "plan": state.plan,
-            "incident": state.incident,
+            "incident": lambda name: self._with_fixes([state.incident(name)])[0],
             "risk": self._controller.assessor.risk_for,
             "findings": self._findings,
             "rehearsal": self._controller.rehearsals.find,
             "steps": self._controller.fleet.steps.newest,
         }
         return json_response(find[request.match_info["what"]](request.match_info["id"]))
+
+    def _with_fixes(self, incidents: list[Incident]) -> list[Incident]:
+        return list(map(self._controller.scenes.now().with_fix, incidents))
 
     def _findings(self, node: str) -> list[Finding]:
         if node not in self._controller.fleet.nodes:
@@ -293,7 +299,7 @@ class Service:
     async def _job(self, request: web.Request) -> web.StreamResponse:
         """Return a job from a fresh poll, for clients that are about to change it."""
         name = request.match_info["id"]
-        for job in jobs((await self._controller.fleet.survey(set())).values()):
+        for job in listed_jobs((await self._controller.fleet.survey(set())).values()):
             if job.name == name:
                 return json_response(job)
         raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")

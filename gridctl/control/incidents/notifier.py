@@ -10,7 +10,7 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Literal
 
 import msgspec
@@ -36,6 +36,7 @@ from gridctl.notify import digest, messages
 from gridctl.notify.config import HANDLED, LABELS, NOTICES, Config, Labels, load
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due
 from gridctl.notify.send import DeliveryError, send
+from gridctl.runbook.fixes import Scene
 
 #: Alertmanager loses its alerts on restart, so they are resent this often.
 REFRESH_S = 60.0
@@ -97,6 +98,8 @@ class Notifier:
         self.config_error = ""  #: the error in notify.toml, if any; the previous config stays in force
         self._config = Config()
         self._stamp = -1
+        #: Returns what recommendations are chosen from; for a tenant, it is given a test for its jobs.
+        self.scene: Callable[[Callable[[str], bool] | None], Scene] | None = None
         self._was_read_only = ""
         self._refreshed_s = float("-inf")
         self._sending: dict[tuple[str, ...], asyncio.Task[None]] = {}
@@ -437,6 +440,11 @@ class Notifier:
             outcome=next((m.what for m in reversed(incident.timeline) if m.kind == "incident"), ""),
         )
         tenant = self._config.limit_of(subject.labels)
+        if self.scene and incident.state == "open":
+            scene = self.scene((lambda job: self._fleet.tenancy.of_job(job) == tenant) if tenant else None)
+            fix = scene.fix_of(incident)
+            exits = (stall.exit_unix_s for stall in scene.stalls.values() if stall.fix is fix)
+            subject = msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=next(exits, 0.0))
         return self._limited(subject, tenant) if tenant else subject
 
     def _limited(self, subject: Subject, tenant: str) -> Subject:

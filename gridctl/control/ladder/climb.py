@@ -112,9 +112,7 @@ class Climb:
         if self._job not in self._state.recoveries.open:
             if not (armed or _is_unreported(sight, trouble)):
                 return False
-            records.begin(
-                self._state, self._job, trouble, "" if armed else _advice(self._job, sight, trouble)
-            )
+            records.begin(self._state, self._job, trouble)
         recovery = self._state.recoveries.open[self._job]
         verdict = self._script_failure(recovery, sight)
         if verdict and 0 <= time.time() - recovery.began_unix_s < _LAST_CHECKPOINT_S:
@@ -215,7 +213,7 @@ class Climb:
     ) -> bool:
         """End a job that would only fail again, and return whether it is one."""
         trouble, launch = recovery.trouble, sight.launch
-        is_spent = launch and launch.restarts >= launch.restarts_max and not _may_go_on_live(sight)
+        is_spent = launch and launch.restarts >= launch.restarts_max and not troubles.may_go_on_live(sight)
         if not (verdict or is_spent):
             return False
         first = verdict[1] if verdict else trouble
@@ -236,20 +234,18 @@ class Climb:
         """Keep a restart planned, for a person to confirm."""
         if (
             sight.launch is None
-            or _may_go_on_live(sight)
+            or troubles.may_go_on_live(sight)
             or self._state.open_plan(recovery.incident, time.time())
         ):
             return
         request = Request(runbook=RESTART, job=self._job, incident=recovery.incident, who=PROPOSER)
         try:
-            plan = await self._runs.plan(
-                request, poll_only=self._sights.nodes_of(self._job, with_spares=True)
-            )
+            await self._runs.plan(request, poll_only=self._sights.nodes_of(self._job, with_spares=True))
         except Refused as error:
             self._note_refusal(recovery, RESTART, error)
             return
         why = self._state.rollout.why_not_armed(self._fleet.policy, self._job, {recovery.trouble.node} - {""})
-        text = f"operator needed: {why or 'a restart is not armed'}. Run `{plan.apply_command}`"
+        text = f"operator needed: {why or 'a restart is not armed'}. Run `gridctl fix {self._job}`"
         self._state.append("note", {"incident": recovery.incident, "job": self._job, "text": text})
 
     def _holds_node(self, trouble: Trouble) -> str:
@@ -300,18 +296,18 @@ class Climb:
         return False
 
     def _ways(self, rungs: Rungs, trouble: Trouble, sight: Sight) -> list[tuple[str, _Rung]]:
-        job = sight.job
-        ways: list[tuple[str, _Rung]] = []
-        is_live = self._fleet.policy.unattended and _may_go_on_live(sight) and trouble.kind != "hang"
-        waited_for = trouble.kind == "stopped" or (trouble.kind == "lost" and job and job.state != "standing")
-        if is_live and waited_for and not (trouble.kind == "lost" and sight.is_stalled and self._is_fenced()):
-            ways.append(("fence", rungs.fence))
-        ways += [("live", rungs.live)] * is_live
-        ways.append(("restart", rungs.restart))
-        ways += [("live", rungs.live_with_differences)] * is_live
-        return ways + [("shrink", rungs.shrink)] * (
-            is_live and any(r.protection.shrinks for r in sight.ranks)
-        )
+        named: dict[str, tuple[str, _Rung]] = {
+            "fence": ("fence", rungs.fence),
+            "live": ("live", rungs.live),
+            "restart": ("restart", rungs.restart),
+            "differing": ("live", rungs.live_with_differences),
+            "shrink": ("shrink", rungs.shrink),
+        }
+        unattended = self._fleet.policy.unattended
+        return [
+            named[way]
+            for way in troubles.ways(trouble, sight, is_fenced=self._is_fenced(), may_be_live=unattended)
+        ]
 
     def _is_fenced(self) -> bool:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
@@ -361,13 +357,6 @@ def _way_of(rung: str) -> str:
     return rung if rung in _TRIES_MAX else "live"
 
 
-def _may_go_on_live(sight: Sight) -> bool:
-    job = sight.job
-    return bool(
-        job and job.attempts and not job.sessionless and any(r.state in ACTIVE_STATES for r in job.ranks)
-    )
-
-
 def _is_unreported(sight: Sight, trouble: Trouble) -> bool:
     """Return whether detection opens no incident of its own for this trouble."""
     if trouble.kind in ("stopped", "hang"):
@@ -376,15 +365,5 @@ def _is_unreported(sight: Sight, trouble: Trouble) -> bool:
     return (
         sight.launch is not None
         and not is_standing
-        and (trouble.kind == "lost" or not _may_go_on_live(sight))
+        and (trouble.kind == "lost" or not troubles.may_go_on_live(sight))
     )
-
-
-def _advice(job: str, sight: Sight, trouble: Trouble) -> str:
-    if _may_go_on_live(sight) and trouble.kind in ("stopped", "lost"):
-        return f"`gridctl recover fence {trouble.node}` makes the other ranks stop waiting for it"
-    if sight.launch:
-        return (
-            f"`gridctl recover restart {job}` starts all ranks again; they wait for GRIDAGENT_HOLD_S (600 s)"
-        )
-    return "continue that process, or kill it and requeue the job"

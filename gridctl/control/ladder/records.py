@@ -18,7 +18,7 @@ _KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.J
 _RULE = "job.ladder"
 
 
-def begin(state: JournalState, job: str, trouble: Trouble, advice: str = "") -> None:
+def begin(state: JournalState, job: str, trouble: Trouble) -> None:
     """Begin a recovery, in the incident of the job's stall if one is open."""
     stalls = [i for i in state.incidents.open() if i.job == job and i.kind in (*STALLS, *ladder.KINDS)]
     if stalls:
@@ -27,7 +27,7 @@ def begin(state: JournalState, job: str, trouble: Trouble, advice: str = "") -> 
         incident, kind = f"i-{secrets.token_hex(4)}", _KINDS.get(trouble.kind, ladder.JOB_FAILED)
         node = trouble.node if trouble.kind == "lost" else ""
         _open(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
-        _find(state, incident, kind, node, job, list(filter(None, (trouble.text, advice))))
+        _find(state, incident, kind, node, job, [trouble.text])
     _note(state, incident, job, trouble.node, trouble.text, LadderEvent(event="trouble", trouble=trouble))
 
 

@@ -18,7 +18,7 @@ from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import spares, state_of
 from gridctl.model.ladder import Trouble
-from gridctl.model.plans import PROPOSER, Plan, Request
+from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args
@@ -31,8 +31,6 @@ _PARK_S = 120.0
 _PARK_BEGINS_S = 3.0
 #: The other ranks notice a death within a step.
 _STALL_S, _STALL_STEPS = 15.0, 3
-#: The state of the dead rank lacks what only it changed after its vote, if anything.
-_NOT_PROVEN = "not-proven"
 
 
 class Rungs:
@@ -51,9 +49,9 @@ class Rungs:
     async def live(self, trouble: Trouble) -> Plan:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(trouble)
-        differences = [blocker.text for blocker in plan.blockers if blocker.code != _NOT_PROVEN]
+        differences = [blocker.text for blocker in plan.blockers if blocker.code != NOT_PROVEN]
         job, codes = self._sights.of(self._job).job, {blocker.code for blocker in plan.blockers}
-        helps = codes and codes <= {_NOT_PROVEN, VARIABLES_LOST}
+        helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST}
         if helps and job and job.replication and plan.request and not by_standbys(plan):
             with contextlib.suppress(Refused):  # a few steps are cheaper than a doubt
                 return await self._plan_request(replace(plan.request, source="memory"))

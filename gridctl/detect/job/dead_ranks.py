@@ -8,17 +8,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
-from gridctl.detect.job.death_report import describe
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision, Finding
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank
+from gridctl.model.fleet import GIVEN_UP, Job, Rank
 
 RANK_DIED = "rank_died"
 #: The rank's node does not respond: unknown, not failed. No decision follows.
 RANK_SILENT = "rank_silent"
 KINDS = (RANK_DIED, RANK_SILENT)
 RULE = "job.stands"
-#: Begins the reason that gives a dead rank's signal or exception.
+#: Begins the note that gives a dead rank's signal or exception.
 EXIT = "how it ended: "
 #: Outcomes of a stalled job.
 RESUMED = "the job is training again"
@@ -170,20 +169,6 @@ class StalledJobs:
         return death
 
 
-def with_exit(found: Finding | Decision, nodes: Mapping[str, Node]) -> Finding | Decision:
-    """Add to the finding of a dead rank how its process ended, if its agent saw that."""
-    if not (isinstance(found, Finding) and found.kind == RANK_DIED):
-        return found
-    status = nodes[found.node].status if found.node in nodes else None
-    why = [
-        f"{EXIT}rank {ended.rank} on {found.node}: {describe(ended)}"
-        + f": {ended.detail}" * bool(ended.detail)
-        for ended in (status.exits if status else ())
-        if found.whose.startswith(f"{ended.session}@")
-    ]
-    return msgspec.structs.replace(found, why=[*found.why, *why[-1:]])
-
-
 def _alive(job: Job) -> frozenset[str]:
     return frozenset(rank.session for rank in job.ranks if rank.state in _ALIVE)
 
@@ -197,8 +182,6 @@ def _silence_finding(job: Job, rank: Rank, now_unix_s: float) -> Finding:
         f"{rank.node} is not responding (or has only just reconnected), which does not mean that it failed."
         f" {job.name} is stalled at step {job.step}, waiting for rank {rank.rank} on that node. The other"
         " ranks wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
-        f"check its agent (`gridctl doctor`); if you know that {rank.node} is dead: gridctl swap plan"
-        f" {rank.node} --assume-dead",
     ]
     found = _death_finding(job, rank, now_unix_s, again=False)
     return msgspec.structs.replace(found, kind=RANK_SILENT, why=why, fault="monitor")
@@ -213,7 +196,6 @@ def _death_finding(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Find
     why = [
         f"the process of rank {rank.rank} of {job.name} has exited; stalled at step {job.step}: ranks"
         f" {waiting}. They wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
-        f"gridctl swap plan {rank.node}: a new process takes over the rank; the plan shows from where",
     ]
     if again:
         why.append(_killed_before(job.step))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gridagent.wire import RankExit
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.death_report import describe
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, join_names
+from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
 from gridctl.model.ladder import Trouble
 from gridctl.model.launches import Launch, Runner
 from gridctl.model.policy import Hangs
@@ -84,6 +84,27 @@ def find(sight: Sight, hangs: Hangs) -> Trouble | None:
         ran_s=max(0.0, found.since_unix_s - launch.started_unix_s),
         checkpoint_unix_s=launch.checkpoint_unix_s,
     )
+
+
+def may_go_on_live(sight: Sight) -> bool:
+    """Return whether the job's surviving ranks can wait for a dead one's replacement."""
+    job = sight.job
+    return bool(
+        job and job.attempts and not job.sessionless and any(r.state in ACTIVE_STATES for r in job.ranks)
+    )
+
+
+def ways(trouble: Trouble, sight: Sight, *, is_fenced: bool = False, may_be_live: bool = True) -> list[str]:
+    """Return the ways to get a job going, best first: fence, live, restart, differing (live too), shrink."""
+    if not (may_be_live and may_go_on_live(sight)) or trouble.kind == "hang":
+        return ["restart"]
+    is_waited_for = trouble.kind == "stopped" or (
+        trouble.kind == "lost"
+        and bool(sight.job and sight.job.state != "standing")
+        and not (sight.is_stalled and is_fenced)
+    )
+    shrinks = any(rank.protection.shrinks for rank in sight.ranks)
+    return [*["fence"] * is_waited_for, "live", "restart", "differing", *["shrink"] * shrinks]
 
 
 def is_ending(sight: Sight) -> bool:

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from gridagent import duration
 from gridagent.plural import plural
+from gridctl.actions.fixing import FIX, shown_fix
 from gridctl.actions.nodes import COLLECT, REHEARSE, preview_rehearsal
 from gridctl.actions.planning import SWAP
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model import hostlist
+from gridctl.model.fixes import Fix
 from gridctl.model.rehearsals import CONFIRMATION, NODES_MIN, Rehearsal
 from gridctl.model.team import Approval, ApprovalRequest
 from gridctl.tui.actions.arm import MINUTES, Arming
@@ -87,10 +89,41 @@ class ActionFlow:
         subjects = view.subjects()
         kinds = {subject.kind for subject in subjects[:1]}
         kinds |= {FLEET} if "node" in kinds else set()
-        found = [verb for verb in VERBS if _is_offered(verb, view.name, kinds)]
+        found = [verb for verb in VERBS if verb.name != FIX.name and _is_offered(verb, view.name, kinds)]
         if "incident" in kinds and self._targets(SWAP, subjects):
             found += _REMEDIES
-        return [(verb, self._why_not(verb, self._targets(verb, subjects))) for verb in found]
+        offers = [(verb, self._why_not(verb, self._targets(verb, subjects))) for verb in found]
+        if (fix := self._fix_of(subjects)) is None:
+            return offers
+        first = replace(FIX, on=subjects[0].kind, text=f"RECOMMENDED: {fix.text if fix.plans else fix.line}")
+        why_not = "" if fix.plans or fix.run else "gridctl has nothing to plan for this"
+        # Beside a recommendation, a swap that cannot be made would only contradict it.
+        return [(first, why_not), *(offer for offer in offers if not (offer[0] is _REMEDIES[0] and offer[1]))]
+
+    def _fix_of(self, subjects: Sequence[Subject]) -> Fix | None:
+        return (
+            shown_fix(self._app.picture, subjects[0].kind, subjects[0].name) if len(subjects) == 1 else None
+        )
+
+    def fix(self) -> None:
+        """Plan the recommended action for the selection or, if it has none, for the job that exits first."""
+        subjects = self._app.current_view.subjects()
+        if self._fix_of(subjects) is None:
+            subjects = [Subject("job", stall.job) for stall in self._app.picture.stalls[:1]]
+        if subjects:
+            self._begin_fix(subjects[0])
+        else:
+            self._app.say("nothing to fix here: select an open incident")
+
+    def _begin_fix(self, subject: Subject) -> None:
+        fix, picture = self._fix_of([subject]), self._app.picture
+        if fix and fix.run:
+            self._app.go("runbook", fix.run)
+        elif fix and not fix.plans:
+            self._app.say(fix.line)
+        else:
+            is_twice = subject.name in picture.nodes and any(job.name == subject.name for job in picture.jobs)
+            self._look(FIX, f"{subject.kind}/{subject.name}" if is_twice else subject.name, {})
 
     def _targets(self, verb: Verb[Any], subjects: Sequence[Subject]) -> Sequence[Subject]:
         """Return what the action applies to. An open incident stands for its node."""
@@ -136,6 +169,8 @@ class ActionFlow:
         """With `ask`, a plan's values are shown for editing even if none is missing."""
         if why := self._why_not(verb, subjects):
             self._app.say(f"{verb.name}: {why}")
+        elif verb.name == FIX.name:
+            self._begin_fix(subjects[0])
         elif verb.level == READ_ONLY:
             name = _joined(verb, subjects)[0].name
             ask = (

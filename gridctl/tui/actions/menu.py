@@ -59,6 +59,7 @@ class Menu(ModalScreen[Verb[Any] | None]):
             if event.character == verb.key:
                 event.stop()
                 self._chosen(verb, why_not)
+                return
 
     def _chosen(self, verb: Verb[Any], why_not: str) -> None:
         if why_not:

@@ -14,7 +14,7 @@ from gridctl.model.team import OPERATOR, role_text
 from gridctl.tui.frame.bar import Bar, spread
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.views.base import Change
-from gridctl.tui.widgets.text import short
+from gridctl.tui.widgets.text import fitted, short
 from gridctl.visible import visible
 
 #: Width limits, so that one long name does not crowd out the rest.
@@ -50,8 +50,9 @@ def fleet_summary(picture: Picture) -> list[Item]:
         unmonitored += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
     counts = [(f"{verdicts[word]} {word.upper()}", tone) for word, tone in _WRONG.items() if verdicts[word]]
     counts += [(f"{plural(unmonitored, 'GPU')} UNMONITORED", "blind")] * bool(unmonitored)
+    is_stalled = bool(picture.stalls) or any(job.state == "standing" for job in picture.jobs)
     if verdicts and not counts:
-        counts = [("all healthy", "good")]
+        counts = [("no node fault", "dim") if is_stalled else ("all healthy", "good")]
     unclosed = sum(incident.state == "open" for incident in without_members(picture.incidents))
     return [
         *_alarms(picture),
@@ -62,6 +63,18 @@ def fleet_summary(picture: Picture) -> list[Item]:
         ),
         Item(plural(unclosed, "open incident"), "$warn" * bool(unclosed), plural(unclosed, "incident")),
     ]
+
+
+def stall_line(picture: Picture, now_unix_s: float, width: int) -> Content | None:
+    """Return a banner for the stalled job that exits first. An older controller gives no countdown."""
+    names = [stall.job for stall in picture.stalls] or [j.name for j in picture.jobs if j.state == "standing"]
+    if not names:
+        return None
+    text = f" STALLED  {short(names[0], _NAME_CELLS)}"
+    for stall in picture.stalls[:1]:
+        more = f" (and {plural(len(names) - 1, 'more job')})" * (len(names) > 1)
+        text += f" {stall.countdown(now_unix_s)}{more}   :fix {short(stall.job, _NAME_CELLS)}   {stall.cause}"
+    return Content.assemble((fitted(text, width), "bold reverse $bad"))
 
 
 def _alarms(picture: Picture) -> list[Item]:
@@ -121,7 +134,8 @@ class Header(Bar):
         """Take an update. Nodes are counted again only if the result can differ."""
         self._picture = change.now
         now, before = (
-            (p.rollout, p.health and p.health.lag_s, p.incidents) for p in (change.now, change.before)
+            (p.rollout, p.health and p.health.lag_s, p.incidents, p.stalls, [job.state for job in p.jobs])
+            for p in (change.now, change.before)
         )
         if change.touches("verdict", "devices", "frozen", "unmonitored") or now != before:
             self._summary = fleet_summary(change.now)
@@ -164,10 +178,14 @@ class Header(Bar):
         right.append(badge(f"ARMED {minutes}:{seconds:02}", "bad") if armed_s else Item("read-only"))
         if not lost:
             right.append(Item(f"{age_s:.0f} s old", "$dim", brief=""))
-        self._show(left, right, stale=bool(lost))
+        banner = stall_line(self._picture, self._picture.t_unix_s + age_s, self.app.size.width)
+        self._show(left, right, stale=bool(lost), banner=banner)
 
-    def _show(self, left: list[Item], right: list[Item], *, stale: bool = False) -> None:
+    def _show(
+        self, left: list[Item], right: list[Item], *, stale: bool = False, banner: Content | None = None
+    ) -> None:
         width, height = self.app.size
         lines = header_lines(left, right, width)[: max(1, height // _SCREEN_SHARE)]
+        lines = [banner, *lines] if banner else lines
         self.set_class(stale, "old")
         self.show_lines([Content(line.plain) for line in lines] if stale else lines)  # nothing stale is green

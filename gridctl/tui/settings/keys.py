@@ -25,7 +25,10 @@ from gridctl.errors import ConfigError
 RESERVED = frozenset(f"ctrl+{letter}" for letter in "basqjoz")
 #: Global bindings that apply only in some views. A view whose own binding has the same key gets it.
 YIELDING = frozenset(
-    [f"console.{name}" for name in ("filter", "faults", "wide", "freeze", "mode", "sort", "sort_before")]
+    [
+        f"console.{name}"
+        for name in ("filter", "faults", "wide", "freeze", "mode", "sort", "sort_before", "fix")
+    ]
     + [f"replay.{name}" for name in ("pause", "faster", "slower", "next", "before")]
 )
 #: Their keys cannot be taken, unless the file gives them others.

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from gridctl.model.fleet import Spare, user_of
+from gridctl.model.fleet import NOT_FINITE, Spare, loss_text, user_of
 from gridctl.model.live import IncidentRow, JobRow, NodeRow
 from gridctl.model.runs import Run
 from gridctl.tui.widgets.table import Column
@@ -23,8 +23,10 @@ TONES = {
         "running",
         "specialising",
         "aborted",
+        "stopped",
+        "requeued",
     },
-    "bad": {"faulty", "unreachable", "lost", "failed", "held", "open", "rolled-back", "interrupted"},
+    "bad": {"faulty", "unreachable", "lost", "died", "failed", "held", "open", "rolled-back", "interrupted"},
     "blind": {"blind", "unknown"},
 }
 _TONE_OF = {word: name for name, words in TONES.items() for word in words}
@@ -84,7 +86,13 @@ NODES: tuple[Column[NodeRow], ...] = (
 )
 JOBS: tuple[Column[JobRow], ...] = (
     Column("name", "NAME", lambda j: j.name, column_width=16, share=1, pinned=True),
-    Column("state", "STATE", lambda j: j.state, column_width=10, tone=lambda j: tone(j.state)),
+    Column(
+        "state",
+        "STATE",
+        lambda j: j.ended or j.state,
+        column_width=10,
+        tone=lambda j: tone(j.ended or j.state),
+    ),
     Column("ranks", "RANKS", lambda j: j.ranks, column_width=5, right=True),
     Column("world_size", "WORLD", lambda j: j.world_size, column_width=5, right=True),
     Column("epoch", "GEN", lambda j: j.epoch, column_width=5, right=True),
@@ -93,8 +101,8 @@ JOBS: tuple[Column[JobRow], ...] = (
     Column(
         "loss",
         "LOSS",
-        lambda j: j.loss,
-        lambda v: "-" if v is None else f"{v:.4f}",
+        lambda j: float(j.no_loss) if j.no_loss in NOT_FINITE else j.loss,
+        lambda loss: loss_text(loss, "", ".4f"),
         column_width=9,
         right=True,
     ),
@@ -115,7 +123,13 @@ INCIDENTS: tuple[Column[IncidentRow], ...] = (
     Column("kind", "KIND", lambda i: i.kind, column_width=16, share=1),
     Column("node", "NODE", lambda i: i.node or i.nodes or "-", column_width=12, share=2),
     Column("job", "JOB", lambda i: i.job, lambda text: text or "-", column_width=10, share=1),
-    Column("decision", "DECISION", lambda i: i.decision, lambda text: text or "-", column_width=10),
+    Column(
+        "decision",
+        "DECISION",
+        lambda i: i.fix.action if i.fix else i.decision,
+        lambda text: text or "-",
+        column_width=12,
+    ),
     Column("run", "RUN", lambda i: i.run, lambda text: text or "-", column_width=10),
     Column("acked_by", "ACKED BY", lambda i: i.acked_by, lambda text: text or "-", column_width=12),
     Column("title", "TITLE", lambda i: i.title, column_width=10, share=4),

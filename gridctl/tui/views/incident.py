@@ -37,7 +37,7 @@ _STYLES = {
     r"\b(OPEN|FATAL|CRITICAL|FAILED)\b": "bold $bad",
     r"\b(WARNING|HELD|REFUSED)\b": "$warn",
     r"^COLLECTED\b": "$good",
-    r"^ *> .*|^decided: \w+|\bgridctl .*": "bold $accent",
+    r"^ *> .*|(?s:(?<=^recommended: ).*)|\bgridctl .*": "bold $accent",
 }
 
 
@@ -57,6 +57,7 @@ class IncidentView(PageView):
         Binding("P", "report", "Open its postmortem report", id="incident.report"),
     ]
     hints = {
+        "console.fix": "fix",
         "console.acts": "act",
         "incident.replay": "replay",
         "incident.report": "report",
@@ -193,19 +194,24 @@ def _row_lines(row: IncidentRow) -> Iterator[str]:
 def incident_lines(incident: Incident, picture: Picture) -> list[str]:
     """Return the whole page, with external text escaped and long lines truncated."""
     sections = (
-        ("Members", _members(incident, picture))
-        if incident.members
-        else ("Recommended action", _choice(incident)),
+        ("Members", _members(incident, picture)) if incident.members else ("Assessment", _choice(incident)),
         ("Findings", _findings(incident)),
         ("Plans and runs", _runs(incident, picture.runs)),
         ("Evidence", evidence_lines(incident)),
         ("Notes and links", _notes(incident)),
         ("Timeline", _timeline(incident)),
     )
-    lines = list(_head(incident, picture.t_unix_s))
+    lines = [*_answer(incident, picture), *_head(incident, picture.t_unix_s)]
     for title, section in sections:
         lines += ["", Heading(title), *section]
     return lines
+
+
+def _answer(incident: Incident, picture: Picture) -> Iterator[str]:
+    """Yield what to do. The row is newer than the incident, which is fetched only now and then."""
+    row = _row(picture, incident.id)
+    if fix := row.fix if row else incident.fix:
+        yield f"{'recommended:':<13}{short(fix.line, SENTENCE)}" + "  (press f)" * fix.plans
 
 
 def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
@@ -236,7 +242,9 @@ def _members(cause: Incident, picture: Picture) -> Iterator[str]:
     rows = {row.id: row for row in picture.incidents}
     for name in cause.members[:TIMELINE_MAX]:
         row = rows.get(name)
-        facts = (row.state, row.title, row.decision, row.run) if row else ("closed",)
+        facts = (
+            (row.state, row.title, row.fix.text if row.fix else row.decision, row.run) if row else ("closed",)
+        )
         yield "  " + "  ".join(short(text, SENTENCE) for text in (name, *facts) if text)
     if more := len(cause.members[TIMELINE_MAX:]):
         yield f"  {more} more: gridctl incidents --members"
@@ -273,8 +281,7 @@ def _findings(incident: Incident) -> Iterator[str]:
 
 
 def _choice(incident: Incident) -> Iterator[str]:
-    from gridctl.assess.decide import Choice  # lazy: the console's first screen needs neither
-    from gridctl.runbook.reset import command_for
+    from gridctl.assess.decide import Choice  # lazy: the console's first screen does not need it
 
     decision = incident.decision
     reasons = [f"  because {short(why, SENTENCE)}" for why in _texts(decision.get("why"))]
@@ -295,10 +302,6 @@ def _choice(incident: Incident) -> Iterator[str]:
             yield from (line for line in lines if line not in said)
     if not decision and not incident.choice:
         yield "  no decision or assessment yet"
-    sources = [found for found in (decision, *incident.findings) if found]
-    commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in sources]
-    if command := next(filter(None, commands), ""):
-        yield f"  once the node is idle: {short(command, SENTENCE)}"
 
 
 def _runs(incident: Incident, runs: Iterable[Run]) -> Iterator[str]:

@@ -97,12 +97,12 @@ SUCCEED = """
     incident record {incident} --out incident.jsonl.gz
     simulate --nodes 2 --hours 0.5 --out made.jsonl; detect score made.jsonl; help exit-codes; version
     controller status; team list; context list; approvals
-    attest status; fabric paths; gpus; config schema; help schema; help man pages
+    attest status; fabric paths; gpus; logs {job} --tail 1; config schema; help schema; help man pages
 """
 #: These only call the API, and need what this fleet lacks. The controller refuses them in the same words.
 REFUSED = """
     incident merge i-a --into i-b !; recover rank none; recover node none; recover device none 0; grow none !
-    recover restart none; prove none !
+    recover restart none; prove none !; fix none !
     recover rollback none; recover fence none; recover apply p-none !; degrade shares none --restore !
     degrade power none --restore !; run abort r-none !; run rollback r-none !; run resume r-none !
     spares hold 1 !; spares release !; standby add none 0 !; standby drop none 0 !; checkpoint stop none !

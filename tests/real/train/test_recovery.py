@@ -44,7 +44,7 @@ def test_a_rank_that_dies_costs_no_step(crashing: CrashFleet, job: Job, fault: s
             trace.losses[rank].insert(9, control.losses[rank][9])
         assert_same(run, trace, control)
         incident = client.get("incident", plan.incident, Incident)
-        assert any("gridctl swap plan" in line for found in incident.findings for line in found["why"])
+        assert any("stalled at step" in line for found in incident.findings for line in found["why"])
 
 
 def test_with_auto_a_dead_rank_is_recovered_without_an_operator(crashing: CrashFleet) -> None:

@@ -40,9 +40,9 @@ def test_all_sections_are_shown_in_order() -> None:
     text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0, runs=[RUN])))
     expected = (
         "state:       OPEN", "severity:    FATAL", "acked by:    ann", "assigned to: bob", "90 s ago",
-        "Recommended action", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
-        "a close call", "  watch              3.1 GPU-h, 7.75 USD", "REFUSED: no spare for one GPU",
-        "> swap_now           0.0125 GPU-h",
+        "Assessment", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
+        "a close call", "  watch              3.1 GPU-h, $7.75", "REFUSED: no spare for one GPU",
+        "> swap_now           45 GPU-s",
         "Findings", "gpu:1: ecc: FATAL, decisive, reported 2 times", "| NVRM: Xid (PCI:0000:9b:00): 48",
         "Plans and runs", "plan p-1", "run r-1: HELD, by ann", "failed   cut no answer", "run r-0",
         "Evidence", "COLLECTED  n2", "/e/n2.tar.gz", f"4096 bytes, sha256 {'c' * 64}",

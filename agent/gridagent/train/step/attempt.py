@@ -548,7 +548,9 @@ class Attempts:
             requeue(runtime, f"step {runtime.step} was aborted ({why}) and cannot be repeated: {trouble}")
         if not failures.wait_until_dropped(hold_s()):
             requeue(runtime, f"collectives of the old groups did not finish within {hold_s():g} s ({why})")
-        remedy = f"until recovery (`gridctl recover rank {runtime.job}`)"
+        left_s = max(0.0, until_s - time.monotonic())
+        runtime.waits_until_unix_s = time.time() + left_s
+        remedy = f"until recovery (`gridctl fix {runtime.job}`), for at most {left_s:.0f} s"
         print_notice(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
         runtime.aborted = True
         runtime.set_blocked(True)  # jobs posted from now on wait for the cleanup below

@@ -12,6 +12,7 @@ from gridctl.control.api.access import Denied
 from gridctl.control.api.limited.sight import Sight
 from gridctl.control.api.routes import caller
 from gridctl.control.controller import Controller
+from gridctl.runbook.fixes import Scene
 
 T = TypeVar("T")
 
@@ -30,6 +31,11 @@ class Call:
         """What its path names."""
         found = self.request.match_info
         return found.get("id") or found.get("name") or found.get("node", "")
+
+    @property
+    def scene(self) -> Scene:
+        """What the tenant's recommended actions are chosen from."""
+        return self.controller.scenes.now(self.sight.owns_job)
 
     async def answer(self, kind: type[T]) -> T:
         """Carry the request out, and return the answer that anybody else would get."""

@@ -69,7 +69,10 @@ class TenantGuard:
         if not (tenant := caller(request).tenant):
             return whole
         try:
-            return limited_picture(whole, await self._sight(tenant), self._controller.monitor.findings)
+            sight, controller = await self._sight(tenant), self._controller
+            return limited_picture(
+                whole, sight, controller.monitor.findings, controller.scenes.now(sight.owns_job)
+            )
         except Refused:
             raise ConnectionAbortedError from None  # the console connects again, and is told why
 

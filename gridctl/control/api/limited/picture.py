@@ -6,13 +6,17 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.control.api.limited.sight import Sight
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import WAITING, active_ranks, jobs, spares
+from gridctl.model.fleet import WAITING, active_ranks, spares
 from gridctl.model.live import NodeRow, Picture
 from gridctl.model.rows import incident_row, job_row, node_why
+from gridctl.runbook.fixes import Scene
 
 
-def limited_picture(whole: Picture, sight: Sight, findings: Callable[[str], list[Finding]]) -> Picture:
+def limited_picture(
+    whole: Picture, sight: Sight, findings: Callable[[str], list[Finding]], scene: Scene
+) -> Picture:
     """Return a picture that takes only the machines' readings from `whole`."""
     nodes, share = [node for node in sight.nodes() if node.name in whole.nodes], sight.share
     saved = {
@@ -26,9 +30,12 @@ def limited_picture(whole: Picture, sight: Sight, findings: Callable[[str], list
         t_unix_s=whole.t_unix_s,
         health=health
         and replace(health, journal_seq=sight.seq, rollout=health.rollout and sight.rollout(health.rollout)),
-        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in jobs(nodes)],
+        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed_jobs(nodes)],
+        stalls=list(scene.stalls.values()),
         spares=spares(nodes),
-        incidents=[incident_row(incident) for incident in sight.incidents.recent(whole.t_unix_s)],
+        incidents=[
+            incident_row(scene.with_fix(incident)) for incident in sight.incidents.recent(whole.t_unix_s)
+        ],
         runs=[run for run in whole.runs if run.id in share.runs],
     )
     whys = [node_why(node, sight.findings(findings(node.name))) for node in nodes]

@@ -10,15 +10,16 @@ from msgspec.structs import replace
 
 from gridagent.wire import GpuProcess
 from gridctl.control.api.limited.call import Call, Rule
-from gridctl.control.api.limited.sight import BATCH
+from gridctl.control.api.limited.sight import BATCH, SIGHT
 from gridctl.control.api.routes import read_body, whole_number
 from gridctl.control.runs.placement import judged_spares
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.journal.tenant_share import FLEET, TenantShare
 from gridctl.model.attestation import Attestations, Selection
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.devices import NodeDevices
 from gridctl.model.findings import Finding
-from gridctl.model.fleet import Job, Node, jobs, jobs_on
+from gridctl.model.fleet import Job, Node, jobs_on
 from gridctl.model.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
 from gridctl.model.notices import NotifyStatus
 from gridctl.model.plans import Plan
@@ -68,13 +69,16 @@ async def _list(call: Call) -> object:
     sight, state = call.sight, call.controller.fleet.state
     match call.request.match_info["what"]:
         case "jobs":
-            return jobs(sight.nodes())
+            return listed_jobs(sight.nodes())
         case "spares":
             return judged_spares(call.controller.fleet, sight.nodes())
         case "incidents":
-            return sight.incidents.all(max(0, whole_number(call.request, "limit")))
+            limit = max(0, whole_number(call.request, "limit"))
+            return list(map(call.scene.with_fix, sight.incidents.all(limit)))
         case "open-incidents":
-            return sight.incidents.open()
+            return list(map(call.scene.with_fix, sight.incidents.open()))
+        case "stalls":
+            return list(call.scene.stalls.values())
         case "plans":
             return [plan for plan in state.plans.values() if plan.id in sight.share.plans]
     return [state.run(run) for run in state.runs if run in sight.share.runs]
@@ -90,7 +94,7 @@ async def _tenants(call: Call) -> list[_Data]:
 
 
 async def _incident(call: Call) -> Incident:
-    return call.sight.incident(call.name)
+    return call.scene.with_fix(call.sight.incident(call.name))
 
 
 async def _plan(call: Call) -> Plan:
@@ -135,7 +139,7 @@ async def _findings(call: Call) -> list[Finding]:
 
 async def _job(call: Call) -> Job:
     await call.controller.fleet.survey(set())
-    for job in jobs(call.sight.nodes()):
+    for job in listed_jobs(call.sight.nodes()):
         if job.name == call.name:
             return job
     raise call.sight.unknown("job", call.name, "jobs")
@@ -156,6 +160,13 @@ async def _steps(call: Call) -> object:
         return []
     steps = call.controller.fleet.steps.newest(call.name)  # kept by name, which may have changed hands
     return [step for step in steps if step.t_unix_s > share.since_unix_s.get(call.name, 0.0)]
+
+
+async def _logs(call: Call) -> web.StreamResponse:
+    if not call.sight.share.owns_job(call.name):
+        raise call.sight.unknown("job", call.name, "jobs")
+    call.request[SIGHT] = call.sight
+    return await call.handler(call.request)  # not masked: a job could print names to see which exist
 
 
 async def _devices(call: Call) -> NodeDevices:
@@ -225,6 +236,7 @@ RULES: dict[str, Rule] = {
     "GET /v1/view/nodes": _nodes,
     "GET /v1/view/judged-nodes": _nodes,
     **{f"GET /v1/view/{what}": _list for what in "jobs spares incidents open-incidents plans runs".split()},
+    "GET /v1/view/stalls": _list,
     "GET /v1/view/risk": _risks,
     "GET /v1/view/places": _rows_by_node,
     "GET /v1/view/tenants": _tenants,
@@ -242,6 +254,7 @@ RULES: dict[str, Rule] = {
     "GET /v1/team": _team,
     "GET /v1/notify": _notify,
     "GET /v1/events": _events,
+    "POST /v1/logs/{id}": _logs,
     "POST /v1/attest/status": _attestations,
     "POST /v1/checkpoint/ls": _checkpoints,
 }

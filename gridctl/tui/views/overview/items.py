@@ -4,7 +4,8 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.live import JobRow, Picture, without_members
+from gridctl.model.fleet import loss_text
+from gridctl.model.live import IncidentRow, JobRow, Picture, without_members
 from gridctl.tui.data.series import JobPoint
 from gridctl.tui.data.times import format_duration
 from gridctl.tui.views.base import Subject
@@ -37,7 +38,7 @@ def job_lines(
     cells = max(0, min(60, (width - 62) // 2))
     times_s = tuple(point.step_s for point in points)
     span_s = (0.0, 1.5 * max(filter(None, times_s), default=1.0))  # from zero, or jitter looks like trouble
-    loss, step = "-" if job.loss is None else f"{job.loss:.4g}", f"{job.step_s:.3f} s" if job.step_s else "-"
+    loss, step = loss_text(job.loss, job.no_loss, ".4g"), f"{job.step_s:.3f} s" if job.step_s else "-"
     return [
         [
             (fitted(job.name, 13), "bold"),
@@ -101,13 +102,20 @@ def incidents(picture: Picture) -> Items:
                 (row.title, ""),
             ],
             [
-                ("-> " + (row.choice or row.decision or row.remedy or "review").replace("_", " "), "accent"),
+                ("-> " + recommended(row), "accent"),
                 (f"  {row.node or row.nodes}", "dim"),
             ],
         ]
         for row in sorted(without_members(picture.incidents), key=lambda row: -gravity.get(row.severity, 0))
         if row.state == "open"
     }
+
+
+def recommended(row: IncidentRow) -> str:
+    """Return an incident's recommended action. A replay or an older controller has only the assessment."""
+    return (
+        row.fix.text if row.fix else (row.choice or row.decision or row.remedy or "review").replace("_", " ")
+    )
 
 
 def spares(picture: Picture) -> Items:

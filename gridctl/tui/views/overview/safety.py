@@ -5,11 +5,13 @@ from collections import Counter
 from typing import NamedTuple
 
 from gridagent.plural import plural
+from gridctl.model.fleet import NOT_FINITE, loss_text
 from gridctl.model.live import LETTERS, JobRow, Picture
 from gridctl.tui.data.times import format_duration
 
 #: Each verdict's colour, worst first.
 TONES = {
+    "STALLED": "bad",
     "STOPPED": "bad",
     "AT RISK": "bad",
     "UNKNOWN": "blind",
@@ -53,8 +55,12 @@ def headline(judged: list[tuple[JobRow, Safety]], picture: Picture) -> Safety:
 
 def judge(job: JobRow, picture: Picture) -> Safety:
     """Return a job's verdict, with the gravest reason."""
-    if job.state == "finished":
+    if stall := next((stall for stall in picture.stalls if stall.job == job.name), None):
+        return Safety("STALLED", stall.fix.line)
+    if "finished" in (job.state, job.ended):
         return Safety("IDLE", "finished")
+    if job.ended:
+        return Safety("STOPPED", f"{job.ended} at step {job.step}; {job.ended_why}")
     if job.state != "training":
         unheard = job.state == "incomplete" and all(rank.endswith(":unknown") for rank in job.missing)
         why = f"{job.state.replace('standing', 'stalled')}, {job.ranks} of {job.world_size} ranks active"
@@ -69,7 +75,8 @@ def judge(job: JobRow, picture: Picture) -> Safety:
     return Safety(
         "SAFE",
         "on healthy nodes, with spares and a recent checkpoint"
-        + f"; proved: {', '.join(proved)}" * bool(proved),
+        + f"; proved: {', '.join(proved)}" * bool(proved)
+        + "; it reports no loss" * (job.no_loss == "none"),
     )
 
 
@@ -98,8 +105,8 @@ def _unproved(job: JobRow, picture: Picture) -> str:
 
 
 def _threat(job: JobRow, picture: Picture) -> str:
-    if job.loss is not None and not math.isfinite(job.loss):
-        return f"its loss is {job.loss}"
+    if job.no_loss in NOT_FINITE or not math.isfinite(job.loss or 0):
+        return f"its loss is {loss_text(job.loss, job.no_loss, '')}"
     rows = filter(None, map(picture.nodes.get, job.nodes))
     if sick := [row for row in rows if row.verdict in ("faulty", "suspect")]:
         worst = min(sick, key=lambda row: row.verdict != "faulty")
@@ -119,8 +126,8 @@ def _doubt(job: JobRow, picture: Picture) -> str:
     quiet_s = picture.t_unix_s - job.t_step_unix_s
     if job.t_step_unix_s and quiet_s > max(QUIET_S, QUIET_STEPS * job.step_s):
         return f"no step for {format_duration(quiet_s)}"
-    if job.loss is None:  # JSON has no NaN, so the two look alike
-        return "its loss is not a number, or not reported"
+    if job.loss is None and job.no_loss != "none":  # an older agent sends null for both
+        return "its loss is unknown: missing or NaN"
     return "" if job.safeguards else "its protection is not reported"
 
 

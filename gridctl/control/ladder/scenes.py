@@ -1,0 +1,48 @@
+"""Gather what `runbook/fixes.py` recommends from."""
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from gridctl.control.fleet.freezes import frozen_scopes
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder.sights import Sights
+from gridctl.runbook.fixes import Scene
+
+#: Largest share of time spent on gathering for consoles and notifications, which ask every second.
+_SHARE = 0.05
+
+
+class Scenes:
+    """One per controller."""
+
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+        self._fleet, self._monitor, self._sights = fleet, monitor, Sights(fleet, monitor)
+        self._last: Scene | None = None
+        self._due_s = 0.0
+
+    def now(self, owns: Callable[[str], bool] | None = None) -> Scene:
+        """Return the fleet's scene or, with `owns`, that of the tenant whose jobs it admits."""
+        if self._last is None or time.monotonic() >= self._due_s:
+            began_s = time.monotonic()
+            self._last = self._gather()
+            self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
+        return replace(self._last, owns=owns) if owns else self._last
+
+    def _gather(self) -> Scene:
+        fleet, state, monitor = self._fleet, self._fleet.state, self._monitor
+        return Scene(
+            nodes=dict(fleet.nodes),
+            policy=fleet.policy,
+            sights={
+                name: sight
+                for name, sight in self._sights.all()
+                if not (sight.job and sight.is_stalled and monitor.is_in_doubt(sight.job))
+            },
+            incidents=state.incidents.open(),
+            runs=[state.run(run) for run in state.unfinished_runs() if not state.gives_way(run)],
+            is_faulty=lambda node: monitor.verdict(node) == "faulty",
+            frozen=lambda job: frozen_scopes(state, job, fleet.nodes.values()),
+            doubts=monitor.warnings,
+        )

@@ -1,0 +1,70 @@
+"""What a person must do where no runbook helps: words and a command, with {node}, {job} and {id}."""
+
+from gridctl.detect.job.dead_jobs import JOB_DIED
+from gridctl.detect.liveness.conditions import DISK_FULL
+from gridctl.model.ladder import SCRIPT_FAILED
+
+Advice = tuple[str, str]
+
+READ_FINDINGS: Advice = ("read the findings and decide", "gridctl incident show {id}")
+CHECK_NODE: Advice = ("check the power, network and agent of {node}, which does not report", "gridctl doctor")
+READ_LOG: Advice = ("find the error in the log of {job}, and start the job again", "gridctl logs {job}")
+_QUARANTINE = "gridctl quarantine add {node}"
+_COLLECT = "gridctl collect {id}"
+
+#: By the incident's kind. These say more than the action of a finding, or have no finding.
+BY_KIND: dict[str, Advice] = {
+    JOB_DIED: READ_LOG,
+    SCRIPT_FAILED: READ_LOG,
+    DISK_FULL: ("free space on the agent's disk of {node}", "gridctl nodes {node}"),
+    "missing_data": CHECK_NODE,
+    "quarantine": ("repair {node}, then have it tested", "gridctl quarantine return {node}"),
+    "quarantine_overdue": (
+        "repair or replace {node}, then have it tested",
+        "gridctl quarantine return {node}",
+    ),
+    "not_purged": ("wipe the disks of {node} before it leaves the site", ""),
+    "maintenance": ("see why the work on {node} stopped, and resume or cancel it", "gridctl maintain list"),
+    "auto_disarmed": ("review the runs that disarmed `auto`, then arm it again", "gridctl policy rearm"),
+    "attestation_failed": ("find out what has changed in the boot chain", "gridctl attest status"),
+    "protection_lost": ("give {job} back the protection that it lacks", "gridctl jobs {job}"),
+}
+
+_GROUPS: dict[str, Advice] = {
+    "per_gpu per_node manual_review": READ_FINDINGS,
+    "run_ab_test": ("test whether the GPUs of {node} compute correctly", "gridctl prove JOB --node {node}"),
+    "collect_stacks": ("collect the stacks, and see where the ranks wait", _COLLECT),
+    "collect_stacks_then_restart": ("collect the stacks, then start the job again", _COLLECT),
+    "gather_shards_before_evacuation": ("copy the checkpoint's shards off {node}", "gridctl checkpoint ls"),
+    "fail_verification reject_checkpoint use_previous_checkpoint": (
+        "use an earlier checkpoint",
+        "gridctl checkpoint ls",
+    ),
+    "fix_config": ("correct the setting that the findings name", "gridctl incident show {id}"),
+    "fix_app": ("have the job's owner correct the script; the node is not at fault", ""),
+    "restart_app recover_rank": ("start the job again; the node is not at fault", ""),
+    "refuse_spare": ("keep spares off {node}", "gridctl cordon {node}"),
+    "page_facility": ("call the facility's staff", ""),
+    "check_cooling": ("have the cooling of {node} checked", ""),
+    "check_power": ("have the power supply of {node} checked", ""),
+    "defer_reset_to_window reset_gpu_before_reuse drain_and_reset_gpu evacuate_and_reset_gpu": (
+        "reset the GPU of {node}",
+        "",
+    ),
+    "evacuate_and_reboot": ("reboot {node}", ""),
+    "rollback_driver": ("install the previous driver on {node}", "gridctl cordon {node}"),
+    "drain_then_restart_fabricmanager": ("restart the fabric manager of {node}", "gridctl cordon {node}"),
+    "replace_dimm_in_window": ("replace the memory module of {node}", _QUARANTINE),
+    "drain_and_check_cable": ("check the cable of {node}", _QUARANTINE),
+    "drain_and_reseat evacuate_and_inspect_pcie": ("reseat the card of {node}", _QUARANTINE),
+    "drain_and_replace_drive": ("replace the drive of {node}", _QUARANTINE),
+    "evacuate_domain_check_switch": ("check the NVLink switch of {node}", _QUARANTINE),
+    "drain_and_diagnose isolate_suspect_rank isolate_suspect_peer": (
+        "run diagnostics on {node}",
+        _QUARANTINE,
+    ),
+    "drain_and_replace_gpu replace_gpu evacuate_and_replace_gpu": ("replace the GPU of {node}", _QUARANTINE),
+    "keep_drained hold_node_out_of_service quarantine": ("keep {node} out of service", _QUARANTINE),
+}
+#: By the strongest action of the incident's findings: all of `model.actions.ACTIONS` that ask for something.
+BY_ACTION = {action: advice for actions, advice in _GROUPS.items() for action in actions.split()}

@@ -1,0 +1,397 @@
+"""Choose the one recommended action of an incident, or of a stalled job. Pure.
+
+It has no opinion of its own. A stalled job gets the first rung of the ladder that is open to it, and a node
+what the assessment has chosen, which is what the autopilot does.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from shlex import quote
+
+from msgspec.structs import replace
+
+from gridagent.plural import plural
+from gridctl.assess.decide import LEAVING
+from gridctl.detect.job import dead_ranks, troubles
+from gridctl.detect.job.troubles import Sight
+from gridctl.model import ladder
+from gridctl.model.actions import strength
+from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.fixes import FOLLOW, NOTHING, PERSON, WAIT, Fix, Stall
+from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names
+from gridctl.model.hostlist import compress
+from gridctl.model.ladder import Trouble
+from gridctl.model.maintenance import TICKETS
+from gridctl.model.policy import Policy
+from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.runbooks import (
+    EVACUATE_DEVICE,
+    FENCE,
+    HOT_SWAP,
+    RECOVER_NODE,
+    RECOVER_RANK,
+    RESET,
+    RESTART,
+)
+from gridctl.model.runs import Incident, Run
+from gridctl.runbook import advice, reset
+from gridctl.runbook.swap import shrinking
+from gridctl.runbook.swap.spares import choose
+
+#: What a rank waits for if its agent does not say: the default of GRIDAGENT_HOLD_S.
+_HOLD_S = 600.0
+_HANG, _DIVERGED = "silent_hang", ("loss_spike", "numerical_corruption")
+_OF_STALLS = (*dead_ranks.KINDS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, QUORUM_LOST, _HANG)
+_PARK = "gridagent park"
+
+
+@dataclass
+class Scene:
+    """The fleet at one moment."""
+
+    nodes: Mapping[str, Node]
+    policy: Policy
+    sights: Mapping[str, Sight]  #: of the jobs that have a live process
+    incidents: Collection[Incident] = ()  #: the open ones
+    runs: Collection[Run] = ()  #: the unfinished ones that give way to no other
+    is_faulty: Callable[[str], bool] = lambda _: False  #: of a node
+    frozen: Callable[[str], Collection[str]] = lambda _: ()  #: the frozen scopes that cover a job
+    doubts: Callable[[str], list[str]] = lambda _: []  #: why a stalled job should not simply be recovered
+    owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
+    _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
+
+    @cached_property
+    def jobs(self) -> JobIndex:
+        return JobIndex(self.nodes.values())
+
+    @cached_property
+    def stalls(self) -> dict[str, Stall]:
+        """By job, the one that exits first in front."""
+        found = (_stall(self, name, sight) for name, sight in self.sights.items() if self.may_see(name))
+        ordered = sorted(filter(None, found), key=lambda stall: stall.exit_unix_s or float("inf"))
+        return {stall.job: stall for stall in ordered}
+
+    def may_see(self, job: str) -> bool:
+        return self.owns is None or self.owns(job)
+
+    def fix_of(self, incident: Incident) -> Fix:
+        """Return the incident's recommended action."""
+        known = self._fixes.get(incident.id)
+        if known is None or known[0] is not incident:
+            known = self._fixes[incident.id] = incident, _of_incident(self, incident)
+        return known[1]
+
+    def with_fix(self, incident: Incident) -> Incident:
+        """Return the incident with its recommended action, if it is open."""
+        return replace(incident, fix=self.fix_of(incident)) if incident.state == "open" else incident
+
+
+# ------------------------------------------------------------------------------------------ stalled jobs
+
+
+def _stall(scene: Scene, name: str, sight: Sight) -> Stall | None:
+    trouble = troubles.find(sight, scene.policy.hangs)
+    is_stalled = sight.is_stalled and not troubles.is_ending(sight)
+    own = [i for i in scene.incidents if i.job == name and i.kind in _OF_STALLS]
+    stepped_unix_s = max((r.t_step_unix_s - sight.nodes[r.node].skew_s for r in sight.ranks), default=0.0)
+    if hung := [
+        i for i in own if i.kind == _HANG and 0 < stepped_unix_s < i.opened_unix_s and not is_stalled
+    ]:
+        text = "no rank finishes a step, although its GPUs are busy"
+        trouble = trouble or Trouble(kind="hang", text=text, since_unix_s=hung[0].opened_unix_s)
+    if not (trouble or is_stalled) or troubles.is_cancelled(sight):
+        return None
+    node = trouble.node if trouble else ""
+    fix = _obstacle(scene, name) or _of_stall(scene, name, sight, trouble)
+    exit_unix_s, estimated = _exit_of(sight, stepped_unix_s)
+    unknown = "too few replicas are left" if sight.job and sight.job.quorum else "the cause is not known yet"
+    return Stall(
+        job=name,
+        cause=trouble.text if trouble else unknown,
+        fix=_about(fix, min(own, key=lambda i: i.node != node).id if own else "", name),
+        node=node,
+        since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else sight.now_unix_s)),
+        exit_unix_s=round(exit_unix_s),
+        exit_estimated=estimated,
+    )
+
+
+def _exit_of(sight: Sight, stepped_unix_s: float) -> tuple[float, bool]:
+    """Return when the first process stops waiting, or 0; and whether that is an estimate."""
+    ends = []
+    for rank in sight.ranks:
+        if rank.state == "standing" and (until_unix_s := rank.protection.waits_until_unix_s):
+            ends.append((until_unix_s - sight.nodes[rank.node].skew_s, False))
+    if not ends and stepped_unix_s and any(rank.state == "standing" for rank in sight.ranks):
+        ends.append((stepped_unix_s + _HOLD_S, True))
+    for runner in sight.holders.values():
+        if runner.answers and runner.of.state in ("failed", "stopped"):
+            hold_s = runner.of.hold_s
+            ends.append((runner.local(runner.of.changed_unix_s) + (hold_s or _HOLD_S), not hold_s))
+    return min(ends, default=(0.0, False))
+
+
+def _obstacle(scene: Scene, job: str) -> Fix | None:
+    """Return what comes before any new plan for a job: its run, or a freeze."""
+    if run := next((run for run in scene.runs if run.job == job), None):
+        return _of_run(run)
+    if scopes := sorted(scene.frozen(job)):
+        text = f"{scopes[0]} is frozen; ask whoever froze it, then thaw it"
+        return Fix(action=PERSON, text=text, command="gridctl thaw" + f" {quote(job)}" * (scopes[0] == job))
+    return None
+
+
+def _of_run(run: Run) -> Fix:
+    if run.state in ("held", "interrupted"):
+        text = f"run {run.id} is {run.state}; read why, then resume it or roll it back"
+        return Fix(action=PERSON, text=text, command=f"gridctl run show {run.id}", run=run.id)
+    text = f"wait for run {run.id}, which is under way"
+    return Fix(action=FOLLOW, text=text, command=f"gridctl run attach {run.id}", run=run.id)
+
+
+def _of_stall(scene: Scene, name: str, sight: Sight, trouble: Trouble | None) -> Fix:
+    if sight.job and sight.job.quorum:
+        return _of_replicas(scene, sight.job)
+    if trouble is None:
+        return Fix(action=WAIT, text="wait a few seconds: the cause is not known yet")
+    if doubts := scene.doubts(name):
+        return Fix(
+            action=PERSON, text=f"{doubts[0]}; to go on anyway", command=f"gridctl recover rank {quote(name)}"
+        )
+    rungs = list(_rungs(scene, name, sight, trouble))
+    if possible := [fix for fix in rungs if fix.plans]:
+        then = next((fix for fix in possible[1:] if fix.action == RESTART), None)
+        return replace(possible[0], otherwise=None if possible[0].action in (FENCE, RESTART) else then)
+    text = "end the job and start it again; it cannot wait for a rank, and has no --max-restarts"
+    if trouble.kind == "stopped":
+        text = f"continue the process of rank {trouble.rank} on {trouble.node} (kill -CONT), or {text}"
+    return rungs[0] if rungs else Fix(action=PERSON, text=text)
+
+
+def _rungs(scene: Scene, name: str, sight: Sight, trouble: Trouble) -> Iterator[Fix]:
+    """Yield for each of the ladder's ways its plan, or what a person must do to open it."""
+    job, node = sight.job, trouble.node
+    is_lost = trouble.kind == "lost" and not sight.nodes[node].reachable
+    leaves = node if is_lost or (node and scene.is_faulty(node)) else ""
+    dead = [r for r in sight.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
+    for way in troubles.ways(trouble, sight):
+        if way == "fence":
+            how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {trouble.rank} on {node}"
+            yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
+        elif way == "restart":
+            yield from _restart(scene, name, sight, leaves)
+        elif way == "shrink" and is_lost and job:  # on a node that answers, a spare can be parked
+            staying = [rank for rank in job.ranks if rank not in dead]
+            if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, scene.policy)):
+                text = f"no spare is usable; treat {node} as dead, and go on without {_named(dead)}"
+                yield Fix(action=RECOVER_NODE, text=text, job=name, node=node, assume_dead=True, shrink=True)
+        elif way == "live" and job:
+            yield _live(scene, job, dead, leaves, is_lost=is_lost)
+
+
+def _live(scene: Scene, job: Job, dead: list[Rank], leaves: str, *, is_lost: bool) -> Fix:
+    if not dead:
+        return Fix(action=RECOVER_RANK, text="connect its ranks again", job=job.name)
+    if leaves and _has_spares(scene, job, dead, same_node=False):
+        text = f"treat {leaves} as dead, and move {_named(dead)} to a spare"
+        text = text if is_lost else f"move {_named(dead)} off the faulty {leaves}, to a spare"
+        return Fix(action=RECOVER_NODE, text=text, job=job.name, node=leaves, assume_dead=is_lost)
+    if not is_lost and _has_spares(scene, job, dead, same_node=True):
+        return Fix(action=RECOVER_RANK, text=f"replace {_named(dead)} with a spare", job=job.name)
+    return _park(len(dead), "a free node" if leaves else f"{dead[0].node} or a free node")
+
+
+def _restart(scene: Scene, name: str, sight: Sight, leaves: str) -> Iterator[Fix]:
+    if (launch := sight.launch) is None:
+        return
+    here = [runner for runner in launch.holders.values() if runner.node.name == leaves]
+    parked = [
+        s
+        for n in scene.nodes.values()
+        if n.reachable and n.status and n.name != leaves
+        for s in n.status.spares
+    ]
+    if len(parked) < len(here) and not sight.nodes[leaves].reachable:
+        yield _park(len(here), "a free node")
+        return
+    leaves = leaves * (0 < len(here) <= len(parked))  # a doubtful node is better than none
+    text = f"restart {name} from its checkpoint" + f", without {leaves}" * bool(leaves)
+    without = leaves if leaves and sight.nodes[leaves].reachable else ""  # a lost node is left anyway
+    yield Fix(action=RESTART, text=text, job=name, node=without, at_once=True)
+
+
+def _of_replicas(scene: Scene, job: Job) -> Fix:
+    out = [rank for rank in job.ranks if job.quorum and job.quorum.leaves_out(rank.rank)]
+    if not out:
+        return Fix(action=WAIT, text=f"wait a few seconds: no replica of {job.name} is known to be left out")
+    silent = next((rank.node for rank in out if rank.state == "unknown"), "")
+    first = [
+        r for r in out if job.quorum and job.quorum.replica_of(r.rank) == job.quorum.replica_of(out[0].rank)
+    ]
+    if not _has_spares(scene, job, first, same_node=not silent):
+        return _park(len(first), "a free node")
+    return Fix(action=RECOVER_RANK, text=f"replace {_named(first)} with a spare", job=job.name)
+
+
+def _has_spares(scene: Scene, job: Job, ranks: list[Rank], *, same_node: bool) -> bool:
+    source, nodes = scene.nodes[ranks[0].node], scene.nodes
+    chosen = choose(ranks, source, nodes, scene.policy, allow_same_node=same_node, tenant=job.tenant)
+    return len(chosen.spares) >= len(ranks)
+
+
+def _park(count: int, where: str) -> Fix:
+    return Fix(
+        action=PERSON, text=f"no spare is usable; park {plural(count, 'spare')} on {where}", command=_PARK
+    )
+
+
+def _named(ranks: list[Rank]) -> str:
+    return f"rank{'s' * (len(ranks) > 1)} {join_names(str(rank.rank) for rank in ranks)}"
+
+
+def _about(fix: Fix, incident: str, name: str) -> Fix:
+    """Attach a fix to its incident. `name` is what its command names."""
+    command = f"gridctl fix {quote(name)}" if fix.plans else fix.command
+    otherwise = fix.otherwise and _about(fix.otherwise, incident, name)
+    return replace(fix, incident=incident, command=command, otherwise=otherwise)
+
+
+# --------------------------------------------------------------------------------------------- incidents
+
+
+def _of_incident(scene: Scene, incident: Incident) -> Fix:
+    if incident.state != "open":
+        return Fix(action=NOTHING, text="nothing to do: it is closed", incident=incident.id)
+    for stall in scene.stalls.values():
+        is_there = incident.node and stall.node == incident.node and incident.kind not in TICKETS
+        if is_there or (incident.job == stall.job and incident.kind != ladder.SCRIPT_FAILED):
+            return stall.fix
+    run = next((run for run in scene.runs if run.id in incident.runs), None)
+    fix = _of_run(run) if run else _by_kind(scene, incident) or _of_node(scene, incident)
+    if fix.job in scene.stalls:  # its ranks cannot move before it trains again
+        return scene.stalls[fix.job].fix
+    return _about((fix.plans and fix.job and _obstacle(scene, fix.job)) or fix, incident.id, incident.id)
+
+
+def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
+    kind = incident.kind
+    if kind in advice.BY_KIND and not incident.decision.get("preempt_job"):
+        return _advised(advice.BY_KIND[kind], incident)
+    if incident.members:
+        text = f"look for what {compress(incident.nodes) or 'these jobs'} share, then fix each member"
+        return Fix(action=PERSON, text=text, command="gridctl incidents --members")
+    if kind == "manual":
+        return Fix(action=NOTHING, text="nothing to do: it closes when its plan is applied, or expires")
+    if kind == NODE_DRAINED:
+        return _move(scene, incident) or Fix(action=NOTHING, text=f"nothing to do: {incident.node} is empty")
+    if kind in (*_OF_STALLS, LEFT_OUT):
+        job = scene.jobs.get(incident.job)
+        if kind == LEFT_OUT and job and job.quorum and job.quorum.left_out:
+            return _of_replicas(scene, job)
+        if incident.job not in scene.sights:
+            return _advised(advice.READ_LOG, incident)
+        if not incident.decision.get("preempt_job"):
+            return Fix(action=NOTHING, text=f"nothing to do: {incident.job} is not stalled now")
+    return None
+
+
+def _of_node(scene: Scene, incident: Incident) -> Fix:
+    node, choice = scene.nodes.get(incident.node), incident.choice
+    if node and not node.reachable:
+        return _advised(advice.CHECK_NODE, incident)
+    wanted = choice.get("wanted") or incident.decision.get("decision")
+    if wanted in LEAVING and choice.get("action") == "watch":  # somebody holds the node
+        return Fix(action=PERSON, text=str(next(iter(choice.get("why", ())), "ask whoever holds the node")))
+    if wanted in LEAVING and (fix := _move(scene, incident)):
+        return fix
+    if incident.kind in _DIVERGED:
+        return _of_divergence(scene, incident)
+    return _repair(scene, incident, node)
+
+
+def _move(scene: Scene, incident: Incident) -> Fix | None:
+    """Return the swap of the first job on the node; None if no rank is there."""
+    node = scene.nodes.get(incident.node)
+    names = sorted({rank.job for rank in active_ranks(node)}) if node else []
+    if not names:
+        return None
+    own = sorted(filter(scene.may_see, names), key=lambda name: name != incident.job)
+    if not own or (job := scene.jobs.get(own[0])) is None:
+        return Fix(action=NOTHING, text=f"nothing to do: no job of yours runs on {incident.node}")
+    ranks = [rank for rank in job.ranks if rank.node == incident.node]
+    fix = Fix(action=HOT_SWAP, text=f"move {job.name} off {incident.node}", job=job.name, node=incident.node)
+    device = str(incident.decision.get("device", ""))
+    if incident.choice.get("action") == "evacuate_device" and device.startswith("gpu:"):
+        text = f"move {job.name} off {device} of {incident.node}"
+        return replace(fix, action=EVACUATE_DEVICE, text=text, devices=[device])
+    if (
+        incident.choice.get("action") in LEAVING
+        or not ranks
+        or _has_spares(scene, job, ranks, same_node=False)
+    ):
+        return fix
+    return replace(_park(len(ranks), "a free node"), job=job.name)
+
+
+def _of_divergence(scene: Scene, incident: Incident) -> Fix:
+    """Only a person can tell the last good step: the newest snapshot may hold the bad values."""
+    node = scene.nodes.get(incident.node)
+    names = [incident.job] if incident.job else [rank.job for rank in active_ranks(node)] if node else []
+    if (job := next(filter(None, map(scene.jobs.get, filter(scene.may_see, names))), None)) is None:
+        return Fix(
+            action=PERSON, text="start the job again from a checkpoint from before its loss went wrong"
+        )
+    text = f"unless the loss of {job.name} comes back, return to a"
+    if job.replication:
+        command = f"gridctl recover rollback {quote(job.name)} --step STEP"
+        return Fix(action=PERSON, text=f"{text} snapshot from before it went wrong", command=command)
+    return Fix(
+        action=PERSON, text=f"{text} checkpoint from before it went wrong", command="gridctl checkpoint ls"
+    )
+
+
+def _repair(scene: Scene, incident: Incident, node: Node | None) -> Fix:
+    """Return what the strongest finding asks for. gridctl itself can only reset an idle node."""
+    found = [
+        f
+        for f in (incident.decision, *incident.findings)
+        if f.get("action") and f.get("type") != "suppressed"
+    ]
+    worst = max(found, key=lambda f: strength(str(f["action"])), default={"action": "manual_review"})
+    action, device = str(worst["action"]), str(worst.get("device", ""))
+    if action in ("none", "observe"):
+        return Fix(action=NOTHING, text="nothing to do but watch it")
+    fix = _advised(advice.BY_ACTION.get(action, advice.READ_FINDINGS), incident)
+    if node is None or node.status is None or strength(action) < strength("defer_reset_to_window"):
+        return fix
+    command = reset.command_for(action, node.name, device)
+    if active_ranks(node):
+        return replace(fix, text=f"once no job runs there, {fix.text}", command=command or fix.command)
+    if node.status.quarantined and not command:
+        return replace(
+            fix,
+            command=f"gridctl quarantine return {quote(node.name)}",
+            text=f"{fix.text}, then have it tested",
+        )
+    devices = [] if action == reset.REBOOT else [device]
+    if not command or scene.owns or ("gpu" if devices else "reboot") not in node.status.resets:
+        return fix
+    if blocker := next(reset.process_blockers(node), None):
+        return replace(fix, text=f"{blocker.text}; then {fix.text}", command=command)
+    return Fix(
+        action=RESET,
+        text=f"reset {device} of {node.name}" if devices else fix.text,
+        node=node.name,
+        devices=devices,
+    )
+
+
+def _advised(found: advice.Advice, incident: Incident) -> Fix:
+    text, command = found
+    names = {"node": incident.node, "job": incident.job, "id": incident.id}
+    return Fix(
+        action=PERSON,
+        text=text.format(id=incident.id, node=incident.node or "the nodes", job=incident.job or "the job"),
+        command=command.format(**{key: quote(name or key.upper()) for key, name in names.items()}),
+    )

@@ -1,0 +1,120 @@
+"""`gridctl fix` takes real jobs from a fault back to training, with no policy to help."""
+
+import json
+import os
+import re
+import signal
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from gridctl.demo.night.fleet import JOB
+from gridctl.model.fixes import Stall
+from gridctl.model.runs import Incident
+from support.fleets.command_line import data, gridctl
+from support.fleets.fleet import Job, assert_same
+from support.fleets.restarting import restart_fleet
+from support.fleets.swap_fleet import controller_of, parked, wait_for
+
+YES = ("--yes", "--reason", "a test")
+SMALL = Job("ddp", steps=40)
+
+
+@contextmanager
+def running(crashing):
+    home = crashing.home()
+    client = controller_of(home)
+    run = crashing.start(Job("ddp", ("attempt",), steps=40, env=(("GRIDAGENT_HOLD_S", "450"),)), hold=None)
+    try:
+        run.pace(0.3)
+        run.wait_sessions()
+        run.wait_step(5)
+        yield home.state, client, run
+    except BaseException:
+        print(run.logs(), home.log.read_text(errors="replace")[-2000:], client.view("stalls", Stall))
+        raise
+    finally:
+        client.stop()
+        client.close()
+        for process in run.processes():
+            process.kill()
+        crashing.let_go("")
+        crashing.check_and_clear()
+
+
+def recommended(client, action):
+    return wait_for(action, lambda: [s for s in client.view("stalls", Stall) if s.fix.action == action])[0]
+
+
+@pytest.mark.quick
+def test_from_kill_9_to_a_training_job(crashing):
+    with running(crashing) as (home, client, run):
+        assert "nothing to do" in gridctl(home, "fix", run.name).stdout
+        run.ranks.pop(1).process.kill()
+        recommended(client, "person")
+        assert "gridagent park" in gridctl(home, "fix", run.name, *YES, expect=3).stdout
+
+        spare = crashing.park(run)
+        run.left = [spare]
+        stall = recommended(client, "recover-rank")
+        assert 0 < stall.exit_unix_s - time.time() <= 451
+        assert not stall.exit_estimated
+        (incident,) = client.view("open-incidents", Incident)
+        line = f"replace rank 1 with a spare: gridctl fix {run.name}"
+        for words in ("fleet", "jobs", f"jobs {run.name}", "incidents", f"incident show {incident.id}"):
+            out = gridctl(home, *words.split()).stdout
+            assert re.match(r"STALLED: .* exits in \d", out), out
+            assert line in out.splitlines()[1] + out.splitlines()[2], out
+        assert f"`gridctl fix {run.name}`" in run.logs()
+        for name in (run.name, "n2", incident.id):
+            assert data(home, "fix", name, "--dry-run")["runbook"] == "recover-rank"
+        gridctl(home, "fix", "n1", *YES, expect=3)
+        gridctl(home, "fix", "nobody", *YES, expect=4)
+        gridctl(home, "fix", run.name, expect=3)
+        gridctl(home, "--read-only", "fix", run.name, *YES, expect=3)
+        assert not data(home, "run", "list")
+
+        begun = data(home, "fix", incident.id, *YES, "--detach")
+        run.ranks[1], run.left = spare, []
+        again = data(home, "fix", run.name, *YES)
+        assert again.get("id", begun["id"]) == begun["id"], "it follows the run, or finds it ended"
+        assert len(data(home, "run", "list")) == 1
+        wait_for("the incident closes", lambda: not data(home, "incidents"))
+        assert data(home, "fleet")["stalled"] == []
+        run.pace(0)
+        assert_same(run, run.finish(), crashing.control(SMALL), (1, stall_step(incident)))
+
+
+def stall_step(incident):
+    return incident.findings[0]["death"]["step"]
+
+
+@pytest.mark.matrix
+def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
+    with running(crashing) as (home, client, run):
+        spare = crashing.park(run)
+        run.left = [spare]
+        parked(client)
+        run.ranks[1].process.send_signal(signal.SIGSTOP)
+        recommended(client, "fence")
+        assert json.loads(gridctl(home, "fix", run.name, *YES, "-o", "json").stdout)["state"] == "done"
+        run.ranks[1], run.left = spare, []
+        run.pace(0)
+        run.finish()
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("fault", ["dead rank", "lost node"])
+def test_a_job_that_can_only_restart_is_restarted(fault):
+    with restart_fleet("", spares=1) as fleet:
+        fleet.run_one_by_one("--max-restarts=3")
+        fleet.until(fleet.parked, "the spare")
+        if fault == "dead rank":
+            os.kill(fleet.pid_of(2), signal.SIGKILL)
+        else:
+            fleet.signal_node("n3", signal.SIGKILL)
+        assert not recommended(fleet.client, "restart").exit_estimated
+        fleet.do("fix", JOB)
+        fleet.trains_on()
+        assert fleet.nodes_of_ranks()[2] == ("n3" if fault == "dead rank" else "n4")

@@ -1,0 +1,239 @@
+"""Every kind of incident has one recommended action, which the planner or the command line accepts."""
+
+import ast
+import csv
+import importlib
+import shlex
+from pathlib import Path
+
+import pytest
+import typer
+from msgspec.structs import replace
+
+import gridctl
+from gridagent.wire import Protection
+from gridctl.actions.fixing import _resolve, fixes_for, the_one
+from gridctl.cli.app import root
+from gridctl.detect.job import dead_ranks
+from gridctl.detect.job.troubles import Sight
+from gridctl.errors import Refused, UsageError
+from gridctl.model import ladder
+from gridctl.model.actions import ACTIONS
+from gridctl.model.fleet import jobs
+from gridctl.model.live import NodeRow, Picture
+from gridctl.model.maintenance import TICKETS
+from gridctl.model.policy import Policy
+from gridctl.model.rows import incident_row
+from gridctl.model.runs import Incident, Run
+from gridctl.notify import messages
+from gridctl.notify.schedule import Subject
+from gridctl.runbook import advice, fence, reset
+from gridctl.runbook.fixes import Scene
+from gridctl.runbook.swap.selection import select
+from gridctl.tui.frame.header import fleet_summary, stall_line
+from support.samples.runbook_world import JOB, NOW, fleet, node, plan_for, rank, status
+
+SOURCE = Path(gridctl.__file__).parent
+CLI = typer.main.get_command(root)
+
+
+def scene_of(nodes, *incidents, down=(), **more):
+    sights = {
+        job.name: Sight(job=job, launch=None, nodes=nodes, now_unix_s=NOW, down=down)
+        for job in jobs(nodes.values())
+    }
+    return Scene(nodes=nodes, policy=Policy(), sights=sights, incidents=incidents, **more)
+
+
+def world(others="training", second=None, protection=None, **changes):
+    """The job's rank 1, on n2, has the fields `second`."""
+
+    def one(number, **more):
+        guard = Protection(attempts=True, buddy=(number + 1) % 3, **(protection or {}))
+        more = {"state": others, "ward": (number - 1) % 3, "t_step_unix_s": NOW - 30, **more}
+        return {"ranks": [rank(number, protection=guard, **more)]}
+
+    return fleet(**{"n1": one(0), "n2": one(1, **(second or {})), "n3": one(2), **changes})
+
+
+def dead(**more):
+    return world("standing", {"state": "lost", "connected": False, "mark": "50 abc"}, **more)
+
+
+def silent(others="standing", **more):
+    nodes = world(others, {"state": "training"}, **more)
+    return nodes | {"n2": replace(nodes["n2"], reachable=False, error="timeout", seen_unix_s=NOW - 30)}
+
+
+def frozen():
+    return world(second={"stopped_unix_s": NOW - 30})
+
+
+def opened(kind, action="", wanted="", name="i-1", **more):
+    about = {"node": "n2", **more}
+    findings = [{"type": "finding", "kind": kind, "action": action, "device": "gpu:0"}] * bool(action)
+    choice = {"action": wanted, "wanted": wanted} if wanted else {}
+    return Incident(
+        id=name,
+        kind=kind,
+        state="open",
+        title=kind,
+        findings=findings,
+        choice=choice,
+        opened_unix_s=NOW,
+        **about,
+    )
+
+
+def fix_of(nodes, incident, **more):
+    return scene_of(nodes, incident, **more).fix_of(incident)
+
+
+def carry_out(fix, nodes):
+    """Have the planner accept the fix, or the command line parse what a person is told to type."""
+    assert fix.text
+    assert "{" not in fix.line
+    if fix.action == "fence":
+        assert fence.build(fix.request(), jobs(nodes.values())[0], nodes).steps
+    elif fix.action == "reset":
+        assert not list(reset.process_blockers(nodes[fix.node]))
+    elif fix.plans:
+        assert select(fix.request(), nodes, Policy()).moves or fix.shrink
+    if fix.command.startswith("gridctl "):
+        command, words = CLI, shlex.split(fix.command.replace("STEP", "1"))[1:]
+        while words and words[0] in getattr(command, "commands", ()):
+            command, words = command.commands[words[0]], words[1:]
+        assert command is not CLI, fix.command
+        command.make_context("gridctl", words)
+
+
+def source_kinds():
+    """Yield (kind, action) of the rules, and of each finding and incident in the source."""
+    for table in (SOURCE / "rules").glob("*.tsv"):
+        for row in csv.DictReader(table.read_text().splitlines(), delimiter="\t", quoting=csv.QUOTE_NONE):
+            if row.get("kind") and row.get("action"):
+                yield row["kind"], row["action"]
+    for path in [*(SOURCE / "control").rglob("*.py"), *(SOURCE / "detect").rglob("*.py")]:
+        names = (
+            vars(importlib.import_module(".".join(path.relative_to(SOURCE.parent).with_suffix("").parts)))
+            if path.stem[:2] != "__"
+            else {}
+        )
+
+        def value(found, names=names):
+            text = found.value if isinstance(found, ast.Constant) else names.get(getattr(found, "id", ""))
+            return text if isinstance(text, str) else ""
+
+        for part in ast.walk(ast.parse(path.read_text())):
+            if isinstance(part, ast.Dict):
+                fields = {value(key): item for key, item in zip(part.keys, part.values, strict=True)}
+                if "title" in fields or value(fields.get("state")) == "open" or "job" in fields:
+                    yield value(fields.get("kind")), ""
+            elif isinstance(part, ast.Call) and getattr(part.func, "id", "") in ("Finding", "Decision"):
+                fields = {keyword.arg: keyword.value for keyword in part.keywords}
+                yield value(fields.get("kind")), value(fields.get("action")) or "manual_review"
+            elif isinstance(part, ast.Call) and getattr(part.func, "attr", "") == "ticket":
+                yield value(part.args[0]), ""
+
+
+#: The state of the fleet in which these kinds open, and what must then be recommended.
+STALLS = {
+    "rank_died": (dead, "recover-rank"),
+    "job_failed": (dead, "recover-rank"),
+    "rank_silent": (silent, "recover-node"),
+    "node_lost": (silent, "recover-node"),
+    "peer_unreachable": (lambda: silent("training"), "fence"),
+    "job_hung": (frozen, "fence"),
+    "silent_hang": (world, "person"),
+}
+
+
+def test_every_kind_of_incident_has_a_recommendation_that_can_be_carried_out():
+    listed = (*TICKETS, *ladder.KINDS, *dead_ranks.KINDS, *STALLS, "loss_spike")
+    kinds = {pair for pair in source_kinds() if pair[0]} | {(kind, "") for kind in listed}
+    assert {"manual", "job_died", "straggler", "disk_full", "row_remap_pending"} <= {
+        kind for kind, _ in kinds
+    }
+    assert set(ACTIONS) - {"none", "observe"} == set(advice.BY_ACTION)
+    busy, idle = world(), world() | {"n2": node(status("n2", resets=["gpu", "reboot"]))}
+    for kind, action in sorted(kinds):
+        if kind in STALLS:
+            make, wanted = STALLS[kind]
+            fix = fix_of(nodes := make(), opened(kind, action, job=JOB), down={"n2"})
+            assert fix.action == wanted, (kind, fix)
+            carry_out(fix, nodes)
+            continue
+        assert not action or action in ACTIONS, (kind, action)
+        for nodes, wanted in ((busy, ""), (idle, ""), *[(busy, "swap_now")] * action.startswith("evacuate")):
+            fix = fix_of(nodes, opened(kind, action, wanted))
+            assert action or fix.text != advice.READ_FINDINGS[0], f"{kind} has no recommendation"
+            assert not wanted or fix.action == "hot-swap" or kind in advice.BY_KIND, (kind, fix)
+            carry_out(fix, nodes)
+
+
+def test_a_degraded_node_is_swapped_if_there_is_a_spare_and_reset_once_idle():
+    incident = opened("gpu_lost", "evacuate_and_reset_gpu", "swap_now")
+    fix = fix_of(fleet(), incident)
+    assert (fix.line, plan_for(fleet(), node=fix.node, job=fix.job).node) == (
+        "move lm off n2: gridctl fix i-1",
+        "n2",
+    )
+    blocked = replace(incident, choice={"action": "ask", "wanted": "swap_now"})
+    assert fix_of(fleet(), blocked).action == "hot-swap", "a cap limits only automation"
+    assert fix_of(fleet(n4={"spares": []}), blocked).command == "gridagent park"
+    assert fix_of(fleet(n2={"ranks": [], "resets": ["gpu"]}), incident).devices == ["gpu:0"]
+    assert not fix_of(fleet(n2={"ranks": []}), incident).plans, "its agent has no command for it"
+    assert not fix_of(fleet(), incident, owns=lambda _: False).job
+
+
+def test_what_stands_in_the_way_of_a_recovery_is_the_recommendation():
+    incident = opened("rank_died", job=JOB)
+    run = Run(id="r-1", plan="p", incident="i-1", node="n2", job=JOB, who="ann", state="running")
+    assert fix_of(dead(), incident, runs=[run]).action == "follow"
+    assert fix_of(dead(), incident, runs=[replace(run, state="held")]).action == "person"
+    assert fix_of(dead(), incident, frozen=lambda _: {JOB}).command == "gridctl thaw lm"
+    assert fix_of(dead(), incident, doubts=lambda _: ["it died here before"]).action == "person"
+    assert fix_of(dead(), incident, is_faulty=lambda _: True).action == "recover-node"
+    assert fix_of(dead(n4={"spares": []}), incident).command == "gridagent park"
+    lacking = {"n4": {"spares": []}, "protection": {"shrinks": True}}
+    assert fix_of(dead(**lacking), incident).command == "gridagent park"
+    assert fix_of(silent(**lacking), incident).shrink
+    assert not scene_of(dead(), incident, owns=lambda _: False).stalls
+
+
+def test_a_diverged_job_is_not_rolled_back_blindly():
+    assert fix_of(world(), opened("loss_spike", "observe", job=JOB, node="")).action == "person"
+
+
+def test_names():
+    known = {"incident": {"i-1"}, "job": {"a", "b"}, "node": {"a"}}
+    assert [_resolve(name, known) for name in ("b", "node/a", "i-9")] == [
+        ("job", "b"),
+        ("node", "a"),
+        ("incident", "i-9"),
+    ]
+    with pytest.raises(UsageError, match="job/a or node/a"):
+        _resolve("a", known)
+    with pytest.raises(Refused, match="no node is named"):
+        _resolve("node/b", known)
+    both = [opened("gpu_lost", "", "swap_now"), opened("gpu_lost", "", "swap_now", "i-2", node="n3")]
+    rows = [incident_row(scene_of(fleet(), *both).with_fix(incident)) for incident in both]
+    assert the_one("n3", fixes_for("node", "n3", [], [], rows)).incident == "i-2"
+    with pytest.raises(Refused, match=r"gridctl fix i-1; .*gridctl fix i-2"):
+        the_one(JOB, fixes_for("job", JOB, ["n2", "n3"], [], rows))
+
+
+def test_the_header_and_a_notification_count_down():
+    (old,) = scene_of(dead()).stalls.values()
+    assert old.countdown(NOW) == "exits in about 9:30"
+    (stall,) = scene_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
+    picture = Picture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
+    assert stall_line(picture, NOW, 80).plain.startswith(" STALLED  lm exits in 1:01")
+    assert "all healthy" not in [item.text for item in fleet_summary(picture)]
+    labels = dict.fromkeys(("node", "rack", "job", "owner"), "") | {"incident": "i-1", "severity": "critical"}
+    subject = Subject(
+        labels=labels, title="t", opened_unix_s=NOW, fix=stall.fix.line, exit_unix_s=stall.exit_unix_s
+    )
+    lines = messages._incident_lines(subject)
+    assert "STALLED" in lines[1]
+    assert lines[2].endswith("replace rank 1 with a spare: gridctl fix lm")
