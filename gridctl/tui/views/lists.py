@@ -186,6 +186,13 @@ class NodesView(ListView):
     hints = {**ListView.hints, "console.faults": "faults"}
     none = "No nodes yet: `gridctl enroll NAME` prints what a node needs to join."
     key, steady = attrgetter("name"), steady
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("L", "logs", "Its first rank's output", id="nodes.logs")]
+
+    def action_logs(self) -> None:
+        if (row := self.row()) and row.ranks:
+            self.console.go("logs", row.ranks[0])
+        else:
+            self.console.say("no rank runs there: use :logs JOB/RANK")
 
     def subject(self) -> Subject | None:
         return Subject("node", self.table.cursor) if self.table.cursor else None

@@ -29,6 +29,9 @@ def test_one_key_opens_it_and_it_follows_filters_and_changes_rank(monkeypatch) -
         await world.until(pilot, lambda: "1 second" in screen() and "0 second" not in screen())
         await pilot.press("slash", *"first", "enter")
         await world.until(pilot, lambda: "second" not in screen() and "1 [red]first" in screen())
+        await pilot.press("2", "L")
+        rank = world.app.views["nodes"].row().ranks[0]
+        await world.until(pilot, lambda: world.app.current_view.about == rank)
 
     monkeypatch.setattr("gridctl.tui.views.output.fetch_logs", fetch)
     play(world, test, (80, 24))
