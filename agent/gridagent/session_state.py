@@ -1,6 +1,7 @@
 """What the agent knows about one of its node's ranks or spares."""
 
 import asyncio
+import math
 import statistics
 from collections import deque
 
@@ -75,6 +76,7 @@ class Session:
             t_step_unix_s=self.t_step_unix_s,
             step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
             loss=self.loss,
+            no_loss=_no_loss(self.loss),
             gpus=self.gpus,
             digests=self.digests,
             protection=self.protection,
@@ -105,6 +107,10 @@ class Session:
         )
 
 
+def _no_loss(loss: float | None) -> str:
+    return "none" if loss is None else "" if math.isfinite(loss) else str(loss)
+
+
 def _restarts_of(runner: RunnerStatus) -> Restarts:
     return Restarts(runner.restarts, runner.restarts_max, runner.attempt)
 
@@ -120,6 +126,7 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
     if runner.process or runner.rank < 0 or (runner.gone and runner.state in ("cancelled", "ended")):
         return None
     runs = runner.state in ("running", "cancelled") and not runner.gone
+    step, loss = runner.activity.step, runner.activity.loss
     return RankStatus(
         job=runner.job,
         rank=runner.rank,
@@ -127,8 +134,9 @@ def sessionless_rank(runner: RunnerStatus) -> RankStatus | None:
         session=runner.id,
         pid=runner.pid,
         epoch=0,
-        step=runner.activity.step,
-        loss=runner.activity.loss,
+        step=step,
+        loss=loss,
+        no_loss="" if step and loss is None else _no_loss(loss),  # Megatron-LM leaves a NaN out of its line
         connected=runs and runner.connected,
         state="training" if runs else "finished" if runner.state == "finished" else "lost",
         gpus=runner.gpus,

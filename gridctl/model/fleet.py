@@ -75,6 +75,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     step_s_median: float = 0.0
     t_step_unix_s: float = 0.0
     loss: float | None = None
+    no_loss: str = ""  #: as in `RankStatus`
     protection: Protection = Protection()
     seat: Seat = Seat()
     owner: Owner | None = None  #: None: its agent is too old to say
@@ -84,6 +85,17 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 ACTIVE_STATES = ("training", "standing")
 #: A process in one of these states no longer trains in its job's generation.
 GIVEN_UP = ("lost", "frozen")
+
+
+#: The values of `no_loss` with which a job has diverged.
+NOT_FINITE = ("nan", "inf", "-inf")
+
+
+def loss_text(loss: float | None, no_loss: str, spec: str, missing: str = "-") -> str:
+    """Format a loss. `missing` stands for one that is not reported or unknown."""
+    if loss is None and no_loss not in NOT_FINITE:
+        return missing
+    return format(float(no_loss) if loss is None else loss, spec).replace("nan", "NaN")
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,6 +112,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     absent: list[int] = []  #: ranks that the job dropped when it shrank
     quorum: Quorum | None = None  #: None: its steps are synchronous
+    #: Of an incomplete job with no process left, in listings: died, stopped, requeued or finished
+    ended: str = ""
+    ended_why: str = ""  #: the exit that began its end
 
     @property
     def adoptions(self) -> list[str]:
@@ -371,6 +386,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         step_s_median=rank.step_s_median,
         t_step_unix_s=rank.t_step_unix_s,
         loss=rank.loss,
+        no_loss=rank.no_loss,
         protection=rank.protection,
         seat=rank.seat,
         owner=rank.owner,

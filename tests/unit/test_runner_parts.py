@@ -242,5 +242,5 @@ def test_the_last_whole_iteration_line_gives_step_and_loss(step, loss, before, e
     cut_off = " iteration       99/  500000 | lm loss: 1"
     wanted = float(f"{loss:.6E}")
     found = last_iteration(before + f"\n{line}saving{end}{cut_off}".encode())
-    assert found == (step, wanted if abs(wanted) < float("inf") else None)
+    assert repr(found) == repr((step, wanted))
     assert last_iteration(b" validation loss at iteration 10 | lm loss value: 2.0 |\n") is None

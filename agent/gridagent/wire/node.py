@@ -41,6 +41,8 @@ class RankStatus(Message):
     seat: Seat = Seat()
     owner: Owner | None = None  #: None: an older agent, which serves only root and its own user
     stopped_unix_s: float = 0.0  #: since when its process is stopped by a signal
+    #: What a null `loss` stands for, as JSON has no NaN: nan, inf, -inf, or none (not reported); "": unknown
+    no_loss: str = ""
 
 
 class SpareStatus(Message):

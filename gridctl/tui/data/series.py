@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from gridctl.model.fleet import NOT_FINITE
 from gridctl.model.live import JobRow
 
 #: Per job. Beyond this every second point is dropped, which keeps the time span.
@@ -12,7 +13,7 @@ EVENTS_MAX = 32
 
 
 class JobPoint(NamedTuple):
-    """One sample of a job. None means not reported, or not a number."""
+    """One sample of a job. None means not reported, or unknown."""
 
     t_unix_s: float
     step: int
@@ -35,7 +36,8 @@ class JobPoints:
         if before is not None:
             self.events.extend((t_unix_s, text) for text in _events(before, row))
         if before is None or (before.step, before.loss) != (row.step, row.loss):
-            self._add(JobPoint(t_unix_s, row.step, row.loss, row.step_s or None))
+            loss = float(row.no_loss) if row.no_loss in NOT_FINITE else row.loss
+            self._add(JobPoint(t_unix_s, row.step, loss, row.step_s or None))
 
     def record_gap(self, t_unix_s: float) -> None:
         """Record a gap in the updates that ends now, so that plots draw no line across it."""
@@ -57,6 +59,6 @@ def _events(before: JobRow, now: JobRow) -> Iterable[str]:
     if now.step < before.step:
         yield f"went back from step {before.step} to {now.step}"
     if now.state != before.state:
-        yield f"{before.state} -> {now.state}, at step {now.step}"
+        yield f"{before.state} -> {now.ended or now.state}, at step {now.step}"
     if now.world_size != before.world_size:
         yield f"world size {before.world_size} -> {now.world_size}"

@@ -45,6 +45,8 @@ def play(fleet: SwapFleet, pages: list[Any]) -> None:
     step = incident.findings[0]["job_end"]["last_step"]
     assert 5 <= step <= fleet.steps(0)[-1]
     assert incident.title in gridctl(fleet.root, "incidents").stdout
+    listed = gridctl(fleet.root, "jobs").stdout.splitlines()
+    assert ["lm", "died", "0", "2"] in [line.split()[:4] for line in listed], listed
     for shown in (
         str(pages[0][1]),
         "\n".join(incident_lines(incident, Picture())),
@@ -66,6 +68,7 @@ def play(fleet: SwapFleet, pages: list[Any]) -> None:
     (note,) = wait_for("the end is noted", lambda: [n for n in records(fleet, "note") if "job_end" in n])
     assert "stopped by SIGTERM" in note["text"]
     assert len(deaths(client)) == 1
+    assert "stopped by SIGTERM" in gridctl(fleet.root, "jobs", "lm").stdout
 
     pids = start_job(fleet, client)
     kill_controller(fleet.home)

@@ -147,6 +147,15 @@ def test_manual_work_while_the_agent_is_down(site: Site) -> None:
     assert (site.called("load"), site.data("incidents")) == (["n1"], [])
 
 
+def test_a_blocker_that_has_passed_is_no_longer_shown(site: Site) -> None:
+    site.fleet.agents["n1"].end()
+    name = site.data("maintain", "plan", "--nodes", "n1", "--window", "now+1h", *BRIEF)["id"]
+    site.says(name, "n1", "as of now: it is unreachable")
+    site.reconfigure("n1", "", "")
+    wait_for("n1 is not blocked", lambda: not site.show(name).visits[0].blocked)
+    assert "unreachable" not in site.show(name).visits[0].why
+
+
 def test_a_node_removed_from_the_fleet_does_not_block_the_maintenance(site: Site) -> None:
     name = site.begin("n3", "--work", "repair")
     site.says(name, "n3", "ready for manual work")

@@ -48,6 +48,8 @@ def test_any_gap_or_doubt_is_not_safe() -> None:
         (replace(JOB, nodes=["n2"]), "AT RISK"),
         (replace(JOB, nodes=["n3"]), "UNKNOWN"),
         (replace(JOB, loss=float("nan")), "AT RISK"),
+        (replace(JOB, loss=None, no_loss="nan"), "AT RISK"),
+        (replace(JOB, loss=None, no_loss="none"), "SAFE"),
         (replace(JOB, loss=None), "UNKNOWN"),
         (replace(JOB, nodes=["m0"]), "EXPOSED"),  # its spare would fail with it
         (replace(JOB, safeguards=replace(JOB.safeguards, node_ranks=2)), "EXPOSED"),

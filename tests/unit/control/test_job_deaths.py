@@ -14,16 +14,20 @@ from msgspec.structs import replace
 
 from gridagent.wire import DiskStatus, Holdings, RankStatus, SourceStatus, StreamRecord
 from gridagent.wire.exits import RankExit
+from gridagent.wire.runner import RunnerStatus
+from gridctl.cli.commands.fleet import ENDED, JOBS
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents import job_deaths, job_notices
 from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job import dead_jobs, death_report
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.detect.liveness import conditions
 from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.live import Saved
+from gridctl.model.rows import job_row
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import node, rank, status
 from support.services.notices import NotifierHarness, config, served
@@ -371,3 +375,27 @@ def test_a_dead_job_is_not_shown_as_its_earlier_run() -> None:
     dead = [rank(r, state="lost", t_step_unix_s=T + 60) for r in range(3)]
     (job,) = jobs(on_nodes(earlier, dead))
     assert (job.state, {held.state for held in job.ranks}) == ("incomplete", {"lost"})
+
+
+@pytest.mark.parametrize("case", list(CASES)[:13])
+def test_a_listed_job_says_how_it_ended(case: str) -> None:
+    held, expected = CASES[case]
+    (job,) = listed_jobs(on_nodes(*held))
+    assert [job.ended] * bool(job.ended) == expected
+    assert job_row(job).ended == job.ended
+    assert replace(job, ended="", ended_why="") == jobs(on_nodes(*held))[0]
+
+
+def test_the_list_of_jobs_names_the_failure_and_counts_no_dead_rank() -> None:
+    (job,) = listed_jobs(on_nodes(ended(0, TERM, -0.1), ended(1, KILLED), ended(2, TERM, 0.1)))
+    shown = {column.title: column.text(job) for column in (*JOBS, ENDED)}
+    assert (shown["state"], shown["ranks"]) == ("died", "0")
+    assert shown["ended_why"] == "rank 1 on n2: killed by SIGKILL"
+
+
+def test_a_job_is_not_ended_by_an_earlier_run_or_while_it_may_restart() -> None:
+    exits = [ended(r, KILLED) for r in range(3)]
+    later = [rank(r, session=f"new{r}", state="lost", t_step_unix_s=T + 60) for r in range(3)]
+    runner = RunnerStatus(job="lm", world_size=3, state="failed", rank=0)
+    for nodes in (on_nodes(exits, later), on_nodes(exits, runners=[runner])):
+        assert [job.ended for job in listed_jobs(nodes)] == [""]
