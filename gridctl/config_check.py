@@ -54,10 +54,10 @@ def config_problems(home: Home, racks: Mapping[str, str] | None = None) -> Probl
             elif path == home.tenants_file:
                 warnings = check_tenants(home, fleet)[1]
             elif path == home.finops_file:
+                from gridctl.finops.plausible import doubts
                 from gridctl.finops.scenario_file import read_scenario
 
-                read_scenario(path)
-                warnings = []
+                warnings = [text for _, text in doubts(read_scenario(path))]
             else:
                 warnings = _notify_warnings(home, fleet, racks or {})
             found.warnings.extend(warnings[:WARNINGS_MAX])

@@ -1,8 +1,8 @@
 """Load the TOML files that people write into structs, naming file, line and key of each mistake.
 
 An unknown key is an error in a struct with `forbid_unknown_fields`, and a warning in any other. A key that
-ends in a unit of time also takes a duration such as "1h30m". A number outside its `msgspec.Meta` bounds is an
-error; one that is merely negative or absurd is replaced, with a warning (see `toml_hints`).
+names a unit also takes a quantity such as "1h30m" or "400 kW". A number outside its `msgspec.Meta` bounds is
+an error; one that is merely negative or absurd is replaced, with a warning (see `toml_hints`).
 """
 
 import operator
@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 from msgspec import inspect
 
-from gridagent import duration
+from gridagent import duration, quantity
 from gridagent.toml_text import Document, Keys, TomlError
 
 __all__ = ["WARNINGS_MAX", "Document", "TomlError", "convert", "did_you_mean", "nearest"]
@@ -28,6 +28,10 @@ WARNINGS_MAX = 100
 _USABLE = (0, 10**18)
 _BOUNDS = {"ge": "at least", "gt": "above", "le": "at most", "lt": "below"}
 _TIME_UNITS = ("us", "ms", "s", "h", "d")
+#: A word of a key -> the unit of its value.
+_UNITS = {"w": "W", "bytes": "B", "gbps": "Gbit/s", "share": "fraction", "usd": "USD/GPU-h"}
+#: Keys whose text may be all digits. Not a version: TOML reads 550.10 as 550.1.
+_LABELS = {"name", "node", "rack", "racks", "nvlink_domain", "cooling_zone", "serial"}
 _WRITTEN = {
     bool: "true or false",
     int: "a whole number",
@@ -136,21 +140,16 @@ class _Reader:
 
     def _text(self, given: Any, keys: Keys, *, or_list: bool) -> str:
         if or_list and isinstance(given, list):
-            return " ".join(self._expect(word, str, (*keys, at)) for at, word in enumerate(given))
+            return " ".join(self._text(word, (*keys, at), or_list=False) for at, word in enumerate(given))
+        if type(given) is int and _last(keys) in _LABELS:
+            return str(given)
         return self._expect(given, str, keys)
 
     def _number(self, given: Any, kind: inspect.IntType | inspect.FloatType, keys: Keys) -> float:
         whole = isinstance(kind, inspect.IntType)
-        unit = str(keys[-1]).rpartition("_")[2]
-        # TOML reads 00:30:00 without quotes as a time of day.
-        if (
-            isinstance(given, str | time)
-            and not whole
-            and unit in _TIME_UNITS
-            and "_per_" not in str(keys[-1])
-        ):
+        if isinstance(given, str | time):  # TOML reads 00:30:00 without quotes as a time of day
             try:
-                given = float(duration.parse_s(str(given), unit) / duration.UNITS_S[unit])
+                given = _quantity(str(given), _last(keys), kind)
             except ValueError as error:
                 self._fail(keys, f"{_name(keys)}: {error}")
         if whole and isinstance(given, float) and given.is_integer():  # 128e6
@@ -211,6 +210,19 @@ class _Reader:
 
 
 _type_info: Callable[[Any], inspect.Type] = cache(inspect.type_info)
+
+
+def _last(keys: Keys) -> str:
+    return next((key for key in reversed(keys) if isinstance(key, str)), "")
+
+
+def _quantity(text: str, key: str, kind: inspect.IntType | inspect.FloatType) -> float:
+    """Read a number in quotes, in the unit that its key names. Raises `ValueError`."""
+    words, whole = key.split("_"), isinstance(kind, inspect.IntType)
+    if words[-1] in _TIME_UNITS and "per" not in words and not whole:
+        return float(duration.parse_s(text, words[-1]) / duration.UNITS_S[words[-1]])
+    unit = next((_UNITS[word] for word in words if word in _UNITS), "")
+    return quantity.read(text, "fraction" if 1 in (kind.le, kind.lt) else unit, mark="." if whole else "")
 
 
 def _unwrapped(kind: inspect.Type) -> tuple[inspect.Type, dict[str, Any]]:

@@ -1,6 +1,7 @@
 """What the `finops` and `scorecard` commands share: a flag for each input, and how a result is printed."""
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from gridctl.cli import pager
+from gridctl.cli.confirm import prompt_line
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice, terminal_width
 from gridctl.cli.page import Page, present, to_full_builtins
@@ -16,6 +18,8 @@ from gridctl.cli.sections import render
 from gridctl.errors import UsageError
 from gridctl.finops.figure import Figure, flat_rows
 from gridctl.finops.inputs import Input
+from gridctl.finops.inputs.common import GPUS_PER_NODE
+from gridctl.finops.plausible import doubts
 from gridctl.finops.prices import read_prices
 from gridctl.finops.record import Record
 from gridctl.finops.scenario import Scenario, parse
@@ -55,7 +59,7 @@ def with_scenario(inputs: Iterable[Input]) -> Callable[[Command], Command]:
         own = inspect.signature(function).parameters
 
         def command(**given: Any) -> None:
-            flags = dict(_flags((one, given.pop(name)) for name, one in by_name.items()))
+            flags = {one: given.pop(name) for name, one in by_name.items()}
             scenario, record = _load(given["context"], flags, **{name: given.pop(name) for name in _SHARED})
             function(**given, scenario=scenario, **({"record": record} if "record" in own else {}))
 
@@ -79,18 +83,18 @@ def _option(one: Input) -> Any:
     return typer.Option(one.flag, metavar="N", help=one.help + default)
 
 
-def _flags(texts: Iterable[tuple[Input, str | None]]) -> Iterator[tuple[str, Figure]]:
+def _flags(texts: Iterable[tuple[Input, str | None]], known: Scenario) -> Iterator[tuple[str, Figure]]:
     for one, text in texts:
         try:
             if text is not None:
-                yield one.name, parse(one, text, "flag")
+                yield one.name, parse(one, text, "flag", known)
         except ValueError as error:
             raise UsageError(f"{one.flag}: {error}") from None
 
 
 def _load(
     context: typer.Context,
-    flags: dict[str, Figure],
+    flags: dict[Input, str | None],
     scenario_file: Path | None,
     prices: Path | None,
     exchange_rate: float | None,
@@ -98,16 +102,25 @@ def _load(
 ) -> tuple[Scenario, Record]:
     from gridctl.control.hosted import finops
 
-    filed = read_scenario(scenario_file) if scenario_file else {}
+    record = Record() if no_fleet else finops.record(Console.of(context).home)
+    known = Scenario(record.figures)
+    gpus = dict(_flags([(GPUS_PER_NODE, flags.get(GPUS_PER_NODE))], known))  # a node's price needs them first
+    filed = read_scenario(scenario_file, known.overridden(gpus)) if scenario_file else {}
     if prices:
-        listed = read_prices(prices, exchange_rate)
+        listed = read_prices(prices, exchange_rate, known.overridden(filed | gpus))
         filed |= listed.figures
         for warning in listed.warnings:
             print_notice(f"warning: {warning}")
     elif exchange_rate is not None:
         raise UsageError("--exchange-rate converts a price file: give --prices too")
-    record = Record() if no_fleet else finops.record(Console.of(context).home)
-    return Scenario(record.figures).overridden(filed | flags), record
+    filed |= _flags(flags.items(), known.overridden(filed | gpus))
+    scenario = known.overridden(filed)
+    for name, doubt in doubts(scenario.figures):
+        print_notice(f"warning: {doubt}")
+        asks = name in filed and sys.stdin.isatty() and sys.stderr.isatty()
+        if asks and prompt_line("Use this price? [y/N] ").lower() not in ("y", "yes"):
+            raise UsageError(f"{name} was not confirmed; correct it ({filed[name].basis})")
+    return scenario, record
 
 
 def show(

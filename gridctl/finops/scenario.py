@@ -1,18 +1,21 @@
 """The value of every input: flags, then files, then the fleet's record, then priors."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
-from gridagent import duration
+from gridagent import quantity
 from gridagent.toml_file import did_you_mean
 from gridctl.errors import UsageError
 from gridctl.finops.figure import CONFIGURED, FRACTION, Figure
 from gridctl.finops.inputs import Input, catalogue
-from gridctl.finops.inputs.common import CHECKPOINT_TB, NODES, SPARES
-from gridctl.finops.numbers import currency, number
+from gridctl.finops.inputs.common import CHECKPOINT_TB, GPUS_PER_NODE, NODES, SPARES
+from gridctl.finops.plausible import CONFIRMED, likely_mark
 from gridctl.history.report.document import Section, Table
 from gridctl.model.plans import format_amount
+
+GPUS_A_NODE = "GPUs a node"
 
 
 class Scenario(msgspec.Struct, frozen=True):
@@ -63,10 +66,10 @@ class Scenario(msgspec.Struct, frozen=True):
 
     def edited(self, texts: Mapping[str, str], basis: str = "typed") -> "Scenario":
         """Return the scenario with typed values, by the input's name. Raises `UsageError`."""
-        figures = {}
-        for name, text in texts.items():
+        figures: dict[str, Figure] = {}
+        for name in sorted(texts, key=lambda name: name != GPUS_PER_NODE.name):
             try:
-                figures[name] = parse(named(name), text, basis)
+                figures[name] = parse(named(name), texts[name], basis, self.overridden(figures))
             except ValueError as error:
                 raise UsageError(f"{name}: {error}") from None
         return self.overridden(figures)
@@ -83,12 +86,23 @@ def named(name: str) -> Input:
     raise ValueError(f"no such input{advice}")
 
 
-def parse(wanted: Input, text: str, basis: str) -> Figure:
-    """Read VALUE, LOW..HIGH or LOW..VALUE..HIGH. Raises `ValueError`."""
-    parts = [part.strip() for part in text.split("..")]
+def parse(wanted: Input, text: str, basis: str, known: Scenario | None = None) -> Figure:
+    """Read VALUE, LOW..HIGH or LOW..VALUE..HIGH. `known` has the GPUs of a node. Raises `ValueError`."""
+    parts = [part.strip().removesuffix("!") for part in text.split("..")]
     if "..." in text or len({part[-1:].isdigit() for part in parts}) > 1:
         raise ValueError("write a range as LOW..HIGH, with a unit on each number or on none")
-    return checked(wanted, [_value(wanted, part) for part in parts], basis)
+    gpus = (known or Scenario()).value(GPUS_PER_NODE)
+    values = [_value(wanted, part, gpus) for part in parts]
+    if wanted.unit.startswith("USD"):
+        basis += per_node(wanted, quantity.split(parts[0], priced=True)[1], gpus) + CONFIRMED * ("!" in text)
+    return checked(wanted, values, basis)
+
+
+def per_node(wanted: Input, unit: quantity.Unit, gpus: float) -> str:
+    """Return the addition to a price's basis if it was converted between nodes and GPUs."""
+    given = unit.keys() & {"/gpu", "/node"}
+    converted = len(given) == 1 and not given & quantity.unit(wanted.unit, priced=True).keys()
+    return f", at {gpus:g} {GPUS_A_NODE}" if converted else ""
 
 
 def checked(wanted: Input, values: Sequence[float], basis: str) -> Figure:
@@ -114,15 +128,10 @@ def checked(wanted: Input, values: Sequence[float], basis: str) -> Figure:
     return Figure(value=value, low=low, high=high, unit=wanted.unit, source=CONFIGURED, basis=basis)
 
 
-def _value(wanted: Input, text: str) -> float:
-    if (money := currency(text)) and not wanted.unit.startswith(money):
-        raise ValueError(f"it is in {wanted.unit or 'no unit'}, not in {money}")
-    if wanted.unit == FRACTION and text.endswith("%"):
-        return round(number(text[:-1].replace(",", "."), ".") / 100, 15)
-    if wanted.unit in duration.UNITS_S and text[:1].isdigit() and (text[-1].isalpha() or ":" in text):
-        return float(duration.parse_s(text, wanted.unit) / duration.UNITS_S[wanted.unit])
-    # 4,096 nodes and $280,000 are clear; 2,500 may be two and a half.
-    return number(text, "" if "," in text and not (wanted.whole or money) else ".")
+def _value(wanted: Input, text: str, gpus: float) -> float:
+    read = partial(quantity.read, text, wanted.unit, gpus)
+    # 4,096 nodes are clear, and so is 265,000 for a node.
+    return read("." if wanted.whole or ("," in text and likely_mark(wanted, read) == ".") else "")
 
 
 def figure_table(figures: Mapping[str, Figure], head: str = "figure") -> Table:

@@ -10,22 +10,28 @@ from gridctl import toml_file
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import Figure
 from gridctl.finops.inputs import catalogue
-from gridctl.finops.scenario import Scenario, named, parse
+from gridctl.finops.inputs.common import GPUS_PER_NODE
+from gridctl.finops.scenario import GPUS_A_NODE, Scenario, named, parse
 
 
-def read_scenario(path: Path) -> dict[str, Figure]:
-    """Return a file's figures by input. Raises `ConfigError`."""
+def read_scenario(path: Path, known: Scenario | None = None) -> dict[str, Figure]:
+    """Return a file's figures by input. `known` has the GPUs of a node. Raises `ConfigError`."""
     try:
         file = toml_file.document(path)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     figures: dict[str, Figure] = {}
-    for keys, given in _entries(file.table):
+    for keys, given in sorted(_entries(file.table), key=lambda entry: "gpus" not in entry[0][-1].lower()):
         try:
             wanted = named(keys[-1])
             if wanted.name in figures:
                 raise ValueError("it is set twice; remove one")
-            figures[wanted.name] = parse(wanted, _text(given), path.name)
+            figures[wanted.name] = parse(
+                wanted, _text(given), path.name, (known or Scenario()).overridden(figures)
+            )
+            # Everyone who reads a home's file must get one price, with or without the fleet's record.
+            if GPUS_A_NODE in figures[wanted.name].basis and not known and GPUS_PER_NODE.name not in figures:
+                raise ValueError(f"to convert between nodes and GPUs, set {GPUS_PER_NODE.name} in this file")
         except ValueError as error:
             raise ConfigError(f"{file.where(*keys)}: {keys[-1][:60]}: {error}") from None
     return figures

@@ -10,8 +10,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from gridagent import quantity
 from gridctl.errors import ConfigError
-from gridctl.finops import numbers
 
 _BYTES_MAX = 4 << 20
 _TITLE_ROWS_MAX = 50
@@ -38,20 +38,19 @@ class Sheet:
     def where(self, row: Row) -> str:
         return f"{self.path}, line {row.line}"
 
-    def number(self, row: Row, column: int, text: str | None = None) -> float | None:
+    def number(self, row: Row, column: int, text: str | None = None, mark: str = "") -> float | None:
         """Return the number in a cell, or in `text` of it; None if there is none. Raises `ConfigError`."""
         text = row.cells[column] if text is None else text
         try:
-            return None if is_blank(text) else numbers.number(text, self._mark)
+            return None if is_blank(text) else quantity.number(text, mark or self.mark)
         except ValueError as error:
             raise ConfigError(f"{self.where(row)}, column {self.heads[column][:40]!r}: {error}") from None
 
     @cached_property
-    def _mark(self) -> str:
+    def mark(self) -> str:
         """The decimal mark, if the file's numbers agree on one."""
-        marks = {numbers.decimal_mark(cell.partition("/")[0]) for row in self.rows for cell in row.cells} - {
-            ""
-        }
+        cells = {cell.partition("/")[0].removesuffix("!") for row in self.rows for cell in row.cells}
+        marks = set(map(quantity.decimal_mark, cells)) - {""}
         return marks.pop() if len(marks) == 1 else ""
 
 

@@ -30,5 +30,5 @@ def record(home: Home) -> Record:
         if listed:
             figures.setdefault(NODES.name, exact(len(listed), NODES.unit, CONFIGURED, home.fleet_file.name))
         if home.finops_file.exists():
-            figures = Scenario(figures).overridden(read_scenario(home.finops_file, Scenario(figures))).figures
+            figures = Scenario(figures).overridden(read_scenario(home.finops_file)).figures
     return msgspec.structs.replace(found, figures=figures)

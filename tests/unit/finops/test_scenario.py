@@ -38,6 +38,15 @@ def test_every_input_has_a_possible_prior_and_refuses_nonsense_by_name() -> None
         (common.NODES, "4,096", (4096, 4096, 4096)),
         (common.USD_PER_GPU_H, "$2..$2.125..$4", (2, 2.125, 4)),
         (common.CARRYING_PER_YEAR, "2,5 %", (0.025, 0.025, 0.025)),
+        (common.NODES, "2k", (2000,) * 3),
+        (common.NODE_USD, "$200k..$1.2M", (200_000, 700_000, 1_200_000)),
+        (common.NODE_USD, "265,000", (265_000,) * 3),
+        (common.USD_PER_GPU_H, "$32/node-hour", (4,) * 3),
+        (common.BUDGET_USD_PER_MONTH, "$4.8M a year", (400_000,) * 3),
+        (common.NODE_KW, "10200 W", (10.2,) * 3),
+        (common.CHECKPOINT_TB, "500GB", (0.5,) * 3),
+        (common.AMORTISATION_YEARS, "36 months", (3,) * 3),
+        (common.REPAIR_H, "1,5 h", (1.5,) * 3),
         (common.REPAIR_H, "90m..1d", (1.5, 12.75, 24)),
     ],
 )
@@ -72,6 +81,7 @@ def test_a_fleets_spares_do_not_carry_over_to_another_size() -> None:
     ("text", "cause"),
     [
         ("\nnoeds = 3", "line 2: noeds: no such input; did you mean 'nodes'"),
+        ('usd_per_gpu_h = "$20/node-hour"', "set gpus_per_node"),
         ("nodes = true", "write a number"),
         ("nodes = 2.5", "whole number"),
         ("nodes = 2\n[fleet]\nnodes = 3", "line 3: nodes: it is set twice"),

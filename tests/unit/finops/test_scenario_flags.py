@@ -2,6 +2,10 @@
 
 import csv
 import json
+import os
+import select
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -84,3 +88,34 @@ def test_a_report_into_a_missing_directory_is_refused_first(tmp_path: Path) -> N
 def test_csv_rows_are_named_after_their_items(names, keys):
     rows = flat_rows({"parts": [{"name": name} for name in names]})
     assert [row["figure"] for row in rows] == [f"parts.{key}.name" for key in keys]
+
+
+def test_a_nodes_price_is_divided_by_its_gpus(tmp_path):
+    (tmp_path / "p.csv").write_text("item,price\nspot,$8/node-hour")
+    (tmp_path / "s.toml").write_text('usd_per_gpu_h = "$12/node-h"\ngpus_per_node = 2')
+    files = ["--prices", tmp_path / "p.csv", "--scenario", tmp_path / "s.toml"]
+    flags = ["--reserved-usd-per-gpu-h", "10/node/hr", "-o", "json"]
+    inputs = json.loads(spares(tmp_path, *files, *flags))["inputs"]
+    assert [inputs[f"{kind}usd_per_gpu_h"]["value"] for kind in ("spot_", "reserved_", "")] == [4, 5, 6]
+
+
+@pytest.mark.parametrize(("answer", "code"), [("y", 0), ("", 2)])
+def test_a_terminal_is_asked_about_an_implausible_price(tmp_path, answer, code):
+    command = [Path(sys.executable).with_name("gridctl"), "finops", "spares", "--nodes", "4", "--no-fleet"]
+    ours, theirs = os.openpty()
+    with open(ours, "r+b", 0) as terminal, open(theirs, "r+b", 0) as its:
+        terminal.write(f"{answer}\n".encode())
+        done = subprocess.run(
+            [*command, "--node-usd", "265", "-o", "json"],
+            stdin=its,
+            stderr=its,
+            stdout=subprocess.PIPE,
+            timeout=120,
+            check=False,
+            env=os.environ | {"GRIDCTL_HOME": str(tmp_path)},
+        )
+        shown = b""
+        while select.select([terminal], [], [], 0.2)[0]:
+            shown += terminal.read(4096)
+    assert b"Use this price?" in shown
+    assert (done.returncode, bool(done.stdout)) == (code, not code)

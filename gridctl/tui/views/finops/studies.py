@@ -18,6 +18,8 @@ from gridctl.errors import UsageError
 from gridctl.finops import studies
 from gridctl.finops.figure import Figure, flat_rows
 from gridctl.finops.inputs import catalogue
+from gridctl.finops.inputs.common import GPUS_PER_NODE
+from gridctl.finops.plausible import doubts
 from gridctl.finops.prices import read_prices
 from gridctl.finops.report import REPORT
 from gridctl.finops.scenario import Scenario, parse
@@ -221,17 +223,20 @@ def _once(fetched: Fetched, call: Caller, function: str, /, **arguments: Any) ->
 def _question(texts: Mapping[str, str], fetched: Fetched, call: Caller) -> Question:
     record = _once(fetched, call, "finops.record")
     scenario = Scenario(record.figures)
+    gpus = {name: text for name, text in texts.items() if name == GPUS_PER_NODE.name}
     if "scenario" in texts:
-        scenario = scenario.overridden(read_scenario(Path(texts["scenario"])))
+        scenario = scenario.overridden(read_scenario(Path(texts["scenario"]), scenario.edited(gpus)))
     if "prices" in texts:
         rate = texts.get(EXCHANGE_RATE.name)
-        prices = read_prices(Path(texts["prices"]), float(rate) if rate else None)
+        prices = read_prices(Path(texts["prices"]), float(rate) if rate else None, scenario.edited(gpus))
         call.warnings += prices.warnings
         scenario = scenario.overridden(prices.figures)
     elif EXCHANGE_RATE.name in texts:
         raise UsageError("exchange_rate converts a price file: set prices too")
     numbers = {name: text for name, text in texts.items() if name in catalogue()}
-    return Question(scenario.edited(numbers), record, texts)
+    scenario = scenario.edited(numbers)
+    call.warnings += [text for _, text in doubts(scenario.figures)]
+    return Question(scenario, record, texts)
 
 
 def _write(document: Document, result: object, _: Caller, out: Path) -> str:
