@@ -1,5 +1,6 @@
 """The view of a rank's output."""
 
+from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridctl.model.logs import LogLine, Logs
@@ -8,7 +9,8 @@ from support.console.console_world import FULL_UPDATE, play
 
 
 def test_one_key_opens_it_and_it_follows_filters_and_changes_rank(monkeypatch) -> None:
-    world, printed = FakeClientHarness(FULL_UPDATE), ["[red]first[/red]"]
+    nodes = [replace(node, ranks=["llm/5"]) for node in FULL_UPDATE.nodes]
+    world, printed = FakeClientHarness(replace(FULL_UPDATE, nodes=nodes)), ["[red]first[/red]"]
 
     def fetch(client, job, query):
         read = query.cursor["n1"]["a"] if query.cursor else 0
@@ -30,8 +32,9 @@ def test_one_key_opens_it_and_it_follows_filters_and_changes_rank(monkeypatch) -
         await pilot.press("slash", *"first", "enter")
         await world.until(pilot, lambda: "second" not in screen() and "1 [red]first" in screen())
         await pilot.press("2", "L")
-        rank = world.app.views["nodes"].row().ranks[0]
-        await world.until(pilot, lambda: world.app.current_view.about == rank)
+        await world.until(
+            pilot, lambda: world.app.current_view.cli_command() == "gridctl logs llm --rank 5 -f"
+        )
 
     monkeypatch.setattr("gridctl.tui.views.output.fetch_logs", fetch)
     play(world, test, (80, 24))
