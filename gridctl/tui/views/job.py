@@ -15,7 +15,7 @@ from textual.content import Content
 
 from gridagent.wire import StepEntry
 from gridctl.client.protection import protection_of
-from gridctl.model.fleet import Job, Rank
+from gridctl.model.fleet import Job, Rank, loss_text
 from gridctl.model.live import JobRow
 from gridctl.model.runs import Run
 from gridctl.tui.data.series import JobPoint, JobPoints
@@ -58,12 +58,14 @@ class JobView(PageView):
 
     name = "job"
     framed = False
+    hints = {**PageView.hints, "job.logs": "logs"}
     DEFAULT_CSS = """
     JobView Lines.verdict { height: 1; }
     JobView .charts { height: 35%; min-height: 7; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("enter", "nodes", "list the job's nodes", show=False, id="job.nodes")
+        Binding("enter", "nodes", "list the job's nodes", show=False, id="job.nodes"),
+        Binding("L", "logs", "the job's output", show=False, id="job.logs"),
     ]
 
     def __init__(self) -> None:
@@ -159,6 +161,9 @@ class JobView(PageView):
             lines += ["", Heading(title), *section]
         return lines
 
+    def action_logs(self) -> None:
+        self.console.go("logs", self.about)
+
     def action_nodes(self) -> None:
         """Open the list of nodes, filtered to those with the job's ranks."""
         self.console.go("nodes")
@@ -198,9 +203,11 @@ def _checkpoint(row: JobRow) -> str:
 
 
 def _head(row: JobRow) -> Iterator[str]:
+    state, missing = row.ended or row.state, "not reported" if row.no_loss == "none" else "unknown"
     facts = (
         ("job", row.name),
-        ("state", row.state if row.state in ("training", "finished") else row.state.upper()),
+        ("state", state if state in ("training", "finished") else state.upper()),
+        ("first exit", row.ended_why),
         ("ranks", f"{row.ranks} of {row.world_size} active"),
         ("missing", " ".join(row.missing[:RANKS_MAX])),
         *(row.quorum.facts() if row.quorum else ()),
@@ -208,7 +215,7 @@ def _head(row: JobRow) -> Iterator[str]:
         ("generation", str(row.epoch)),
         ("step", str(row.step)),
         ("step time", f"{row.step_s:.3f} s (slowest rank)" if row.step_s else "unknown"),
-        ("loss", "not reported, or not a number" if row.loss is None else f"{row.loss:.6g}"),
+        ("loss", loss_text(row.loss, row.no_loss, ".6g", missing)),
         ("nodes", f"{len(row.nodes)}: Enter lists them; {' '.join(row.nodes[:RANKS_MAX])}"),
         ("checkpoint", _checkpoint(row)),
     )
@@ -254,7 +261,7 @@ def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
 def _rank(rank: Rank, now_unix_s: float) -> str:
     state = rank.state if rank.state in ("training", "finished") else rank.state.upper()
     step_s = f"{rank.step_s_median:.3f} s" if rank.step_s_median else "-"
-    loss = "-" if rank.loss is None else f"{rank.loss:.5g}"
+    loss = loss_text(rank.loss, rank.no_loss, ".5g")
     ago = f"{format_duration(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
     node = fitted(rank.node, _NODE_CELLS)
     return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}  {ago}"
