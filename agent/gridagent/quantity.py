@@ -172,6 +172,8 @@ def converted(value: float, given: Unit, wanted: str, gpus_per_node: float = 0) 
 
 def read(text: str, wanted: str, gpus_per_node: float = 0, mark: str = "") -> float:
     """Read a typed quantity in the unit `wanted`, such as "kW", "USD/GPU-h" or "". Raises `ValueError`."""
+    if len(text) > _CHARS_MAX:
+        raise ValueError(f"{text[:40]!r} is too long for a number")
     if (money := currency(text)) and not wanted.startswith(money):
         raise ValueError(f"it is in {wanted or 'no unit'}, not in {money}")
     if wanted in duration.UNITS_S and re.fullmatch(r"[0-9.].*(:.*|[^\W\d_])", text.strip()):

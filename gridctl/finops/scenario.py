@@ -89,7 +89,7 @@ def named(name: str) -> Input:
 def parse(wanted: Input, text: str, basis: str, known: Scenario | None = None) -> Figure:
     """Read VALUE, LOW..HIGH or LOW..VALUE..HIGH. `known` has the GPUs of a node. Raises `ValueError`."""
     parts = [part.strip().removesuffix("!") for part in text.split("..")]
-    if "..." in text or len({part[-1:].isdigit() for part in parts}) > 1:
+    if "..." in text or len(parts) > 3 or len({part[-1:].isdigit() for part in parts}) > 1:
         raise ValueError("write a range as LOW..HIGH, with a unit on each number or on none")
     gpus = (known or Scenario()).value(GPUS_PER_NODE)
     values = [_value(wanted, part, gpus) for part in parts]
