@@ -20,7 +20,7 @@ from gridctl.errors import GridctlError
 from gridctl.model.plans import Plan
 from gridctl.model.quorum import NOT_IDENTICAL
 from gridctl.model.runs import Run
-from gridctl.model.units import size
+from gridctl.model.units import duration, size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -238,15 +238,18 @@ def _identical(report: dict[str, Any]) -> bool:
 
 def _page(report: dict[str, Any]) -> Page:
     pause, steps = report["pause"], report["steps"]
-    parts = ", ".join(f"{name} {ms:.0f} ms" for name, ms in pause["parts_ms"].items())
+    parts = ", ".join(f"{name} {duration(ms / 1e3)}" for name, ms in pause["parts_ms"].items())
     facts = [
         ("handover", report["outcome"]),
         *(("found", line) for line in report["found"]),
         ("losses and state", "bit-identical" if _identical(report) else "NOT identical"),
         ("steps", f"{steps['lost']} lost, {steps['repeated']} repeated"),
-        ("longest pause", f"{pause['worst_excess_ms']:.0f} ms above the median step time"),
-        ("cutover", f"{pause['cut_ms']:.0f} ms ({parts}; the rest: message rounds and two durable writes)"),
-        ("slowest preparation step", f"{pause['prepare_excess_ms']:.0f} ms above the median"),
+        ("longest pause", f"{duration(pause['worst_excess_ms'] / 1e3)} above the median step time"),
+        (
+            "cutover",
+            f"{duration(pause['cut_ms'] / 1e3)} ({parts}; the rest: messages, two durable writes)",
+        ),
+        ("slowest preparation step", f"{duration(pause['prepare_excess_ms'] / 1e3)} above the median"),
         ("transferred", size(report["bytes"])),
         ("incident", report["incident"].get("id", "")),
     ]

@@ -59,11 +59,12 @@ def compare(context: typer.Context, incident: Id, other: Other, output: Output =
     found = rows(*_reports(Console.of(context).home, incident, other))
     columns = (
         Column("what", lambda row: row.what),
-        Column(incident, lambda row: row.a, _format_value),
-        Column(other, lambda row: row.b, _format_value),
+        Column(incident, lambda row: row.a),
+        Column(other, lambda row: row.b),
     )
     data = [dict(zip(Row._fields, row, strict=True)) for row in found]
-    present(Page(data=data, columns=columns, items=found), output)
+    items = [Row(*row.texts()) for row in found] if output.is_table else found
+    present(Page(data=data, columns=columns, items=items), output)
 
 
 def record(
@@ -85,10 +86,6 @@ def record(
     for gap in gaps:
         print_notice(f"not included: {gap}")
     print_notice(f"wrote {plural(count, 'record')} to {out}; to replay: gridctl replay {out}")
-
-
-def _format_value(value: object) -> str:
-    return "-" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
 def output_report(name: str, facts: object, document: "Document", form: Form, out: Path | None) -> None:

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from gridagent.wire import NodeStatus, StreamRecord, uid_in
 from gridctl.control.fleet.job_cache import JobCache
 from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.incidents.rank_exits import RankExits
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs, with_exit
+from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
 from gridctl.detect.job.rank_spikes import RankSpikes
 from gridctl.detect.liveness.conditions import DISK_RULE, DRIVER_RULE, FORMS_OF_HEALTHY, Conditions
 from gridctl.detect.standing import Standing
@@ -86,6 +87,7 @@ class IncidentMonitor:
             policy.thresholds.grouping, state.incidents.index, self._watch.facts, self._jobs
         )
         self._stalls = StalledJobs(state.deaths)
+        self._exits = RankExits(state)
         self.rank_spikes = RankSpikes()
         #: Whether a job may just have died. The incident of its stall then stays open, to report that.
         self.is_undecided: Callable[[str], bool] = lambda _: False
@@ -123,7 +125,8 @@ class IncidentMonitor:
         )
         self._close_resolved()
         for output in found:
-            self._handle_output(with_exit(output, by_name))
+            self._handle_output(output)
+        self._exits.update(by_name)
         switches = self.switches()
         # That a job trains on says nothing about the node of a replica that it has left out.
         left_out = {
@@ -324,6 +327,8 @@ class IncidentMonitor:
         incident = known or self._incident(output)
         if not (journaled and known):
             self._journal_output(output, {**data, "key": key, "incident": incident.id if incident else ""})
+        if isinstance(output, Finding) and incident and output.kind == RANK_DIED:
+            self._exits.expect(incident.id, output)
         if isinstance(output, Decision) and incident and output.decision == "swap_now":
             task = asyncio.ensure_future(self._until_proposed(incident, output))
             self._proposals.add(task)

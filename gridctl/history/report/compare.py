@@ -5,8 +5,10 @@ from typing import NamedTuple
 
 from gridctl.history.report.document import Clock
 from gridctl.history.report.facts import Report
+from gridctl.model import units
 
 UNKNOWN = "unknown"
+_UNITS = {"_s": units.duration, "_gpu_h": units.gpu_time, "_usd": units.money}
 
 
 class Row(NamedTuple):
@@ -15,6 +17,11 @@ class Row(NamedTuple):
     what: str
     a: str | float | None
     b: str | float | None
+
+    def texts(self) -> list[str]:
+        """Return the row as people read it, with the unit that ends its name."""
+        show = next((show for end, show in _UNITS.items() if self.what.endswith(end)), str)
+        return ["-" if value is None else value if isinstance(value, str) else show(value) for value in self]
 
 
 def compare(a: Report, b: Report) -> list[Row]:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
+from gridctl.model.actions import RECOVER
 from gridctl.model.drains import NODE_DRAINED
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
@@ -32,10 +33,9 @@ def _unfinished(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
             yield FollowUp(what=f"run {run.id} failed: {run.text}", command=f"gridctl run show {run.id}")
     must_evacuate = incident.decision.get("decision") == "swap_now"
     if must_evacuate and not any(run.state == "done" for run in runs) and incident.state == "open":
-        yield FollowUp(
-            what=f"{incident.node} was to be evacuated, but no run has completed",
-            command=f"gridctl swap plan {incident.node} --incident {incident.id}",
-        )
+        is_stall = incident.decision.get("action") == RECOVER
+        what = "no recovery" if is_stall else f"{incident.node} was to be evacuated, but no run"
+        yield FollowUp(what=f"{what} has completed", command=f"gridctl fix {incident.id}")
     if incident.state == "open":
         owner = (
             f"; owner: {incident.assigned_to or incident.acked_by}"

@@ -43,7 +43,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         asked = await person.question()
         assert "ARMED" in person.top()
         assert "leaves n2 for n4" in asked.question.title
-        assert "rank 1: n2 -> n4" in asked.question.lines()
+        assert "rank 1: n2 -> n4" in " ".join(asked.question.lines())
         await person.presses("tab")
         await person.types("n3")
         await person.presses("enter")

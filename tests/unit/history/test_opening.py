@@ -24,7 +24,7 @@ def ladder(event, **more):
 
 
 DEAD = [opened("rank_died"), found("rank_died", "it has exited")]
-KILLED = [opened("rank_died"), found("rank_died", "it has exited", f"{EXIT}rank 1 on n2: killed by SIGKILL")]
+KILLED = [*DEAD, ("note", {"text": f"{EXIT}rank 1 on n2: killed by SIGKILL"})]
 RAISED = ladder(
     "trouble", trouble={"kind": "exception", "text": "rank 0 on n1: KeyError", "since_unix_s": T0}
 )

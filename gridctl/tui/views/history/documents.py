@@ -19,7 +19,6 @@ from gridctl.tui.views.history.base import HistoryView
 from gridctl.tui.views.history.controls import Picker
 from gridctl.tui.views.history.export import Writer
 from gridctl.tui.views.history.lines import TextPane
-from gridctl.tui.views.history.result import shown
 from gridctl.tui.views.history.typeset import typeset
 from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.table import Column, Table
@@ -176,7 +175,7 @@ def _report(call: Caller, names: list[str]) -> blocks.Document:
     reports = [report(source) for source in call("reports.incident_sources", incidents=names)]
     if len(reports) == 1:
         return blocks.document(reports[0], None)
-    rows = [[shown(row.what, value) for value in row] for row in compare(*reports)]
+    rows = [row.texts() for row in compare(*reports)]
     return blocks.Document(
         " and ".join(names), [blocks.Section("Comparison", [blocks.Table(["", *names], rows)])]
     )

@@ -1,0 +1,41 @@
+"""Journal the signal or exception of a dead rank. Its agent knows that a moment after the job has stalled."""
+
+from collections import deque
+from collections.abc import Mapping
+
+from gridctl.detect.job.dead_ranks import EXIT
+from gridctl.detect.job.death_report import describe
+from gridctl.journal.state import JournalState
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import Node
+
+#: The exits of a lost node never come; the oldest are given up.
+_AWAITED_MAX = 64
+
+
+class RankExits:
+    """Adds a note to the incident of each dead rank, once."""
+
+    def __init__(self, state: JournalState) -> None:
+        self._state = state
+        self._awaited: deque[tuple[str, Finding]] = deque(maxlen=_AWAITED_MAX)
+
+    def expect(self, incident: str, died: Finding) -> None:
+        """Wait for the exit of the process that a finding is about."""
+        self._awaited.append((incident, died))
+
+    def update(self, nodes: Mapping[str, Node]) -> None:
+        """Journal the exits that have arrived. Raises `Refused` if the journal cannot be written."""
+        for incident, died in list(self._awaited):
+            status = nodes[died.node].status if died.node in nodes else None
+            exits = status.exits if status else []
+            if not (ended := next((e for e in exits if died.whose.startswith(f"{e.session}@")), None)):
+                continue
+            key = ["exit", incident, ended.session]
+            if tuple(key) not in self._state.journaled_keys:
+                how = ": ".join(filter(None, (describe(ended), ended.detail)))
+                about = {"incident": incident, "job": died.job, "node": died.node, "key": key}
+                self._state.append(
+                    "note", {**about, "text": f"{EXIT}rank {ended.rank} on {died.node}: {how}"}
+                )
+            self._awaited.remove((incident, died))
