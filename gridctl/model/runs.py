@@ -38,6 +38,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridagent.wire.proof import IDENTICAL
+from gridctl.model.actions import RECOVER
 from gridctl.model.fixes import Fix
 from gridctl.model.proofs import RankProof
 from gridctl.model.transfers import Outcome
@@ -154,6 +155,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     timeline: list[TimelineEntry] = []
     tenant: str = ""  #: when it was opened: its job's, or without a job its node's
     fix: Fix | None = None  #: its recommended action while it is open; never journaled
+
+    @property
+    def is_of_stall(self) -> bool:
+        """Whether `fix` is about a stalled job, so that the assessment of the node says nothing more."""
+        return self.fix is not None and any(found.get("action") == RECOVER for found in self.findings)
 
 
 class IncidentAction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -58,6 +58,7 @@ class Scene:
     is_faulty: Callable[[str], bool] = lambda _: False  #: of a node
     frozen: Callable[[str], Collection[str]] = lambda _: ()  #: the frozen scopes that cover a job
     doubts: Callable[[str], list[str]] = lambda _: []  #: why a stalled job should not simply be recovered
+    failures: Callable[[Incident], int] = lambda _: 0  #: how many of its live recoveries have failed
     owns: Callable[[str], bool] | None = None  #: whether a job is the asking tenant's; None: no limit
     _fixes: dict[str, tuple[Incident, Fix]] = field(default_factory=dict, init=False)
 
@@ -160,6 +161,8 @@ def _of_stall(scene: Scene, name: str, sight: Sight, trouble: Trouble | None) ->
             action=PERSON, text=f"{doubts[0]}; to go on anyway", command=f"gridctl recover rank {quote(name)}"
         )
     rungs = list(_rungs(scene, name, sight, trouble))
+    if sum(scene.failures(i) for i in scene.incidents if i.job == name and i.kind in _OF_STALLS) > 1:
+        rungs.sort(key=lambda fix: fix.action != RESTART)  # once it may have been the spare
     if possible := [fix for fix in rungs if fix.plans]:
         then = next((fix for fix in possible[1:] if fix.action == RESTART), None)
         return replace(possible[0], otherwise=None if possible[0].action in (FENCE, RESTART) else then)

@@ -1,5 +1,6 @@
 """`gridctl incidents` and `gridctl incident show`: what went wrong, what was decided, what was done."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Any
 
@@ -114,7 +115,7 @@ def _evidence(incident: Incident) -> str:
     return warning or f"none collected: gridctl collect {incident.id}"
 
 
-def _page(incident: Incident, stalls: list[Stall]) -> Page:
+def _page(incident: Incident, stalls: Sequence[Stall] = ()) -> Page:
     facts: list[tuple[str, object]] = [
         *stall_facts([s for s in stalls if incident.fix and s.fix.line == incident.fix.line])[:1],
         ("title", incident.title),
@@ -139,7 +140,7 @@ def _page(incident: Incident, stalls: list[Stall]) -> Page:
         ("runs", " ".join(incident.runs)),
         ("evidence", _evidence(incident)),
     ]
-    choice = incident.choice
+    choice = {} if incident.is_of_stall else incident.choice
     if choice:
         facts += choice_facts(choice, choice["p_24h"], choice["basis"], "assessment")
     below = [alternatives(choice.get("alternatives", []))]

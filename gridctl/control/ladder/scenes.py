@@ -8,6 +8,7 @@ from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder.sights import Sights
+from gridctl.model.runs import Incident
 from gridctl.runbook.fixes import Scene
 
 #: Largest share of time spent on gathering for consoles and notifications, which ask every second.
@@ -45,4 +46,10 @@ class Scenes:
             is_faulty=lambda node: monitor.verdict(node) == "faulty",
             frozen=lambda job: frozen_scopes(state, job, fleet.nodes.values()),
             doubts=monitor.warnings,
+            failures=self._failures,
         )
+
+    def _failures(self, incident: Incident) -> int:
+        state = self._fleet.state
+        runs = map(state.run, incident.runs)
+        return sum(run.state in ("aborted", "failed") and state.plan(run.plan).has_cutover for run in runs)

@@ -203,7 +203,8 @@ def incident_lines(incident: Incident, picture: Picture) -> list[str]:
     )
     lines = [*_answer(incident, picture), *_head(incident, picture.t_unix_s)]
     for title, section in sections:
-        lines += ["", Heading(title), *section]
+        if not (title == "Assessment" and incident.is_of_stall):
+            lines += ["", Heading(title), *section]
     return lines
 
 

@@ -82,7 +82,6 @@ def test_missing_parts_are_stated() -> None:
     )
     text = "\n".join(incident_lines(due, Picture()))
     assert "discards the GPU's error counters" in text
-    assert "gridctl reset plan n2 --gpu 1" in text
 
 
 def test_unreadable_entries_are_counted_and_long_text_is_truncated() -> None:

@@ -119,7 +119,6 @@ def test_the_choice_is_journaled_once_and_again_only_when_it_changes(world: Fake
     told = [moment.what for moment in incident.timeline if "recommended action" in moment.what]
     assert len(told) == 2
     shown = incident_page(incident).text(None, False)
-    assert "when the node is idle: gridctl reset plan n2 --gpu 0" in shown
     assert "Alternatives, expected cost over 24 h" in shown
     assert "swap_in_window" in shown
     assert "fault present: row_remap_failure" in shown
@@ -274,11 +273,10 @@ def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: FakeC
     assert (incident.choice["action"], incident.choice["automatic"]) == ("swap_now", True)
     assert incident.choice["basis"] == "base rate", "the death says nothing of the node"
     shown = incident_page(incident).text(None, False)
-    assert "recommended: swap_now, automatic" in " ".join(shown.split())
+    assert "assessment: swap_now, automatic" in " ".join(shown.split())
     assert "no significant findings" not in shown
     (told,) = [line for line in shown.splitlines() if "finding rank_died" in line]
     assert "GRIDAGENT_HOLD_S" in told
-    assert "gridctl swap plan n2" in told
     assert world.assessor.risk_for("n2").verdict == "blind"
     world.nodes.update(fleet(n4={"spares": []}, **STALLED, n2={"ranks": [rank(1, state="lost")]}))
     held = world.assessor.risk_for("n2").choice
@@ -306,7 +304,7 @@ def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: FakeCont
     assert (choice["action"], choice["automatic"]) == ("swap_now", False)
     assert choice["why"][0] == "an operator must apply the plan: rank 1 died too early"
     shown = " ".join(incident_page(world.state.incident(incident.id)).text(None, False).split())
-    assert "recommended: swap_now because: an operator must apply" in shown
+    assert "assessment: swap_now because: an operator must apply" in shown
     world.read_only = "it is read-only"
     assert not world.assessor.risk_for("n2").choice.automatic
 

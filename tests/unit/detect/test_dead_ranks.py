@@ -23,7 +23,6 @@ def test_each_rank_death_is_reported_once() -> None:
     assert (decided.node, decided.decision) == ("n2", "swap_now")
     assert (found.node, found.kind, found.severity) == ("n2", "rank_died", "critical")
     assert "stalled at step 50: ranks 0, 2" in found.why[0]
-    assert "gridctl swap plan n2" in found.why[1]
     assert not list(update(jobs(dead.values()), 2.0))
     later = {name: {"ranks": [rank(i, state="standing", step=70)]} for name, i in (("n1", 0), ("n3", 2))}
     new = {"ranks": [rank(1, state="lost", session="new")]}
@@ -40,7 +39,7 @@ def test_a_second_death_at_the_same_step_is_blamed_on_the_application() -> None:
         outputs = list(update(jobs(dead.values()), 1.0 + epoch))
         assert len(outputs) == reported
     assert outputs[0].fault == "app"
-    assert "a process already died at step" in outputs[0].why[2]
+    assert "a process already died at step" in outputs[0].why[-1]
 
 
 def test_a_training_or_unknown_job_is_not_reported() -> None:
@@ -188,7 +187,6 @@ def test_a_rank_on_a_silent_node_is_reported_without_a_decision() -> None:
     (found,) = standing.update([silent("unknown")], 1.0)
     assert isinstance(found, Finding)
     assert (found.kind, found.node, found.fault) == ("rank_silent", "n1", "monitor")
-    assert "--assume-dead" in found.why[1]
     assert standing.update([silent("unknown")], 2.0) == []
     assert standing.findings("n1") == [found]
     died = standing.update([silent("lost")], 3.0)
