@@ -166,5 +166,5 @@ def test_plan_and_run_pages_escape_untrusted_text() -> None:
               state=HOSTILE, text=HOSTILE, steps=steps)  # fmt: skip
     for line in (*plan_lines(plan, T0, 80), *run_lines(run, T0, 80)):
         assert not {"\x1b", "\u202e", "\x07", "\n"} & set(line)
-    assert any("expires in 300 s" in line for line in plan_lines(plan, T0, 80))
+    assert any("expires in 5 m 00 s" in line for line in plan_lines(plan, T0, 80))
     assert any("EXPIRED" in line for line in plan_lines(plan, T0 + 301, 80))
