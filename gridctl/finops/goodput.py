@@ -301,7 +301,7 @@ def cost(result: Goodput) -> str:
 
 def _dollars(usd: float) -> str:
     """Round large sums like the tables beside them."""
-    return money(float(f"{usd:.3g}"))
+    return money(usd) if usd < 100 else amount(usd, "USD")
 
 
 def period_cost(scenario: Scenario, ledger: Ledger) -> Cost:

@@ -130,7 +130,7 @@ def _scope(report: Report) -> str:
     return (
         f"For {plural(report.spares.nodes, 'working node')}, in US dollars. {basis}."
         ' "prior" marks a result that rests on an assumption.'
-        " `gridctl finops spares` compares own spares with rented ones."
+        " The command gridctl finops spares compares own spares with rented ones."
     )
 
 

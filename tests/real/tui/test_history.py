@@ -94,7 +94,7 @@ def test_what_did_last_weeks_incidents_cost(tmp_path: Path, monkeypatch: pytest.
 
     async def test(_: Pilot[None]) -> None:
         await user.sees(f"At least 3.228 GPU-h, {usd:.2f} USD (1 unmeasured)", after="H")
-        await user.sees("broken nodes $")
+        await user.sees("Lost and idle time cost")
         await user.sees("6.40 █████")
         assert user.view.cli_command() == "gridctl ask incident-cost --since 7d"
         await user.sees("exported", after="x\n")

@@ -127,7 +127,7 @@ class QuestionsView(RowsView):
 
     def _show_cost(self, fleet: str = "") -> None:
         warnings = [f"WARNING: {text}" for text in self.asking.warnings]
-        below = f"Pauses and stalls below. {total_cost(self.result)}" if self.result.rows else ""
+        below = f"{total_cost(self.result)} in the pauses and stalls below" if self.result.rows else ""
         self.announce(
             "\n".join(filter(None, [*warnings, fleet, below])), "warn" if warnings else "foreground bold"
         )
