@@ -133,9 +133,10 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
 
     def summary(self) -> list[tuple[str, str]]:
         """Return the labelled lines that the CLI and the console show above the trials."""
+        on_cpus = self.state == "passed" and not any(one.gpu_model for one in self.combinations)
         lines = [
             ("rehearsal", self.id),
-            ("state", self.state),
+            ("state", self.state + ", on CPUs only" * on_cpus),
             ("why", self.text),
             ("who", self.who and f"{self.who}: {self.reason}"),
             ("nodes", self.place if self.local else f"{compress(self.nodes[:-1])}; spare: {self.nodes[-1]}"),

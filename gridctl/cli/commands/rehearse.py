@@ -210,6 +210,8 @@ def _run_locally(request: RehearsalRequest, confirm: Callable[[Preview], Gate]) 
 
     nodes, machine = divide(gpus := find_gpus()), socket.gethostname()
     request = replace(request, nodes=list(nodes))
+    if (words := script_args(request.program.argv)) and words[0] != "-m" and not os.path.exists(words[0]):
+        raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
     gate = confirm(Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
     results: list[AssumptionResult] = []
     for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():
