@@ -209,6 +209,8 @@ def test_nobody_acts_beyond_their_tenant(site: Site) -> None:
     for line in ("freeze {job} !", "swap plan n3 --job {job}", "checkpoint gc {job} !", "cordon n1 !"):
         assert "tenant zeta has no" in site.run(site.zoe, line, Exit.NOT_FOUND)
     assert JOB not in site.run(site.zoe, "swap plan n3", Exit.REFUSED)
+    site.run(site.zoe, "fix {job} !", Exit.NOT_FOUND)
+    assert JOB not in site.run(site.zoe, "fix n3 !")
     site.run(site.zoe, "incident note {fault} mine", Exit.REFUSED)
     for line in ("freeze !", "uncordon n2 !", "reset plan n2 --reboot", "incident reopen {fault} !"):
         assert "limited to tenant acme" in site.run(site.ann, line, Exit.REFUSED)
