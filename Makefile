@@ -66,6 +66,7 @@ bench: .venv/ready
 
 pictures: .venv/ready
 	$(BIN)/python docs/pictures/make.py
+	$(BIN)/python docs/pictures/diagnose.py
 	$(BIN)/python recordings/make_guided_swap.py
 
 lint: .venv/ready

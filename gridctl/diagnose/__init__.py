@@ -29,6 +29,7 @@ from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.nccl import nccl
 from gridctl.diagnose.job.torch_log import torch_log
 from gridctl.diagnose.kubernetes.health import kubernetes
+from gridctl.diagnose.overrule import overruled, with_hosts
 from gridctl.diagnose.slurm.accounting import slurm_jobs
 from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm, unexplained_nodes
@@ -86,6 +87,7 @@ def diagnose(inputs: Sequence[InputText], policy: DetectPolicy | None = None) ->
     found = first_failure(sifted, [*found, *kubernetes(sifted, policy)])
     found = [*_first_of_each_rule(unread_inputs(sifted, found)), *found]
     found = _without_all_clears([*found, *unexplained_nodes(found)])
+    found = overruled([with_hosts(one) for one in found])
     if not found:
         names = ", ".join(material.name for material in inputs) or "no input"
         found = [diagnosis_for_rule("nothing-understood", [f"nothing to judge in {names}"])]

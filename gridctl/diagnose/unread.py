@@ -119,7 +119,7 @@ def _unread_lines(material: Sifted, found: Sequence[Diagnosis]) -> Iterator[Diag
     harmless = all(one.severity == "info" or one.action in _PASSIVE for one in found)
     all_clear = _is_all_clear(found)
     if found and all(one.action == "none" for one in found) and not faults:
-        faults = _passed_over(material, left)
+        faults = _passed_over(material, left, stopped=any(one.why.rule.startswith("job.") for one in found))
     if harmless and not faults and not source.unchecked_from:
         yield from _not_routine(material, examples, logged, found)
     if other and any(map(program.is_log_line, examples)):
@@ -140,18 +140,26 @@ def _is_all_clear(found: Sequence[Diagnosis]) -> bool:
     return all(one.action in _PASSIVE for one in found)
 
 
-def _passed_over(material: Sifted, left: Sequence[Line]) -> list[Line]:
+def _passed_over(material: Sifted, left: Sequence[Line], *, stopped: bool) -> list[Line]:
     """Return the errors of other programs that passed for a comment, or for free text in a tool's output."""
     if looks_like_json(material):
         return []
     read = set(material.examples).difference(left)
-    return [line for line in read if _FAILED_COMMENT.match(line) or _is_foreign(line)]
+    # Only the stop of a job excuses its reports about peers.
+    peers = (
+        set()
+        if stopped
+        else {line for line in read if "NCCL WARN" in line and any(map(line.__contains__, PEER_WORDS))}
+    )
+    return [line for line in read if line in peers or _FAILED_COMMENT.match(line) or _is_foreign(line)]
 
 
 def _is_foreign(line: Line) -> bool:
     if _EMPTY.fullmatch(line) or PROMPT.match(line) or system.is_kernel_line(line) or message_in(line):
         return False  # judged elsewhere
     text = Line.of(bare(line.strip()), line.number, line.origin, line.source)
+    if message_in(text):  # indented, it passed for source code
+        return True
     if error := error_of(text, "", ""):
         return bool(error.rule)
     if line[0].isspace() and (

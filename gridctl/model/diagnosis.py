@@ -71,6 +71,21 @@ class Why(msgspec.Struct, frozen=True, kw_only=True):
     source: str  #: the rule's source: a vendor's document, a public report
 
 
+class FirstFailure(msgspec.Struct, frozen=True, kw_only=True):
+    """The first failure in a job's logs, whether or not a rule knows it."""
+
+    rank: int | None
+    host: str | None
+    error: str  #: the exception, or the line that reports the failure
+    frame: str | None  #: the innermost frame: "file:line in function"
+    exit_code: str | None  #: from the launcher's summary; negative for a signal
+    file: str  #: the input that has `error`
+    line: int | None
+    own: bool  #: False: it only lost a peer or was stopped, and the cause is not in the logs
+    alike: list[str]  #: the processes with the same error: "rank 3", or a host
+    followed: list[str]  #: those that then timed out, lost their connection or were stopped
+
+
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """One finding. All keys are always printed, null where they do not apply."""
 
@@ -87,6 +102,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     event_count: int | None = None  #: distinct events behind it, bursts collapsed
     raw_lines: int | None = None
     events: list[dict[str, Any]] = []  #: single events or devices
+    hosts: list[str] = []  #: those that it is about, as far as the input names them
+    first_failure: FirstFailure | None = None  #: in one diagnosis at most
 
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES:

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridctl.model.diagnosis import Diagnosis, Why
 from gridctl.rules.classify import Meaning, by_rule
 from gridctl.rules.cluster import rules
@@ -80,6 +82,12 @@ def diagnosis_for_rule(
         events=events,
         evidence_max=_CLUSTER_LINES_MAX,
     )
+
+
+def with_remarks(diagnosis: Diagnosis, *remarks: str) -> Diagnosis:
+    """Return the diagnosis with further evidence. The rule's meaning stays the last line."""
+    *seen, meaning = diagnosis.why.evidence
+    return replace(diagnosis, why=replace(diagnosis.why, evidence=[*seen, *map(clean, remarks), meaning]))
 
 
 def clean(text: object) -> str:

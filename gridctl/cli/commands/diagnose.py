@@ -6,8 +6,9 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from gridctl.cli import pager
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format
+from gridctl.cli.output import Column, Format, terminal_width, use_colour
 from gridctl.cli.page import Output, Page, present
 from gridctl.model.diagnosis import Diagnosis
 
@@ -22,6 +23,8 @@ COLUMNS = (
     Column("events", lambda d: d["event_count"]),
     Column("why", lambda d: f"{'; '.join(d['why']['evidence'])} [{d['why']['rule']}]"),
 )
+#: The width of the text in a pipe or a file.
+_WIDTH = 100
 
 
 def diagnose(
@@ -38,6 +41,7 @@ def diagnose(
     compressed, in archives or with the prefixes of pdsh, srun and kubectl. Applies the watchdog's rules,
     including policy.toml. What it does not understand is reported as missing_data. See docs/diagnose.md.
     """
+    from gridctl.cli.verdicts import verdicts
     from gridctl.config import detect_policy
     from gridctl.control.hosted import config
     from gridctl.diagnose import diagnose as judge
@@ -46,5 +50,10 @@ def diagnose(
     policy = detect_policy(config.policy(Console.of(context).home))
     with open_inputs(files or [Path("-")]) as given:
         found: list[Diagnosis] = judge(given, policy)
+    if output is Format.table:
+        pager.show(verdicts(found, terminal_width() or _WIDTH, use_colour()))
+        return
     items: list[dict[str, Any]] = msgspec.to_builtins(found)
-    present(Page(data=items, columns=COLUMNS, items=items), output)
+    present(
+        Page(data=items, columns=COLUMNS, items=items, extra=(Column("hosts", lambda d: d["hosts"]),)), output
+    )

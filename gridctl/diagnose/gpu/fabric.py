@@ -21,7 +21,7 @@ from gridctl.rules.hardware import hardware
 _FEW = 4
 _LINKS_MAX = 4096
 _PLAIN = re.compile(
-    r"(?:gpu|GPU) ?(?P<index>[0-9]{1,3}): state ?= ?(?P<state>[\w ]{1,40}?),? "
+    r"\s{0,16}(?:gpu|GPU) ?(?P<index>[0-9]{1,3}): state ?= ?(?P<state>[\w ]{1,40}?),? "
     r"status ?= ?(?P<status>[\w /]{1,60}?)\s*$"
 )
 _SERVICE = re.compile(
@@ -54,9 +54,14 @@ _NOTHING = "NV_WARN_NOTHING_TO_DO"
 #: Racks whose nodes share one NVLink domain, so that IMEX and the fabric matter beyond the node.
 _RACKS = ("GB200", "GB300", "NVL72", "NVL36", "VR200")
 _MULTI_NODE = re.compile(rf"\b(?:{'|'.join(_RACKS)})\b")
+#: Models whose boards of eight have NVSwitches. A rack's are managed from its switch trays.
+_SWITCHED = re.compile(r"[AH][18]00.{0,8}(?:SXM|HBM3)|\bH(?:200|20|800)\b(?! NVL| PCI)|\bB[123]00|V100-SXM3")
+_UNSWITCHED_MAX = 4
+_NVLINK5 = "Detected NVL5+ system"
+_NO_MODULE = re.compile(r"\bib_umad\b.{0,40} not (?:been )?(?:loaded|found)")
 _WORDS = (
     "fabricmanager", "fabric manager", "state=", "state =", "IMEX", "Active: ", _NOTHING, "] [tid ",
-    ".service - ", "Message payload details",
+    ".service - ", "Message payload details", _NVLINK5, "ib_umad",
 )  # fmt: skip
 #: Prefilter tests for the lines that this module reads.
 PREFILTER_TESTS: tuple[Test, ...] = (
@@ -123,6 +128,8 @@ class Fabrics:
         by_host: dict[str, list[Gpu]] = {host: [] for host in self._nodes}
         for gpu in gpus:
             by_host.setdefault(gpu.host, []).append(gpu)
+        if "" in self._nodes:  # it has the lines of the first host that a system log names
+            self._nodes[""].switched |= _has_switches(by_host.get(self._first_named, []))
         for host, own in by_host.items():
             for found in self._nodes.get(host, Fabric()).findings(own, self._multi_node):
                 events = [{"node": host, **event} for event in found.events or [{}]] if host else found.events
@@ -144,6 +151,7 @@ class Fabric:
         self.imex: list[str] = []
         self.topology: list[dict[str, object]] = []
         self.errors: dict[str, list[str]] = {}  #: rule -> lines of the manager since it last started
+        self.switched = False  #: the board is known to have NVSwitches
         self.service = service  #: the lines that follow are about the fabric manager's service
 
     def feed(self, line: str) -> bool:
@@ -158,7 +166,17 @@ class Fabric:
         if unit := _UNIT.match(line):
             self.service = unit["unit"] == "nvidia-fabricmanager"
             return self.service
-        return self._parse_keyword_line(line) or self._own_line(line)
+        return self._start_script(line) or self._parse_keyword_line(line) or self._own_line(line)
+
+    def _start_script(self, line: str) -> bool:
+        """Process a line of the script that starts the manager on boards with fifth-generation NVLink."""
+        missing = _NO_MODULE.search(line) and (self.switched or "fabric" in line)
+        if not (missing or _NVLINK5 in line) or unwrap(line).program not in _MANAGERS:
+            return False
+        self.switched = True
+        if missing:
+            self._set_manager_state("nothing", line)
+        return True
 
     def _own_line(self, line: str) -> bool:
         """Process a line that the manager wrote, to its own log or to the journal."""
@@ -240,7 +258,7 @@ class Fabric:
         bad = [state for state in states if state.outcome != "ok"]
         multi_node = multi_node or any(_clustered(gpu) for gpu in gpus)
         if self.manager in ("down", "nothing"):
-            yield self._manager(states, known)
+            yield self._manager(states, known, self.switched or _has_switches(gpus))
         elif bad and (known or not any(gpu.checked for gpu in gpus)):
             yield _registration(bad, known)
         if self.imex:
@@ -255,10 +273,12 @@ class Fabric:
         """Whether the input showed a state of the fabric; a log that only begins shows none."""
         return bool(self.manager or self.states or self.topology or self.imex)
 
-    def _manager(self, states: list["_State"], known: list["_State"]) -> Diagnosis:
+    def _manager(self, states: list["_State"], known: list["_State"], switched: bool) -> Diagnosis:
+        if self.manager == "nothing" and switched:
+            return rule("fabric.no_switches", self.evidence)
         if self.manager == "nothing":
             return rule("fabric.nothing_to_do" if known else "fabric.not_applicable", self.evidence)
-        if states and not known:
+        if states and not known and not switched:
             return rule("fabric.not_applicable", [*self.evidence, "no GPU reports a fabric"])
         bad = [state for state in states if state.outcome != "ok"]
         seen = [*self.evidence, *(state.text for state in bad)]
@@ -323,6 +343,11 @@ class _State:
 
 def _state_and_status(gpu: Gpu) -> tuple[str, str]:
     return str(gpu.last.get("fabric_state", ""))[:60], str(gpu.last.get("fabric_status", ""))[:60]
+
+
+def _has_switches(gpus: Sequence[Gpu]) -> bool:
+    """Return whether these GPUs of one node are on a board with NVSwitches. Boards of four have none."""
+    return sum(bool(_SWITCHED.search(gpu.product)) for gpu in gpus) > _UNSWITCHED_MAX
 
 
 def _clustered(gpu: Gpu) -> bool:

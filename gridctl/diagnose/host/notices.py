@@ -12,6 +12,7 @@ from gridctl.rules.driver_setup import CANNOT_START, EXPLAINED
 _PCI = re.compile(r"\b[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 #: Counts only beside a failed start: some drivers go on without the file.
 _NO_FIRMWARE = "driver.no_firmware"
+_ADAPTER = r"(?:infiniband \w{1,32}|efa \S{12}(?: \w{1,32})?): "
 #: Rule, the subject of the lines that come with it (see `unknown.subject_of`), and the message.
 _NOTICES = (
     *((name, "nvidia", pattern) for name, pattern in CANNOT_START.items()),
@@ -38,6 +39,18 @@ _NOTICES = (
     ("iommu.fault", "iommu", r"(?:nvidia|mlx5_core) \S{12}: AMD-Vi: Event logged \[IO_PAGE_FAULT"),
     ("nic.command_timeout", "adapter", r"mlx5_core .{0,160}timeout\. Will cause a leak of a command"),
     (
+        "nic.command_timeout",
+        "adapter",
+        rf"{_ADAPTER}(?:Wait for completion \(polling\) timeout|The device didn't send any completion)",
+    ),
+    (
+        "nic.no_resources",
+        "",
+        rf"{_ADAPTER}(?:Failed to (?:process command (?:REG_MR|CREATE_[QCA]|ALLOC_)|register mr"
+        r"|create [qca][pqh]|allocate (?:pd|uar)|pin and map user).{0,80}(?:err |\[)-(?:12|14|22)\b"
+        r"|.{0,80}umem.get failed.{0,4}-(?:12|14)\b)",
+    ),
+    (
         "lspci.slow",
         "",
         r"mlx5_core .{0,80}limited by .{1,20} PCIe x[1248] link at .{1,80} PCIe x16 link",
@@ -53,6 +66,8 @@ WORDS = (
     "bandwidth, limited by",
     "ritical temperature",
     " nvidia/",
+    *("Failed to process command", "Failed to register mr", "Failed to create ", "Failed to allocate "),
+    *("Failed to pin and map", "get failed", "Wait for completion", "send any completion"),
 )
 #: Rule -> the beginnings of the rules that explain it, if they apply to the same node.
 _EXPLAINED_BY = {

@@ -10,6 +10,7 @@ from itertools import chain, islice
 
 from gridagent.signals.lines import LINE_CHARS_MAX, strip_colours
 from gridctl.diagnose.input import prefixes
+from gridctl.diagnose.input.heads import without_heads
 from gridctl.diagnose.input.pieces import Piece, Source
 from gridctl.diagnose.input.wrapped import unwrapped
 from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
@@ -31,6 +32,7 @@ _JSON = re.compile(r'\s{0,8}(?:\{\s{0,8}"|\[\s{0,8}[{\["])')
 _TICKS = re.compile(r"^`{1,3}+(?!\w*+ *$)(.*?)`{0,3}$|^([^`\n]++)`{1,3}$", re.MULTILINE)
 _LINKED = re.compile(r"\[([\w.:-]{1,100})\]\(https?://\1/?\)")
 _HOSTS_MAX = 65_536
+_NESTED_MAX = 4
 _FIRST_PIECES_MAX = 256
 
 
@@ -150,7 +152,12 @@ def _without_banners(text: str, host: str) -> tuple[str, list[str]]:
 
 def _without_prefixes(text: str, known: frozenset[str]) -> tuple[str, frozenset[str]]:
     """Return the text without prefixes, and the hosts that they named."""
-    text = prefixes.without_labels(prefixes.without_files("\n" + text))
-    if hosts := prefixes.hosts_in(text, known):
-        text = prefixes.without_labels(prefixes.without_hosts(text, hosts))
-    return text[1:], hosts
+    text, found = prefixes.without_files("\n" + text), frozenset[str]()
+    for _ in range(_NESTED_MAX):
+        text = prefixes.without_labels(text)
+        if hosts := prefixes.hosts_in(text, known):
+            text, found = prefixes.without_labels(prefixes.without_hosts(text, hosts)), found | hosts
+        chars, text = len(text), without_heads(text, prefixes.sample_of(text))
+        if len(text) == chars:
+            break
+    return text[1:], found

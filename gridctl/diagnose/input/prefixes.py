@@ -6,6 +6,8 @@ from functools import lru_cache
 
 import msgspec
 
+from gridctl.diagnose.input.heads import FIELD, TIME
+
 #: Devices, drivers and programs that begin a line like a host name does.
 _NOT_A_HOST = (
     r"(?:nvme|eth|en[opsx]|ib|ibp|ibs|bond|br|veth|docker|cni|virbr|tun|tap|wl|loop|md|dm|nbd|sd[a-z]+|vd[a-z]+"
@@ -39,6 +41,11 @@ _LABEL = (
 )
 _GREP = rf"(?P<file>{_FILE})(?::(?:[0-9]{{1,9}}:(?![0-9]{{2}}:))?|-(?:[0-9]{{1,9}}-)?(?=[ \t\[A-Z]))"
 _ANY = re.compile(f"{_LABEL}|{_GREP}")
+_FIELD = re.compile(FIELD)
+_TIME = re.compile(TIME)
+_RANK = re.compile(r"(?i:\brank)[ =:_]?([0-9]{1,7})\b")
+_WORD = re.compile(r"\[?(?:(?:host|node|pod)=)?(?P<name>[a-zA-Z0-9][a-zA-Z0-9._-]{1,100})\]?")
+_NOT_NAME = re.compile(r".*\.(?:py|go|sh|cc|cpp)|(?i:critical|warn|debug|std(?:out|err)|root|[tdpe]p[0-9]+)")
 _NESTED_MAX = 4
 _PASTE_CHARS_MAX = 200_000
 
@@ -68,7 +75,7 @@ class Origin(msgspec.Struct, frozen=True, gc=False):
     host: str = ""  #: a host name, else a pod, an address, or the file that grep names
     rank: int | None = None  #: from torch, torchrun or mpirun
     task: int | None = None  #: from `srun -l`: a rank, or a node if each task is a torchrun
-    stamp: str = ""  #: the time at which a container engine received the line, in ISO 8601
+    stamp: str = ""  #: the time at which a logger or a container engine received the line
 
 
 NO_ORIGIN = Origin()
@@ -116,6 +123,22 @@ def without_hosts(text: str, hosts: frozenset[str]) -> str:
     return _NAMED.sub(lambda match: "\n" if match[1] in hosts else match[0], text)
 
 
+def _said_by(field: re.Match[str]) -> dict[str, str]:
+    """Return what a field of a head says about the origin of its line."""
+    text, follows = field[0], field.string[field.end() :]
+    if _TIME.search(text):
+        return {"stamp": text, **({"host": field["syslog"]} if field["syslog"] else {})}
+    if rank := _RANK.search(text):
+        return {"mpi": rank[1]}  # torch's own label counts before it
+    word = _WORD.fullmatch(text)
+    if not word or _NOT_HOST.fullmatch(word["name"]) or _NOT_NAME.fullmatch(word["name"]):
+        return {}
+    numbered = _NUMBERED_NAME.fullmatch(word["name"])
+    if text[0] != "[" and follows.startswith((": ", ":\n")) and (numbered or not _TIME.search(field.string)):
+        return {"host": word["name"]}
+    return {"name": word["name"]} if numbered and not follows.startswith("[") else {}
+
+
 @lru_cache(maxsize=4096)
 def origin_of(prefix: str, host: str = "") -> Origin:
     """Parse the text that was removed from the start of a line. `host` is that of the banner above it."""
@@ -124,13 +147,17 @@ def origin_of(prefix: str, host: str = "") -> Origin:
     while at < len(prefix):
         if match := _ANY.match(text, at):
             found |= {name: value for name, value in match.groupdict().items() if value}
-            at = match.end()
-        else:
-            found["host"] = name = text[at:].partition(":")[0]
-            at += len(name) + 2
+        elif match := _FIELD.match(text, at):
+            found = _said_by(match) | found
+        at = match.end() if match else at + 1
     rank, task = found.get("rank", found.get("mpi")), found.get("task")
     return Origin(
-        host=found.get("host") or found.get("pod") or found.get("ip") or host or found.get("file", ""),
+        host=found.get("host")
+        or found.get("pod")
+        or found.get("ip")
+        or host
+        or found.get("name")
+        or found.get("file", ""),
         rank=None if rank is None else int(rank),
         task=None if task is None else int(task),
         stamp=found.get("stamp", ""),

@@ -24,6 +24,7 @@ _START = re.compile(
     r"|(?:Killed|Aborted|Terminated|Bus error|Segmentation fault)(?: \(core dumped\))?$|Memory access fault "
     r"|(?:salloc|sbatch): |(?:NodeName|JobId)=|terminate called |/\S+\.py:[0-9]+: \w+Warning"
     r"|[A-Z][A-Za-z -]{2,30}:(?:$|  )"  # a key of kubectl describe
+    r"|validate_node_specs: "  # slurmctld
 )
 #: The beginning of a line of NCCL or torch.
 _JOB_RECORD = re.compile(r"[\w.-]+:[0-9]+:[0-9]+ \[|(?:\[rank[0-9]+\]: ?)?\[[EFW][0-9]{0,4} ")

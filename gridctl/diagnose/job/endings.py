@@ -31,6 +31,16 @@ class Sign(msgspec.Struct):
     stamp: str = ""  #: its time, if another line has it
 
 
+class Entry(msgspec.Struct):
+    """A failed process in torchrun's summary."""
+
+    line: Line  #: the one with the exit code
+    place: Place
+    code: str
+    root: bool
+    stamp: str
+
+
 def endings(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for each way of ending, however many ranks print it."""
     places = Places()
@@ -49,19 +59,21 @@ def signs_of_ending(material: InputText) -> Iterator[Sign]:
             place = place_of(line, named.get("host", ""), named.get("rank", ""))
             # torchrun reports its own SIGKILL in other words, so this one came from outside.
             yield Sign(rule, line, place, root=rule == "job.killed" and "(exitcode: " in line)
-    yield from _root_causes(material)
+    for entry in summaries(material):
+        if entry.root:
+            yield Sign(rule_for_exit(entry.code), entry.line, entry.place, True, entry.stamp)
 
 
-def _root_causes(material: InputText) -> Iterator[Sign]:
-    """Parse the last part of torchrun's summary. The summaries of several nodes may be interleaved."""
+def summaries(material: InputText) -> Iterator[Entry]:
+    """Parse torchrun's summary. The summaries of several nodes may be interleaved."""
     opened: dict[tuple[str, int | None], dict[str, str]] = {}
     for line in log_lines(material, _ROOT_CAUSE, " : ", form=_SUMMARY_FORM):
         launcher = (line.host, line.origin.task)
         if _ROOT_CAUSE in line and len(opened) < _LAUNCHERS_MAX:
-            opened[launcher] = {}
-        elif launcher in opened and (field := _SUMMARY_FIELD.match(line)):
-            opened[launcher][field["name"]] = field["value"]
+            opened[launcher] = {"root": "yes"}
+        elif (field := _SUMMARY_FIELD.match(line)) and (launcher in opened or len(opened) < _LAUNCHERS_MAX):
+            opened.setdefault(launcher, {})[field["name"]] = field["value"]
             if field["name"] == "exitcode":
                 fields = opened.pop(launcher)
                 place = place_of(line, fields.get("host", ""), fields.get("rank", ""))
-                yield Sign(rule_for_exit(field["value"]), line, place, True, fields.get("time", ""))
+                yield Entry(line, place, field["value"], "root" in fields, fields.get("time", ""))

@@ -7,23 +7,26 @@ Hardware errors are never withdrawn.
 """
 
 import re
-from collections.abc import Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice
+from math import inf
 
 from msgspec.structs import replace
 
+from gridctl.diagnose.host.unknown import is_log_line
 from gridctl.diagnose.input.fields import log_lines
-from gridctl.diagnose.input.text import all_lines, sought, sought_form
+from gridctl.diagnose.input.text import Sifted, all_lines, sought, sought_form, understood
 from gridctl.diagnose.job.cuda_log import cuda_errors
+from gridctl.diagnose.job.culprit import Witnesses
 from gridctl.diagnose.job.endings import Sign, signs_of_ending
 from gridctl.diagnose.job.nccl import PEER_WORDS
 from gridctl.diagnose.job.places import place_of
-from gridctl.diagnose.job.timeline import Episode, Failure, episodes
+from gridctl.diagnose.job.timeline import Episode, Failure, episodes, time_s
 from gridctl.diagnose.job.torch_log import WATCHDOG_WORDS
 from gridctl.diagnose.job.unknown import OTHER_EXCEPTION, origin_of_exception
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.diagnosis import Diagnosis, FirstFailure, InputText
 from gridctl.rules.cluster import limits
-from gridctl.rules.diagnosis import clean, diagnosis_for_rule
+from gridctl.rules.diagnosis import diagnosis_for_rule, with_remarks
 
 #: Signs that have no rule here: other layers report them, or nothing knows them.
 _EXCEPTION, _VICTIM, _BROKEN, _OOM_KILL = "exception", "victim", "broken", "oom-kill"
@@ -37,6 +40,7 @@ _INDEPENDENT |= {"job.no-number", "job.setup", "cuda.versions"}
 _STOPS = {"job.time-limit", "job.preempted", "job.cancelled"}
 #: Endings that any failure may bring about, so they are reported only if nothing came before them.
 _LAST_WORDS = _STOPS | {"job.killed", "job.crashed", "job.bus-error", "job.signalled", "job.exited"}
+_REPORTS = {"job.exited", "job.signalled", "job.nccl-failed", _OF_PEER}
 _NOT_OWN = _HARDWARE | {
     _OF_PEER,
     "job.nccl-failed",
@@ -49,12 +53,15 @@ _NOT_OWN = _HARDWARE | {
 _FOLLOWING = (
     *("nccl.peer", "nccl.reporter", "nccl.flushed", "nccl.completion", "nccl.ras-dead", "nccl.ras-mismatch"),
     *("torch.rank", "torch.timeout", "torch.watchdog", "recorder.rank", "recorder.many"),
+    "recorder.contradictory",
 )
 #: Rule -> the beginnings of the rules that say the same more exactly.
 _VAGUER = {
     "job.timeout": ("torch.",),
     "job.connection-lost": ("nccl.peer", "nccl.reporter", "nccl.port", "nccl.nic", "torch.", "slurm.node-"),
-    "job.rendezvous": ("slurm.node-",),
+    "job.rendezvous": ("slurm.node-", "nccl.peer-interface"),
+    "job.no-route": ("nccl.peer-interface",),
+    "job.nvlink-setup": ("job.imex-channel",),
     "job.host-memory": ("slurm.job-memory",),
     "job.killed": ("job.host-memory", "slurm.job-memory", "oom.", "slurm.node-", *_STOPS),
     "job.nccl-failed": (
@@ -64,6 +71,7 @@ _VAGUER = {
         "slurm.node-",
         "job.fabric-setup",
         "job.nvlink-setup",
+        "job.imex-",
         "job.gpu-",
         "job.limits",
         *_INDEPENDENT,
@@ -86,21 +94,81 @@ _VAGUE = (
 )
 _TIMEOUT = re.compile(r"Timeout\(ms\)=([0-9]{1,12})")
 _CAUSES_MAX = 256
+_OF_JOB = ("job.", "cuda.", "nccl.", "torch.", "slurm.node-", "slurm.job-")
+_FIRST = "first failure of the job: "
 
 
 def first_failure(inputs: Sequence[InputText], found: Sequence[Diagnosis]) -> list[Diagnosis]:
-    """Return the diagnoses without those that the job's first failure explains."""
-    following = [one for one in found if _follows(one)]
-    if not following and not any(one.why.rule in _LAST_WORDS for one in found):
-        return _most_exact(found)
+    """Return the diagnoses without those that the job's first failure explains; one of them describes it."""
+    witnesses = Witnesses({*_VICTIMS, _OF_PEER, "job.signalled"})
     if not any(sign.rule not in _VICTIMS for material in inputs for sign in _own_signs(material)):
-        return _most_exact(found)
-    logs = [episodes(material, chain(_own_signs(material), _victims(material))) for material in inputs]
+        first = _first_victim(inputs, witnesses) if any(map(_follows, found)) else None
+        return _named(_most_exact(found), first, witnesses, inputs)
+    logs = [episodes(one, witnesses.noting(chain(_own_signs(one), _victims(one)))) for one in inputs]
     broken = any(
         one.fault in ("node", "fabric") and one.severity in ("critical", "fatal") and not _from_job(one)
         for one in found
     )
     causes = _Causes(logs, broken=broken)
+    return _named(_without_consequences(found, causes), causes.first(), witnesses, inputs)
+
+
+def _first_victim(inputs: Sequence[InputText], witnesses: Witnesses) -> Sign | None:
+    signs = [
+        sign
+        for material in inputs
+        for some in (_own_signs(material), _victims(material))
+        for sign in witnesses.noting(islice(some, _CAUSES_MAX))
+    ]
+    return min(
+        signs,
+        key=lambda sign: (time_s(sign.line.origin.stamp or sign.line) or inf, sign.line.number),
+        default=None,
+    )
+
+
+def _named(
+    found: list[Diagnosis], sign: Sign | None, witnesses: Witnesses, inputs: Sequence[InputText]
+) -> list[Diagnosis]:
+    """Return the diagnoses with the first failure in the one that it belongs to, or in one of its own."""
+    if sign is None:
+        return found
+    first = witnesses.describe(sign, inputs)
+    at = _bearer(found, sign, first)
+    if at is not None:
+        if found[at].action == "isolate_suspect_rank":  # the suspect times out too
+            suspects = {f"rank {event.get('rank')}" for event in found[at].events}
+            first = replace(first, followed=[name for name in first.followed if name not in suspects])
+        return [*found[:at], replace(found[at], first_failure=first), *found[at + 1 :]]
+    if sign.rule not in (_EXCEPTION, _OF_DEVICE, _OF_PEER) or _is_of_daemon(sign, inputs):
+        return found
+    understood(sign.line)
+    events = [{"host": first.host, "rank": first.rank, "file": first.file, "lines": str(sign.line.number)}]
+    unknown = diagnosis_for_rule("job.exception", [sign.line.strip()], events=events, raw_lines=1)
+    return [*found, replace(unknown, first_failure=first)]
+
+
+def _is_of_daemon(sign: Sign, inputs: Sequence[InputText]) -> bool:
+    """Return whether an exception without a rank stands in a system log, where any program may raise one."""
+    own = (one for one in inputs if isinstance(one, Sifted) and one.source is sign.line.source)
+    return sign.place.rank is None and any(
+        2 * sum(map(is_log_line, one.examples)) >= len(one.examples) for one in own
+    )
+
+
+def _bearer(found: Sequence[Diagnosis], sign: Sign, first: FirstFailure) -> int | None:
+    """Return the index of the diagnosis that is about a failure."""
+    tests: list[Callable[[Diagnosis], bool]] = [
+        lambda one: one.why.rule == sign.rule,
+        lambda one: any(line.startswith(_FIRST) or first.error[:100] in line for line in one.why.evidence),
+    ]
+    if sign.rule not in (_EXCEPTION, _OF_DEVICE):  # another rule says the same more exactly
+        tests += [lambda one: one.why.rule.startswith((*_OF_JOB, *_VAGUER.get(sign.rule, ())))]
+    return next((at for test in tests for at, one in enumerate(found) if test(one)), None)
+
+
+def _without_consequences(found: Sequence[Diagnosis], causes: "_Causes") -> list[Diagnosis]:
+    following = [one for one in found if _follows(one)]
     kept = [one for one in found if one.why.rule not in _LAST_WORDS or causes.leads(one.why.rule)]
     if not kept and not any(map(causes.leads, (_EXCEPTION, _OF_DEVICE, _OF_PEER))):
         kept = list(found)
@@ -128,6 +196,8 @@ def _most_exact(found: Sequence[Diagnosis]) -> list[Diagnosis]:
     vague = {rule for rule, exact in _VAGUER.items() if any(other.startswith(exact) for other in rules)}
     if any(one.why.rule == "job.no-number" and "isnan(" in one.why.evidence[0] for one in found):
         vague.add("cuda.program")  # torch's NaN check is a device-side assertion
+    if sum(one.why.rule == "job.no-route" for one in found) > 1:  # NCCL's reader and the table both know it
+        found = [one for one in found if one.why.rule != "job.no-route" or one.raw_lines]
     return [one for one in found if one.why.rule not in vague]
 
 
@@ -190,6 +260,29 @@ class _Causes:
     def _precedes(self, one: Failure, earlier: Sequence[Failure]) -> bool:
         """Return whether the times show that the lines above a failure are later than it, or long past."""
         return all(one.before(other, self._skew_s) or _long_before(other, one) for other in earlier)
+
+    def first(self) -> Sign | None:
+        """Return the failure that came first, of those that the job did not survive."""
+        leading = [
+            one
+            for log, episode, one in self._first[:_CAUSES_MAX]
+            if not episode.survived and not self._caused_elsewhere(log, one)
+        ]
+        last = [episode.failures for _, episode in self._episodes if not episode.survived]
+        # A launcher's report comes after the error itself, and says less; its summary says most.
+        telling = [one for one in leading if one.sign.root or one.sign.rule not in _REPORTS]
+        if not telling and all(one.sign.rule == "job.exited" for one in leading) and leading:
+            telling = [one for failures in last for one in failures if one.sign.stamp]
+        best: Failure | None = None
+        for one in telling or leading or [failures[0] for failures in last]:
+            if best is None or self._is_earlier(one, best):
+                best = one
+        return best.sign if best else None
+
+    def _is_earlier(self, one: Failure, other: Failure) -> bool:
+        if one.sign.root != other.sign.root and not {one.sign.rule, other.sign.rule} & _HARDWARE:
+            return one.sign.root and not other.before(one, limits().job["launcher_delay_s"])
+        return self._surely_before(one, other)
 
     def leads(self, rule: str) -> bool:
         """Return whether a failure of this rule is no consequence of another, in any input."""
@@ -285,12 +378,10 @@ def _explained(others: list[Diagnosis], following: list[Diagnosis], cause: Failu
     for one in others:
         oom = one.kind == "host_oom" and rule in (_OOM_KILL, "job.killed", "job.host-memory")
         if oom or one.why.rule == rule:
-            *seen, meaning = one.why.evidence
-            remark = [f"first failure of the job: {_described(cause)}", f"followed from it: {reports}"]
-            why = replace(one.why, evidence=[*seen, *map(clean, remark), meaning])
-            return [replace(one, why=why), *(other for other in others if other is not one)]
+            remarks = (_FIRST + _described(cause), f"followed from it: {reports}")
+            return [with_remarks(one, *remarks), *(other for other in others if other is not one)]
     timed_out = any(one.kind == "collective_timeout" for one in following)
-    evidence = [f"first failure of the job: {_described(cause)}", cause.sign.line.strip()]
+    evidence = [_FIRST + _described(cause), cause.sign.line.strip()]
     place = cause.sign.place
     return [
         diagnosis_for_rule(

@@ -6,6 +6,7 @@ write its dump is the one that had stopped running.
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ _DETAIL = re.compile(
     r"|world size|(?:in|out)put (?:sizes|numel)|P2P sequence number|error msg)\b"
     r"|Not all ranks joining|Collective \S+ at)"
 )
+_WORLD_SIZE = re.compile(r"\s*world size:? ?([0-9]{1,7})")
 _PROGRAM_ERRORS = {"COLLECTIVE_TYPE_MISMATCH", "SIZE_OR_SYNTAX_MISMATCH", "COLLECTIVE_DTYPE_MISMATCH"}
 _DUMP_NAME = re.compile(r"(?:.*[/\s])?[\w.-]{0,80}?rank[_.-]?(?P<rank>[0-9]{1,7})(?:\.\w{1,12}){0,3}")
 _TRACE_NAME = re.compile(r"nccl|trace|flight|fr_|dump", re.IGNORECASE)
@@ -93,8 +95,23 @@ def _analysis(material: InputText) -> Iterator[Diagnosis]:
         elif not _DETAIL.match(line):
             continue
         understood(line)
+    missing = {key: lines for key, lines in found.items() if key[0] == "MISSING"}
+    absent = [set(ranks) for _, ranks in missing]
+    if absent and _leave_no_victim(absent, material):
+        yield diagnosis_for_rule("recorder.contradictory", filter(None, chain(*missing.values())))
+        found = {key: lines for key, lines in found.items() if key not in missing}
     for (error, culprits), lines in found.items():
         yield _verdict(error, culprits, [line for line in lines if line])
+
+
+def _leave_no_victim(absent: Sequence[set[int]], material: InputText) -> bool:
+    """Return whether the ranks that are missing from some collective are more than half of the job."""
+    sizes = [int(world[1]) for line in all_lines(material) if (world := _WORLD_SIZE.match(line))]
+    if set.intersection(*absent) and len(absent) > 1:  # one rank is missing everywhere
+        return False
+    ranks = set().union(*absent)
+    size = max(sizes, default=max(ranks, default=0) + 1 if len(absent) > 1 else 2 * len(ranks))
+    return 2 * len(ranks) > size
 
 
 def _verdict(error: str, culprits: Sequence[int], lines: list[str]) -> Diagnosis:
@@ -161,6 +178,10 @@ def _compare_dumps(dumps: dict[int, Dump]) -> Diagnosis:
             if group in dump.enqueued
         }
         behind |= set(lagging_ranks(counters))
+    if 2 * len(behind) > len(dumps):
+        return diagnosis_for_rule(
+            "recorder.contradictory", [f"ranks {sorted(behind)[:16]} are each behind in a group"]
+        )
     if behind:
         events = [{"rank": rank} for rank in sorted(behind)]
         return diagnosis_for_rule(

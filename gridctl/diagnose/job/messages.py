@@ -13,6 +13,11 @@ from gridctl.diagnose.input.text import sought
 #: Not a rule: the group `how` of the pattern has a signal or an exit code, which decides.
 _EXIT = "exit"
 _SLURM = r"(?:error|fatal): |slurm_load_\w+"
+#: The C library's texts for errors count in any exception and behind any path, but not in a mere warning.
+_RAISED = (
+    r"^(?!.*(?:\b(?:INFO|DEBUG|WARN(?:ING)?)\b|Warning: | kernel: |OFI|inotify))(?!\[ *[0-9]+\.[0-9]+\])"
+)
+_OF_FILE = rf"{_RAISED}.*(?:(?:^|[ '\"(=])\.?/[\w.-]+/|\(os error |(?i:\b(?:file|directory)\b)|: write error)"
 #: Rule -> (words of the line, a pattern that it must match as well). The first match wins.
 _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
     "job.shared-memory": (
@@ -77,6 +82,21 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Try selecting NICs of", "NET/IB"),
         ("Call to ibv_", r"ibv_(?:reg_\w+|create_[cq]\w+|modify_qp) failed(?:$|.*(?:Invalid arg|Bad addr))"),
         ("cxil_map: write error", ""),
+        ("Unable to register MR", "Cannot allocate memory|Bad address|Invalid argument|not supported"),
+        ("fi_mr_reg", r"fi_mr_reg.{0,300}(?:Cannot allocate memory|Bad address)"),
+        ("Libfabric error: ", r"\(-?12\) Cannot allocate"),
+        ("Unable to write to EQ", "Cannot allocate memory"),
+        ("Failure to post internal receive buffers", ""),
+        ("A process has executed an operation involving a call", ""),  # EFA after fork()
+        (
+            "NET/OFI ",
+            r"WARN NET/OFI .{0,60}(?:initialization failed|No eligible providers|find any (?:\w+ )?provider)",
+        ),
+        (
+            "Call to ibv_",
+            r"ibv_(?:open_device|alloc_pd|reg_\w+) failed.{0,40}(?:not permitted|denied|not supported)",
+        ),
+        ("ibv_", r"UCX +ERROR +(?:\S+ )?ibv_(?:reg_mr|create_[cq]\w+).{0,200}Cannot allocate memory"),
         ("No IP interface found", "NET/IB"),
         ("NET/OFI ", r"Unable to register memory|Couldn't register memory"),
         ("ibv_modify_qp failed", "Connection timed out|Network is unreachable|No such device"),
@@ -101,6 +121,15 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("ddress already in use", r"(?:Error: |\[E).*server socket has failed|RuntimeError: Address"),
         ("EADDRINUSE", "Error: .*server socket"),
         ("no socket interface found", ""),
+        ("Bootstrap : no ", "interface found"),
+        ("is neither AF_INET", ""),
+        ("Socket creation failed", "Address family not supported"),
+        ("socketFinalizeAccept: wrong type", ""),
+        ("No interface found in the same subnet", ""),
+        ("have incompatible link types", ""),
+        ("connect to incompatible devices", ""),
+        ("[127.0.1.1]", r"(?i:gloo).{0,400}(?:refused|timed out)"),
+        ("ss1.ss_family == ss2.ss_family", ""),
         ("Unable to find address for", "gloo"),
         ("invalid device ordinal", "CUDA|Cuda|HIP"),
         ("no kernel image is available", ""),
@@ -108,6 +137,8 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
     "job.disk-full": (
         ("No space left on device", r"\[Errno 28\]|\(os error 28\)|\w(?:Error|Exception): (?!.*OFI)"),
         ("Disk quota exceeded", r"\[Errno 122\]|\(os error 122\)|\w(?:Error|Exception): "),
+        ("No space left on device", _OF_FILE),
+        ("Disk quota exceeded", _RAISED),
         ("PytorchStreamWriter failed writing", "file write failed"),
     ),
     "job.time-limit": (("DUE TO TIME LIMIT", "CANCELLED AT"),),
@@ -141,7 +172,21 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("from [0] via c10d key-value store", "got error"),
         ("Error: Socket Timeout", ""),
     ),
+    "job.imex-channel": (
+        ("Check the IMEX channel configuration", ""),
+        (
+            "operation not permitted",
+            r"Cuda failure (?:800 )?'operation not permitted'",
+        ),
+        ("CUDA_ERROR_NOT_PERMITTED", r"cuMem|(?i:fabric|imex)"),
+        ("nvidia-caps-imex-channels", r"^(?!ls: ).*(?:[Nn]o such file|ermission denied)"),
+    ),
+    "job.imex-domain": (
+        ("Domain State: ", r"Domain State: (?:DOWN|DEGRADED)"),
+        ("UNAVAILABLE", r"^\s*Node #[0-9]+ +[-*] +(?P<host>[\w.:-]{1,100}) .{0,8}UNAVAILABLE"),
+    ),
     "job.nvlink-setup": (
+        ("is available but not supported on this system", "MNNVL"),
         ("nvls.cc:", r"NCCL WARN Cuda failure (?:1|401|800|801) "),
         ("Failed to bind NVLink SHARP", ""),
         ("is available but not working on this system", "MNNVL"),
@@ -192,7 +237,18 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Too many open files", r"\w(?:Error|Exception): |NCCL WARN"),
         ("received 0 items of ancdata", ""),
     ),
-    "job.files": (("Error: [Errno ", r"\[Errno (?:(?:5|108|116|121)\]|107\].*: ')"),),
+    "job.files": (
+        ("Error: [Errno ", r"\[Errno (?:(?:5|108|116|121)\]|107\].*: ')"),
+        ("tale file handle", _RAISED),
+        ("tale NFS file handle", _RAISED),
+        ("send after transport endpoint shutdown", _RAISED),
+        ("No locks available", _RAISED),
+        ("nput/output error", _OF_FILE),
+        ("emote I/O error", _OF_FILE),
+        ("ransport endpoint is not connected", rf"^(?!.*(?i:socket|gloo|nccl|c10d)){_OF_FILE}"),
+        ("Communication error on send", _OF_FILE),
+        ("Device or resource busy", rf"{_RAISED}.*\.nfs[0-9a-f]{{8}}"),
+    ),
     "job.no-route": (
         ("OFI poll failed", r"UNDELIVERABLE|_NOT_FOUND|CANCELED|CONN_CLOSED"),
         (": connect returned ", r"exceeded error retry count|retrying \(([0-9]+)/\1\)"),

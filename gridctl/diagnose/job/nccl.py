@@ -75,7 +75,17 @@ PEER_WORDS = sought(
     "_handle_error():",
     " (err: ",
 )
-_WORDS = (*PEER_WORDS, *sought(" event: ", " event : "))
+_WORDS = (
+    *PEER_WORDS,
+    *sought(" event: ", " event : ", "INFO Bootstrap", "Socket : Using", "INFO bootstrap.cc:"),
+)
+_USING = re.compile(r"(?:Bootstrap|NET/Socket) ?: Using ")
+_INTERFACE = re.compile(r"([\w.-]{1,32}):([0-9a-f.:]{3,45})(?:%[\w.-]{1,32})?<")
+_BOOTSTRAP_FAILED = re.compile(r"bootstrap\.cc:[0-9]{1,6} -> [26]")
+#: Interfaces that end inside their host, and the addresses of Docker's and libvirt's bridges and of one link.
+_LOCAL_INTERFACE = re.compile(r"docker|br-|virbr|veth|cni[0-9]|lxcbr|podman|usb|enx|idrac|nodelocaldns|kube-")
+_LOCAL_ADDRESS = re.compile(r"172\.17\.0\.1$|192\.168\.122\.1$|169\.254\.|fe80:|127\.0\.1\.1$")
+_NO_PATH = re.compile(r"No route to host|Network is unreachable|timed out|connection abort")
 #: ibverbs work completion states (rdma-core, enum ibv_wc_status).
 _RETRY_EXCEEDED, _FLUSHED = 12, 5
 _VENDOR_FLUSHED = 249
@@ -100,6 +110,9 @@ class Reports(msgspec.Struct):
     closed: dict[tuple[str, str], str] = {}  #: (reporter, peer) whose connection ended
     other: dict[str, tuple[int, str]] = {}  #: other status -> lines, first line
     host_of: dict[str, str] = {}  #: address -> the host that logs it as its local address
+    unopened: dict[tuple[str, str], str] = {}  #: those of `closed` whose connection never came about
+    interfaces: dict[str, dict[str, str]] = {}  #: address -> host -> the interface that it chose
+    starting: set[str] = set()  #: hosts whose bootstrap failed
     flushed: int = 0
     retried: int = 0
     undelivered: int = 0  #: libfabric's equivalent of status 12
@@ -129,7 +142,8 @@ def read(inputs: Sequence[InputText]) -> Reports:
             if _line(into, host, text, shown) or _line(into, host, _respelled(text), shown):
                 understood(line)
     if not (reports.silent or reports.closed or reports.other or reports.flushed):
-        return msgspec.structs.replace(repeated, ports=reports.ports or repeated.ports)
+        ports = reports.ports or repeated.ports
+        return msgspec.structs.replace(repeated, ports=ports, interfaces=reports.interfaces)
     return reports
 
 
@@ -155,9 +169,45 @@ def _line(reports: Reports, host: str, text: str, message: str) -> bool:
     elif ended := _SOCKET.match(text):
         if len(reports.closed) < _HOSTS_MAX and "retrying" not in text:
             reports.closed.setdefault((host, ended["closed"] or ended["failed"]), message)
+            if ended["failed"] and "onnect" in text[: ended.end()]:
+                reports.unopened.setdefault((host, ended["failed"]), message)
     else:
+        _start(reports, host, text)
         return False
     return True
+
+
+def _start(reports: Reports, host: str, text: str) -> None:
+    """Record which interfaces a host chose, and whether its bootstrap failed."""
+    if _USING.match(text) and len(reports.interfaces) < _HOSTS_MAX:
+        for name, address in _INTERFACE.findall(text):
+            reports.interfaces.setdefault(address, {})[host] = name
+    elif _BOOTSTRAP_FAILED.match(text) and len(reports.starting) < _HOSTS_MAX:
+        reports.starting.add(host)
+
+
+def _wrong_interface(reports: Reports) -> Diagnosis | None:
+    """Diagnose a connection that never came about because of the address, not because the peer had exited."""
+    for (host, peer), line in reports.unopened.items():
+        owners = reports.interfaces.get(peer.partition("%")[0], {})
+        # A host reaches its own bridge, so a refusal from there may be a process that has exited.
+        at_home = set(owners) <= {host} and "refused" in line
+        local = _LOCAL_ADDRESS.match(peer) or any(map(_LOCAL_INTERFACE.match, owners.values()))
+        if len(owners) > 1:
+            what = (
+                f"{', '.join(sorted(owners)[:8])} all chose {next(iter(owners.values()))} with address {peer}"
+            )
+        elif local and not at_home:
+            what = f"{peer} is an address of a bridge or of a single link, which other hosts cannot reach"
+        elif "Network is unreachable" in line or (host in reports.starting and _NO_PATH.search(line)):
+            what = f"{host} has no path to {peer}"
+        else:
+            continue
+        hosts = sorted({reporter for reporter, _ in reports.unopened}.union(owners))
+        return diagnosis_for_rule(
+            "nccl.peer-interface", [what, line], events=[{"host": one} for one in hosts]
+        )
+    return None
 
 
 def _ofi(reports: Reports, host: str, failed: re.Match[str], message: str) -> None:
@@ -234,6 +284,10 @@ def _peers(reports: Reports, explained: set[str]) -> Iterator[Diagnosis]:
         if reports.undelivered:
             what = f"{plural(reports.undelivered, 'request')} that libfabric could not deliver"
         yield from _suspects(edges, host_of, what, reports.retried + reports.undelivered)
+    elif not explained and (wrong := _wrong_interface(reports)):
+        yield wrong
+    elif not explained and (lost := [line for line in reports.unopened.values() if _NO_PATH.search(line)]):
+        yield diagnosis_for_rule("job.no-route", lost[:2])
     elif reports.closed and not explained and not reports.silent:
         events = [{"reporter": reporter, "peer": peer} for reporter, peer in reports.closed]
         what = f"{plural(len(events), 'pair')} of hosts lost their connection"

@@ -16,6 +16,7 @@ _NAMED = re.compile(
     r"|(?:^|\] )(?P<nccl>[\w.-]{1,100}):[0-9]{1,10}:[0-9]{1,10} \["
     r"|^[A-Z][a-z]{2} [ 0-9][0-9] [0-9:]{8} (?P<syslog>[\w.-]{1,100}) "
 )
+_AFTER_BAR = re.compile(r"\] ?\[rank([0-9]{1,7})\]:")
 _PLACES_MAX = 1024
 _SHOWN = 8
 
@@ -38,6 +39,8 @@ def place_of(line: Line, host: str = "", rank: str = "") -> Place:
     if named := _NAMED.search(line, 0, 300):
         host = host or named["megatron"] or named["nccl"] or named["syslog"]
         rank = rank or named["rank"] or ""
+    if not rank and line.origin.rank is None and (label := _AFTER_BAR.search(line, 0, 1000)):
+        rank = label[1]
     number = int(rank) if rank.isdecimal() and len(rank) < 8 else line.origin.rank
     return Place(host or line.host, number, line.origin.task)
 

@@ -61,7 +61,9 @@ def episodes(material: InputText, signs: Iterable[Sign]) -> list[Episode]:
     failures = [Failure(sign) for sign in _thinned(signs)]
     for failure in failures:
         line = failure.sign.line
-        failure.earliest_s = failure.latest_s = time_s(failure.sign.stamp or line.origin.stamp or line)
+        failure.earliest_s = failure.latest_s = next(
+            _times((failure.sign.stamp, line.origin.stamp, line)), None
+        )
     if not any(failure.sign.line.number for failure in failures):  # lines inside JSON records
         return [Episode(failures)] if failures else []
     found: list[Episode] = []
@@ -69,6 +71,7 @@ def episodes(material: InputText, signs: Iterable[Sign]) -> list[Episode]:
     steps: set[float] = set()  # since the last failure
     for piece in pieces_of(material):
         lines: list[str] = []
+        stamped: list[str] = []
         at = 0
         while True:
             end = bisect_left(piece.numbers, waiting[0].sign.line.number) if waiting else len(piece.numbers)
@@ -80,7 +83,7 @@ def episodes(material: InputText, signs: Iterable[Sign]) -> list[Episode]:
             if not inside:
                 break
             failure = waiting.popleft()
-            _bound(failure, lines, end)
+            _bound(failure, stamped := stamped or (piece.raw or piece).split("\n"), end)
             if not found or found[-1].survived:
                 found.append(Episode([]))
             found[-1].failures.append(failure)

@@ -236,18 +236,25 @@ def _behind(watch: Watch) -> list[dict[str, Any]]:
         waits = [number for known in ranks.values() if (number := known.counters()[2]) >= 0]
         if not group and waits and (len(watch.groups) > 2 or max(waits) - min(waits) > _APART_MAX):
             continue
-        for rank in lagging_ranks({rank: known.counters() for rank, known in ranks.items()}):
+        counters = {rank: known.counters() for rank, known in ranks.items()}
+        if _contradict(counters):
+            return []
+        for rank in lagging_ranks(counters):
             at = {"last_enqueued": ranks[rank].enqueued, "last_completed": ranks[rank].completed}
             found.setdefault(rank, []).append({"rank": rank, **at})
     most = max((len(groups) for groups in found.values()), default=0)
-    return [groups[0] for _, groups in sorted(found.items()) if len(groups) == most]
+    behind = [groups[0] for _, groups in sorted(found.items()) if len(groups) == most]
+    # A suspect needs a victim.
+    return behind if 2 * len(behind) <= len(set().union(*watch.groups.values())) else []
 
 
 def lagging_ranks(counters: Mapping[int, Sequence[int]]) -> list[int]:
     """Return the ranks that are behind in the first counter on which ranks differ; -1 is unknown.
 
-    Return [] if more than half of them are behind.
+    Return [] if more than half of them are behind, or if the counters contradict each other.
     """
+    if _contradict(counters):
+        return []
     for values in zip(*counters.values(), strict=True):
         known = {rank: value for rank, value in zip(counters, values, strict=True) if value >= 0}
         ahead = max(known.values(), default=0)
@@ -255,6 +262,16 @@ def lagging_ranks(counters: Mapping[int, Sequence[int]]) -> list[int]:
         if behind:
             return sorted(behind) if 2 * len(behind) <= len(known) else []
     return []
+
+
+def _contradict(counters: Mapping[int, Sequence[int]]) -> bool:
+    """Return whether the ranks that enqueued least wait themselves, and have completed more than another."""
+    pairs = [(both[0], both[1]) for both in counters.values() if len(both) > 1 and min(both[:2]) >= 0]
+    if len({enqueued for enqueued, _ in pairs}) < 2:
+        return False
+    enqueued, completed = min(pairs)
+    others = min(done for queued, done in pairs if queued > enqueued)
+    return enqueued > completed > others
 
 
 def missing_ranks(ranks: set[int]) -> list[int]:

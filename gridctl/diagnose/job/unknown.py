@@ -9,6 +9,7 @@ from typing import Literal
 
 from gridctl.diagnose.input.fields import bare
 from gridctl.diagnose.input.pieces import Line
+from gridctl.diagnose.job.decorations import without_bar
 from gridctl.diagnose.job.messages import SOURCE_CODE, message_in
 
 _CHARS_MAX = 2000
@@ -137,7 +138,9 @@ def sounds_like_fault(line: Line) -> bool:
 
 def origin_of_exception(line: str) -> Literal["program", "peer", "device"] | None:
     """Return where the exception or failed assertion in a line may come from; None if it has none."""
-    head = _LOGGER.sub("", bare(line[:_CHARS_MAX]), 1)
+    head = _LOGGER.sub("", without_bar(line[:_CHARS_MAX]), 1)
+    if head.startswith(("LustreError:", "LNetError:")):  # the kernel's
+        return None
     if not (_EXCEPTION.match(head) or OTHER_EXCEPTION.match(head)) or _AFTERMATH.search(head):
         return None
     return "peer" if _BY_PEER.search(head) else "device" if _BY_DEVICE.search(head) else "program"

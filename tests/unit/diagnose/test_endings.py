@@ -203,7 +203,8 @@ def test_what_surrounds_a_known_error_is_not_reported() -> None:
 def test_an_unknown_error_is_reported_with_its_line(error: str) -> None:
     found = of(ORDINARY.format(error=error))
     assert {one.kind for one in found} == {"missing_data"}
-    assert [one.events[0]["lines"] for one in found if one.why.rule == "reading.unknown-errors"] == ["16"]
+    unknown = ("job.exception", "reading.unknown-errors")
+    assert [one.events[0]["lines"] for one in found if one.why.rule in unknown] == ["16"]
 
 
 def test_a_summary_without_the_error_says_whose_log_to_read() -> None:

@@ -23,7 +23,7 @@ HEALTHY = (
 )
 ERRORS = (
     "NVRM: _kbusFlush: timed out on GPU2",
-    "efa 0000:10:1b.0 rdmap16s27: Failed to process command REG_MR (opcode 7) comp_status 7 err -12",
+    "efa 0000:10:1b.0 rdmap16s27: Failed to process command REG_MR (opcode 7) comp_status 6 err -5",
     "cxi_ss1 0000:41:00.0: cxi0[hsn0]: C_EC_CRIT: pbuf_rd_err error",
     "bnxt_en 0000:21:00.0 eth1: Error (timeout: 500015) msg {0x23 0x1f} len:0",
     "DMAR: [DMA Write NO_PASID] Request device [3b:00.0] fault addr 0xfe000000 [fault reason 0x05]",
