@@ -190,7 +190,7 @@ class Encoder:
 
     def pairs(self, name: str, numbered: Iterable[tuple[int, tuple[Any, Any]]]) -> dict[Any, Any]:
         """Encode some items of a dict."""
-        found = {}
+        found: dict[Any, Any] = {}
         for index, (key, item) in numbered:
             if type(item) is float and type(key) is str and key.isascii() and not self._is_start:
                 self._values_left -= 2  # most of a history's entries, which are read in every step
