@@ -440,12 +440,20 @@ class Notifier:
             outcome=next((m.what for m in reversed(incident.timeline) if m.kind == "incident"), ""),
         )
         tenant = self._config.limit_of(subject.labels)
-        if self.scene and incident.state == "open":
-            scene = self.scene((lambda job: self._fleet.tenancy.of_job(job) == tenant) if tenant else None)
-            fix = scene.fix_of(incident)
-            exits = (stall.exit_unix_s for stall in scene.stalls.values() if stall.fix is fix)
-            subject = msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=next(exits, 0.0))
+        if incident.state == "open":
+            try:
+                subject = self._with_fix(subject, incident, tenant)
+            except Exception:  # a page without advice is better than none
+                log.exception("no recommended action for %s", incident.id)
         return self._limited(subject, tenant) if tenant else subject
+
+    def _with_fix(self, subject: Subject, incident: Incident, tenant: str) -> Subject:
+        if self.scene is None:
+            return subject
+        scene = self.scene((lambda job: self._fleet.tenancy.of_job(job) == tenant) if tenant else None)
+        fix = scene.fix_of(incident)
+        exits = (stall.exit_unix_s for stall in scene.stalls.values() if stall.fix is fix)
+        return msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=next(exits, 0.0))
 
     def _limited(self, subject: Subject, tenant: str) -> Subject:
         """Return a subject without the names of other tenants' jobs."""

@@ -33,6 +33,19 @@ PATIENCE_S = 60.0
 ALERTMANAGER = shutil.which("prometheus-alertmanager")
 
 
+def test_a_page_is_sent_even_if_no_action_can_be_recommended(tmp_path: Path) -> None:
+    async def play() -> None:
+        async with served() as server:
+            harness = NotifierHarness(tmp_path, config(f'kind = "webhook"\nurl = "{server.url}/hook"'))
+            harness.notifier.scene = lambda _owns: {}["a defect"]
+            harness.incident()
+            harness.finding("critical")
+            await harness.until(lambda: len(server.received) == 1)
+            await harness.close()
+
+    asyncio.run(play())
+
+
 @pytest.mark.quick
 def test_each_receiver_is_notified_once_and_gets_the_acknowledgement(tmp_path: Path) -> None:
     async def play() -> None:
