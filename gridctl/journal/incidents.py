@@ -11,7 +11,6 @@ from gridagent.journal import Record
 from gridagent.plural import plural
 from gridctl.detect.fleet.grouping import Index
 from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.detect.liveness.conditions import DISK_FULL
 from gridctl.journal.handling import Handling
 from gridctl.model.actions import RECOVER
@@ -250,7 +249,7 @@ def describe_record(record: Record) -> str:
         case "decision" if data["type"] == "choice":
             action = data["action"]
             # What a stalled job needs is in `Incident.fix`; this only tells whether `auto` may act.
-            label = "assessed as" if data.get("kind") in STALLS else "recommended action"
+            label = "assessed as" if data.get("stalled") else "recommended action"
             return _with_reasons("no action needed" if action == "none" else f"{label} {action}", data)
         case "decision":
             what = data.get("decision") or data["type"]

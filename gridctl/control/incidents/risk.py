@@ -21,6 +21,7 @@ from gridctl.assess.rates import Base, base_of
 from gridctl.assess.risk import Known, indices, weights
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.detect.job import dead_ranks
 from gridctl.errors import Refused
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
@@ -100,7 +101,8 @@ class Assessor:
         if _choice_key(choice) != _choice_key(incident.choice):
             about = {"incident": incident.id, "node": incident.node, "kind": incident.kind, "type": "choice"}
             forecast_fields = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
-            self._fleet.state.append("decision", {**about, **forecast_fields, **choice})
+            stalled = {"stalled": True} if incident.kind in dead_ranks.KINDS else {}
+            self._fleet.state.append("decision", {**about, **forecast_fields, **stalled, **choice})
         return found.choice
 
     def _node_risk(self, view: "_FleetView", name: str, job: str = "") -> NodeRisk:
