@@ -1,13 +1,14 @@
 """The action that plans whatever is recommended for an incident, a job or a node."""
 
 from dataclasses import replace
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from gridctl.actions.planning import planned
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused, UsageError
 from gridctl.model.fixes import FOLLOW, NOTHING, PERSON, WAIT, Fix, Stall
-from gridctl.model.fleet import ACTIVE_STATES, Job, Node
+from gridctl.model.fleet import ACTIVE_STATES, Job, Node, join_names, state_of
 from gridctl.model.live import IncidentRow, Picture
 from gridctl.model.plans import Gate, Request
 from gridctl.model.rows import incident_row
@@ -52,10 +53,11 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
     stalls, incidents = stalls_of(client), client.view("open-incidents", Incident)
     if any(incident.fix is None for incident in incidents):
         raise Refused("not-possible", "the controller is too old for `gridctl fix`: upgrade and restart it")
+    by_name = {node.name: node for node in client.view("judged-nodes", Node)}
     known = {
         "incident": {incident.id for incident in incidents},
         "job": {*jobs, *(stall.job for stall in stalls), *(incident.job for incident in incidents)} - {""},
-        "node": {node.name for node in client.view("nodes", Node)},
+        "node": set(by_name),
     }
     kind, name = _resolve(subject, known)
     if name not in known[kind]:
@@ -66,11 +68,28 @@ def find_fixes(client: "Client", subject: str) -> list[Fix]:
     found = fixes_for(kind, name, nodes, stalls, list(map(incident_row, incidents)))
     if found and found[0].action != NOTHING:
         return found
-    return [fix] if (fix := _unsettled(name, job, jobs, stalls)) else found or [_nothing(name)]
+    if fix := _unsettled(name, job, jobs, stalls):
+        return [fix]
+    return found or [_without_incident(name, by_name[name] if kind == "node" else None)]
 
 
-def _nothing(name: str) -> Fix:
-    return Fix(action=NOTHING, text=f"nothing to do: {name} has no open incident")
+def _without_incident(name: str, node: Node | None) -> Fix:
+    """An incident closes once the ranks have left, which does not repair the node."""
+    text = f"nothing to do: {name} has no open incident"
+    if node is None:
+        return Fix(action=NOTHING, text=text)
+    state = state_of(node)
+    if state == "unreachable":
+        text = f"{name} does not answer: check its power, its network and its agent"
+        return Fix(action=PERSON, text=text, command=f"gridctl nodes {quote(name)}")
+    way_back = {"cordoned": "uncordon", "quarantined": "quarantine return"}.get(state)
+    command = f"gridctl {way_back or 'nodes'} {quote(name)}"
+    if node.verdict == "faulty":
+        text = f"{name} is still faulty ({join_names(node.findings) or 'cause unknown'}): have it repaired"
+        return Fix(action=PERSON, text=text + ", then return it to service" * bool(way_back), command=command)
+    if way_back:
+        return Fix(action=NOTHING, text=f"{text}, but is {state}; to return it to service", command=command)
+    return Fix(action=NOTHING, text=text)
 
 
 def _unsettled(name: str, job: Job | None, jobs: dict[str, Job], stalls: list[Stall]) -> Fix | None:

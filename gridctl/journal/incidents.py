@@ -257,7 +257,7 @@ def describe_record(record: Record) -> str:
         case "plan":
             return _describe_plan(data["plan"])
         case "gate":
-            how = "--yes" if data.get("yes") else "typed the node's name"
+            how = "--yes" if data.get("yes") else f"typed {data.get('typed') or 'its name'}"
             return f"{data['who']} confirmed plan {data['plan']} ({how}): {data['reason']}"
         case "run" | "step":
             what = f"run {data['run']}" if record.kind == "run" else f"step {data['step']}"

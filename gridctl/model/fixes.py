@@ -6,6 +6,8 @@ from gridctl.model.plans import Request
 
 #: `Fix.action` where there is nothing to plan: all is well; a person must act; a run is at it; too early.
 NOTHING, PERSON, FOLLOW, WAIT = "nothing", "person", "follow", "wait"
+#: `Fix.command` where a spare is missing.
+PARK = "gridagent park"
 
 
 class Fix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

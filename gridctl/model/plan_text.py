@@ -29,6 +29,9 @@ def consequences(plan: Plan) -> list[Fact]:
         ("undo", f"not possible: {plan.traits.irreversible}" if plan.traits.irreversible else ""),
         *_blockers(plan),
     ]
+    if plan.assume_dead and plan.moves_job:
+        text = f"{plan.node} is off or disconnected: a process that lives there may still write checkpoints"
+        facts.append(("make sure", text))
     if not plan.moves_job:  # its planner says first what it does to the job or the node
         facts += [("note", note) for note in plan.notes[:1]]
     return [fact for fact in facts if fact[1]]

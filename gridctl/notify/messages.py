@@ -93,10 +93,10 @@ def _incident_lines(incident: Subject) -> list[str]:
         lines.append(f"  STALLED: the job exits at {utc(incident.exit_unix_s)} unless it is recovered")
     if incident.fix and not incident.closed:
         lines.append(f"  recommended: {one_line(incident.fix)}")
-    lines += [f"  {one_line(why)}" for why in incident.why[:3]]
-    lines += [f"  {one_line(line)}" for news in list(incident.news.values())[:LINES_MAX] for line in news[:3]]
     if incident.closed and incident.outcome:
-        lines.append(f"  closed: {one_line(incident.outcome)}")
+        lines.append(f"  closed: {one_line(incident.outcome.removeprefix('incident closed: '))}")
+    lines += [f"  {'at the time: ' * incident.closed}{one_line(why)}" for why in incident.why[:3]]
+    lines += [f"  {one_line(line)}" for news in list(incident.news.values())[:LINES_MAX] for line in news[:3]]
     return lines
 
 

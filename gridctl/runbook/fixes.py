@@ -18,7 +18,7 @@ from gridctl.detect.job.troubles import Sight
 from gridctl.model import ladder
 from gridctl.model.actions import strength
 from gridctl.model.drains import NODE_DRAINED
-from gridctl.model.fixes import FOLLOW, NOTHING, PERSON, WAIT, Fix, Stall
+from gridctl.model.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix, Stall
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names
 from gridctl.model.hostlist import compress
 from gridctl.model.ladder import Trouble
@@ -43,7 +43,6 @@ from gridctl.runbook.swap.spares import choose
 _HOLD_S = 600.0
 _HANG, _DIVERGED = "silent_hang", ("loss_spike", "numerical_corruption")
 _OF_STALLS = (*dead_ranks.KINDS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, QUORUM_LOST, _HANG)
-_PARK = "gridagent park"
 
 
 @dataclass
@@ -245,7 +244,7 @@ def _has_spares(scene: Scene, job: Job, ranks: list[Rank], *, same_node: bool) -
 
 def _park(count: int, where: str) -> Fix:
     return Fix(
-        action=PERSON, text=f"no spare is usable; park {plural(count, 'spare')} on {where}", command=_PARK
+        action=PERSON, text=f"no spare is usable; park {plural(count, 'spare')} on {where}", command=PARK
     )
 
 

@@ -368,3 +368,18 @@ def test_rows_that_need_an_operator_come_first() -> None:
             assert [line[2:5] for line in world.lines_of(name).splitlines()[1:]] == order.split()
 
     play(world, test)
+
+
+def test_a_name_and_its_enter_in_one_burst_move_on_to_the_reason() -> None:
+    world = ConsoleHarness(FULL_UPDATE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.action_flow.arm()
+        await pilot.press("3", "a", "f")
+        question = asked(world)
+        await world.until(pilot, lambda: question.accepts_input)
+        burst(world, *"llm", "enter")
+        await world.until(pilot, lambda: question.focused is question.query_one("#field-reason"))
+        assert question.answers == {"typed": "llm", "reason": ""}
+
+    play(world, test)

@@ -1,6 +1,7 @@
 """`gridctl fix`: plan the recommended action, show it, ask, and follow it to the end."""
 
 import time
+from shlex import quote
 from typing import Annotated
 
 import typer
@@ -12,10 +13,11 @@ from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.exits import Exit
 from gridctl.cli.follow import Detach, confirm_and_apply, follow
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import STALLED, Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
+from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
-from gridctl.model.fixes import FOLLOW, PERSON, WAIT, Fix
+from gridctl.model.fixes import FOLLOW, PARK, PERSON, WAIT, Fix
 from gridctl.model.plans import NOT_PROVEN
 from gridctl.model.runbooks import FENCE
 
@@ -94,7 +96,11 @@ def fix(
         follow(console, console.controller.driven_run(found.run), output, detach=detach)
         return
     shown = [column for column in _COLUMNS if column.value(found)]
-    present(Page(to_full_builtins(found), _COLUMNS, [found], vertical=True, shown=shown), output)
+    stalls = [stall for stall in stalls_of(console.controller) if stall.fix == found]
+    facts: list[tuple[str, object]] = [(STALLED, stall.headline(time.time())) for stall in stalls]
+    present(Page(to_full_builtins(found), _COLUMNS, [found], vertical=True, shown=shown, facts=facts), output)
+    if stalls and found.action == PERSON and found.command == PARK:
+        print_notice(f"Once `gridctl spares` lists it, run `gridctl fix {quote(stalls[0].job)}` again.")
     if found.action in _EXITS:
         raise typer.Exit(_EXITS[found.action])
 

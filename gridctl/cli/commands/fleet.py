@@ -24,11 +24,10 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
-from gridctl.cli.stalls import stall_facts
+from gridctl.cli.stalls import risk_facts, stall_facts
 from gridctl.client.protection import protection_of
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
-from gridctl.model.fixes import Stall
 from gridctl.model.fleet import (
     ACTIVE_STATES,
     Job,
@@ -142,10 +141,19 @@ NODES = (
     Column("why", _why),
 )
 
+
+def _rank_state(rank: Rank) -> str:
+    return "resuming" if rank.protection.resuming and rank.state == "training" else rank.state
+
+
+def _is_stopped(rank: Rank) -> bool:
+    return bool(rank.stopped_unix_s) and rank.state in ACTIVE_STATES
+
+
 RANKS = (
     Column("rank", lambda r: r.rank),
     Column("node", lambda r: r.node),
-    Column("state", lambda r: "resuming" if r.protection.resuming and r.state == "training" else r.state),
+    Column("state", _rank_state, cell=lambda r: "stopped" if _is_stopped(r) else _rank_state(r)),
     Column("epoch", lambda r: r.epoch, label="generation"),
     Column("step", lambda r: r.step),
     Column(
@@ -188,30 +196,35 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
     """Show the lease holder, node status and running jobs."""
     console = Console.of(context)
 
-    def fetch() -> dict[str, Any]:
-        nodes = console.controller.view("nodes", Node)
+    def fetch() -> tuple[dict[str, Any], list[tuple[str, object]]]:
+        nodes = console.controller.view("judged-nodes", Node)
+        all_jobs, stalls = console.controller.view("jobs", Job), stalls_of(console.controller)
+        incidents = console.controller.view("open-incidents", Incident)
         statuses = [node.status for node in nodes if node.status]
         running = [run for run in console.controller.view("runs", Run) if run.state not in ENDS]
-        return {
+        found = {
             **console.controller.health(),
             "nodes": len(nodes),
             "nodes_ready": sum(state_of(node) == "ready" for node in nodes),
+            "nodes_faulty": [node.name for node in nodes if node.verdict == "faulty"],
+            "nodes_cordoned": [node.name for node in nodes if state_of(node) in ("cordoned", "quarantined")],
             "nodes_unreachable": [node.name for node in nodes if not node.reachable],
             "nodes_unmonitored": [node.name for node in nodes if unmonitored(node)],
             "nodes_low_on_disk": [node.name for node in nodes if disk_warning(node)],
-            "jobs": [job.name for job in console.controller.view("jobs", Job)],
-            "stalled": to_full_builtins(stalls_of(console.controller)),
+            "jobs": [job.name for job in all_jobs],
+            "stalled": to_full_builtins(stalls),
             "spares_parked": sum(
                 spare.state == "parked" for spare in console.controller.view("spares", Spare)
             ),
-            "incidents_open": [i.id for i in console.controller.view("open-incidents", Incident)],
+            "incidents_open": [incident.id for incident in incidents],
             "runs_not_ended": [run.id for run in running],
             "lease_holders": sorted({status.lease_holder for status in statuses if status.lease_holder}),
             "frozen": sorted({scope for status in statuses for scope in status.frozen}),
             "frozen_by": sorted({f"{scope}: {by}" for s in statuses for scope, by in s.frozen_by.items()}),
         }
+        return found, [*stall_facts(stalls), *risk_facts(all_jobs, incidents, {s.job for s in stalls})]
 
-    fetch_and_present(fetch, _fleet_page, output, watch)
+    fetch_and_present(fetch, lambda fetched: _fleet_page(*fetched), output, watch)
 
 
 #: The table's lines; `-o wide` has the rest.
@@ -219,6 +232,8 @@ _ALWAYS = ("fleet", "mode", "nodes", "nodes_ready", "jobs", "spares_parked", "in
 _IF_ANY = (
     "problem",
     "why_read_only",
+    "nodes_faulty",
+    "nodes_cordoned",
     "nodes_unreachable",
     "nodes_unmonitored",
     "nodes_low_on_disk",
@@ -243,7 +258,7 @@ def _with_pointer(names: list[str]) -> str:
 _SHOWN = {"nodes_unmonitored": _with_pointer, "nodes_low_on_disk": _with_pointer}
 
 
-def _fleet_page(found: dict[str, Any]) -> Page:
+def _fleet_page(found: dict[str, Any], facts: list[tuple[str, object]]) -> Page:
     columns = [
         Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None)
         for key in found
@@ -262,7 +277,6 @@ def _fleet_page(found: dict[str, Any]) -> Page:
     shown.sort(key=lambda column: (*_ALWAYS, *_IF_ANY).index(column.title))
     if warning := lag_warning(found.get("lag_s", 0.0)):
         shown.append(Column("warning", lambda _: warning))
-    facts = stall_facts(msgspec.convert(found.get("stalled", []), list[Stall]))
     return Page(data=found, columns=columns, items=[found], vertical=True, shown=shown, facts=facts)
 
 
@@ -303,16 +317,17 @@ def jobs(
     """List training jobs, or the ranks of one job."""
     console = Console.of(context)
 
-    def page(found: list[Job]) -> Page:
+    def page(found: list[Job], stalled: set[str]) -> Page:
+        state = dataclasses.replace(JOBS[1], cell=lambda job: shown_state(job, stalled))
         if not name:
             empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             is_wanted = output is Format.table and any(job.ended_why for job in found)
-            return listing(found, (*JOBS, ENDED) if is_wanted else JOBS, empty, where)
+            return listing(found, (JOBS[0], state, *JOBS[2:], *[ENDED] * is_wanted), empty, where)
         by_name = {job.name: job for job in found}
         job = by_name.get(job_names.full_name(name, by_name))
         if job is None:
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
-        facts: list[tuple[str, Any]] = [("job", job.name), ("state", job.ended or job.state)]
+        facts: list[tuple[str, Any]] = [("job", job.name), ("state", shown_state(job, stalled))]
         facts += [("first exit", job.ended_why)] * bool(job.ended_why)
         facts += [("generation", job.epoch), ("step", job.step)]
         facts += [("tenant", job.tenant)] * bool(job.ranks[0].protection.tenant_by)
@@ -326,10 +341,17 @@ def jobs(
     def with_stalls(found: list[Job]) -> Page:
         full_name = job_names.full_name(name, [job.name for job in found]) if name else ""
         stalls = [stall for stall in stalls_of(console.controller) if full_name in ("", stall.job)]
-        shown = page(found)
-        return dataclasses.replace(shown, facts=[*stall_facts(stalls), *shown.facts])
+        stalled = {stall.job for stall in stalls}
+        shown, meant = page(found, stalled), [job for job in found if full_name in ("", job.name)]
+        risks = risk_facts(meant, console.controller.view("open-incidents", Incident), stalled)
+        return dataclasses.replace(shown, facts=[*stall_facts(stalls), *risks, *shown.facts])
 
     fetch_and_present(lambda: console.controller.view("jobs", Job), with_stalls, output, watch)
+
+
+def shown_state(job: Job, stalled: set[str]) -> str:
+    """Return a job's state for people. The ranks of a hung job still report that they train."""
+    return job.ended or ("stalled" if job.name in stalled else job.state)
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:

@@ -9,6 +9,7 @@ from typer.core import TyperCommand
 
 from gridctl.cli.commands.postmortem import Form, output_report
 from gridctl.cli.context import Console
+from gridctl.cli.output import print_notice
 
 
 class OwnParsing(TyperCommand):
@@ -45,3 +46,5 @@ def review(
         raise typer.BadParameter(f"week {name} has not begun")
     made = reports.review(Console.of(context).home, name, from_unix_s, until_unix_s)
     output_report(name, made, document(made, None), form, out)
+    if week == "last" and form is Form.md and out is None:
+        print_notice(f"That was last week, {name}. For the days since: gridctl review --week this")

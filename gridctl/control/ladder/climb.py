@@ -18,6 +18,7 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import repeats, troubles
+from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import GridctlError, Refused
@@ -165,7 +166,10 @@ class Climb:
         """End the recovery once a run of the job has committed, whoever started it."""
         if (recovery := self._state.recoveries.open.get(self._job)) is None:
             return
-        for name in reversed(self._state.incident(recovery.incident).runs):
+        own = self._state.incident(recovery.incident).runs
+        # The rank that a person fences dies in an incident of its own, and is replaced there.
+        later = [i for i in self._state.incidents.since(recovery.began_unix_s) if i.kind in DEAD_RANKS]
+        for name in reversed([*(run for incident in later for run in incident.runs), *own]):
             run = self._state.run(name)
             plan = self._state.plan(run.plan)
             last = "start" if plan.traits.restarts else "cut"
@@ -183,6 +187,8 @@ class Climb:
                     stalled_s=stalled_s,
                 )
                 self._refused_s, self._stuck_s, self._evicted = {}, 0.0, set()
+                if name not in own:  # the run closes only its own incident
+                    close_incident(self._state, recovery.incident, f"{self._job}: {RESUMED}")
                 return
 
     def _close(self, recovery: Recovery, sight: Sight) -> None:
@@ -221,7 +227,7 @@ class Climb:
         is_first = first.since_unix_s == trouble.since_unix_s
         lines = [first.text, why, *[f"the last failure: {trouble.text}"] * (not is_first)]
         ends = armed or is_spent
-        then = "its ranks are ended" if ends else "its ranks wait for GRIDAGENT_HOLD_S"
+        then = "its ranks are ended" if ends else "its ranks wait for a while, then exit"
         lines.append(f"{then}; no node is blamed. See the job's log, and start it again")
         if ends:
             self._fleet.check_may_start(self._job)

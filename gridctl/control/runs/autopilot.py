@@ -321,6 +321,6 @@ class Autopilot:
 
 def _how_to_apply(plan: Plan) -> str:
     return (
-        f"Run `gridctl swap apply {plan.id}`; if the plan has expired, make another"
-        f" with `gridctl swap plan {plan.node} --job {plan.job}`"
+        f"Run `gridctl swap apply {plan.id}`; if the plan has expired,"
+        f" `gridctl fix {plan.incident or plan.job}` makes another"
     )

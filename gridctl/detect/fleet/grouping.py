@@ -15,6 +15,7 @@ from gridagent.plural import plural
 from gridctl.detect.fleet.correlation import rail
 from gridctl.detect.fleet.families import OUTSIDE, family, is_symptom
 from gridctl.detect.job.dead_jobs import JOB_DIED
+from gridctl.detect.job.dead_ranks import RANK_DIED, RANK_SILENT
 from gridctl.detect.liveness.conditions import DISK_FULL, DRIVER_RULE
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.hostlist import compress
@@ -27,6 +28,7 @@ SILENT_HANG = "silent_hang"
 _PLACES = ("rack", "nvlink_domain", "cooling_zone")
 _WARNING_INDEX = SEVERITIES.index("warning")
 _CLOSED_MAX = 1024
+_TITLES = {RANK_DIED: "a rank died on {}", RANK_SILENT: "a rank on {} does not answer"}
 
 
 def opens_incident(out: Output) -> bool:
@@ -37,6 +39,8 @@ def opens_incident(out: Output) -> bool:
 
 def title(out: Output) -> str:
     """Return the title of the incident that an output opens."""
+    if out.node and out.kind in _TITLES:
+        return _TITLES[out.kind].format(out.node)
     node = out.node or (f"job {out.job}" if out.job else "several nodes")
     return f"{out.kind} on {node if out.device == 'node' else f'{out.device} of {node}'}"
 

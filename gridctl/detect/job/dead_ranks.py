@@ -21,6 +21,7 @@ RULE = "job.stands"
 EXIT = "how it ended: "
 #: Outcomes of a stalled job.
 RESUMED = "the job is training again"
+WAIT = "wait for a recovery (10 minutes by default), then exit"
 ENDED = "the processes of that job run have exited"
 REPLACED = "all ranks from this node have a process again; the job is stalled waiting for other ranks"
 #: Rank states in which the process may be alive.
@@ -181,7 +182,7 @@ def _silence_finding(job: Job, rank: Rank, now_unix_s: float) -> Finding:
     why = [
         f"{rank.node} is not responding (or has only just reconnected), which does not mean that it failed."
         f" {job.name} is stalled at step {job.step}, waiting for rank {rank.rank} on that node. The other"
-        " ranks wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
+        f" ranks {WAIT}",
     ]
     found = _death_finding(job, rank, now_unix_s, again=False)
     return msgspec.structs.replace(found, kind=RANK_SILENT, why=why, fault="monitor")
@@ -195,7 +196,7 @@ def _death_finding(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Find
     waiting = ", ".join(str(other.rank) for other in job.ranks if other.state == "standing")
     why = [
         f"the process of rank {rank.rank} of {job.name} has exited; stalled at step {job.step}: ranks"
-        f" {waiting}. They wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
+        f" {waiting}. They {WAIT}",
     ]
     if again:
         why.append(_killed_before(job.step))

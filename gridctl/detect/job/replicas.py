@@ -46,7 +46,7 @@ class Absence(msgspec.Struct, frozen=True):
             why.append(f"rank {rank.rank} on {rank.node} {_FATES.get(rank.state, f'is alive, but {how}')}")
         if lost:
             hear_enough = quorum.present + len(quorum.hung) >= quorum.needed
-            limit = "the process group's timeout" if hear_enough else "GRIDAGENT_HOLD_S (default 600 s)"
+            limit = "the process group's timeout" if hear_enough else "a recovery (10 minutes by default)"
             why.append(f"the others wait for {limit}, then exit")
             if len({quorum.replica_of(r.rank) for r in self.ranks if r.state == "unknown"}) >= quorum.needed:
                 why.append("the replicas that do not answer may be training on by themselves")

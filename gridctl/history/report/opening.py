@@ -176,6 +176,9 @@ class _Story:
         if earlier := runs[:-_LISTED_MAX]:
             yield plural(len(earlier), "earlier run")
         yield from map(self._run, runs[-_LISTED_MAX:])
+        for event in self._events:
+            if event.event == "recovered" and event.run and event.run not in {run.id for run in runs}:
+                yield f"run {event.run} ({event.rung}, in another incident) brought the job back"
         if incident.members and not runs:
             yield f"see the reports of its {plural(len(incident.members), 'member')}"
         elif not runs:

@@ -240,8 +240,8 @@ def _job_blockers(
     if request.traits.needs_stall and job.state != "standing":
         yield fatal(
             "not-now",
-            f"{job.name} is not stalled. Use `gridctl swap plan NODE` to move training ranks, or `gridctl"
-            " recover fence NODE` to stop waiting for hung ranks",
+            f"{job.name} is not stalled. Use `gridctl swap NODE` to move training ranks, or `gridctl"
+            f" fix {job.name}` if it hangs",
         )
     if not staying:
         yield fatal(
@@ -304,9 +304,8 @@ def _assume_dead_hint(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
     if source.reachable or not (stalled := _jobs_stalled_on(source, nodes)):
         return []
     text = f"stalled meanwhile: {', '.join(stalled)}. If you know that {source.name} is dead, run"
-    return [
-        fatal("job-stands", f"{text} `gridctl swap plan {source.name} --assume-dead`, which lists the risks")
-    ]
+    how = f"`gridctl fix {stalled[0]}`, or plan with --assume-dead; both list the risks"
+    return [fatal("job-stands", f"{text} {how}")]
 
 
 def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
@@ -359,7 +358,7 @@ def _ranks_to_replace(source: Node, job: Job) -> list[Rank]:
         raise Refused(
             "job-stands",
             f"{job.name} is stalled at step {job.step} because a process died ({where}): replace it first"
-            f" with `gridctl swap plan {dead[0].node}`",
+            f" with `gridctl fix {job.name}`",
         )
     return dead or [rank for rank in job.ranks if rank.node == source.name]
 

@@ -181,7 +181,9 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     def on_button_pressed(self, pressed: Button.Pressed) -> None:
         pressed.stop()
         if self.focused is not pressed.button:
-            return  # letters typed before this Enter moved the focus to a field
+            if isinstance(self.focused, Input):  # letters typed before this Enter moved the focus there
+                self.action_enter()
+            return
         confirmed = pressed.button.id == "do" and self.accepts_input and not self._problems()
         self._end(self.answers if confirmed else None)
 

@@ -99,6 +99,8 @@ def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
         run.ranks[1].process.send_signal(signal.SIGSTOP)
         recommended(client, "fence")
         assert json.loads(gridctl(home, "fix", run.name, *YES, "-o", "json").stdout)["state"] == "done"
+        wait_for("both incidents to close", lambda: not client.view("open-incidents", Incident))
+        assert "1 job, recovered by a person" in gridctl(home, "digest").stdout
         run.ranks[1], run.left = spare, []
         run.pace(0)
         run.finish()

@@ -297,12 +297,12 @@ def test_a_silent_rank_incident_becomes_rank_died_once_the_death_is_known(watchi
     watching.see(*ranks)
     watching.see(*ranks, unreachable="n2")
     assert [(i.kind, i.title) for i in watching.ledger.incidents.all()] == [
-        ("rank_silent", "rank_silent on n2")
+        ("rank_silent", "a rank on n2 does not answer")
     ]
     watching.see([stalled_rank("a", 0)], [stalled_rank("a", 1, state="lost")])
     (incident,) = watching.ledger.incidents.all()
-    assert (incident.kind, incident.title, incident.state) == ("rank_died", "rank_died on n2", "open")
-    assert "incident open: rank_died on n2" in [moment.what for moment in incident.timeline]
+    assert (incident.kind, incident.title, incident.state) == ("rank_died", "a rank died on n2", "open")
+    assert "incident open: a rank died on n2" in [moment.what for moment in incident.timeline]
 
 
 def test_an_old_verdict_is_not_journaled_again_once_the_node_is_monitored(tmp_path):

@@ -276,7 +276,7 @@ def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: FakeC
     assert "assessment: swap_now, automatic" in " ".join(shown.split())
     assert "no significant findings" not in shown
     (told,) = [line for line in shown.splitlines() if "finding rank_died" in line]
-    assert "GRIDAGENT_HOLD_S" in told
+    assert "10 minutes by default" in told
     assert world.assessor.risk_for("n2").verdict == "blind"
     world.nodes.update(fleet(n4={"spares": []}, **STALLED, n2={"ranks": [rank(1, state="lost")]}))
     held = world.assessor.risk_for("n2").choice

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 import gridctl
 from gridagent.wire import Protection
-from gridctl.actions.fixing import _resolve, fixes_for, the_one
+from gridctl.actions.fixing import _resolve, _without_incident, fixes_for, the_one
 from gridctl.cli.app import root
+from gridctl.cli.commands.fleet import shown_state
+from gridctl.cli.stalls import risk_facts
 from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import Refused, UsageError
@@ -22,6 +24,7 @@ from gridctl.model.actions import ACTIONS
 from gridctl.model.fleet import jobs
 from gridctl.model.live import NodeRow, Picture
 from gridctl.model.maintenance import TICKETS
+from gridctl.model.plan_text import consequences
 from gridctl.model.policy import Policy
 from gridctl.model.rows import incident_row
 from gridctl.model.runs import Incident, Run
@@ -237,3 +240,38 @@ def test_the_header_and_a_notification_count_down():
     lines = messages._incident_lines(subject)
     assert "STALLED" in lines[1]
     assert lines[2].endswith("replace rank 1 with a spare: gridctl fix lm")
+    lines = messages._incident_lines(
+        replace(subject, closed=True, outcome="run r-1 is done", why=["stalled"])
+    )
+    assert lines[1:] == ["  closed: run r-1 is done", "  at the time: stalled"]
+
+
+def test_lists_lead_with_a_job_at_risk_and_do_not_say_that_a_hung_job_trains():
+    incidents = [opened("gpu_lost", "", "swap_now"), opened("temp_high", "observe", name="i-2", job=JOB)]
+    incidents = list(map(scene_of(fleet(), *incidents).with_fix, incidents))
+    found = jobs(fleet().values())
+    assert risk_facts(found, incidents, ()) == [
+        ("AT RISK", "lm: gpu_lost"),
+        ("recommended", "move lm off n2: gridctl fix i-1"),
+    ]
+    assert risk_facts(found, incidents, {JOB}) == []
+    assert risk_facts([replace(found[0], ended="died")], incidents, ())[0][0] == "STOPPED"
+    assert shown_state(jobs(frozen().values())[0], set(scene_of(frozen()).stalls)) == "stalled"
+
+
+def test_a_broken_node_needs_a_person_after_its_incident_has_closed():
+    well = fleet()["n2"]
+    broken = replace(
+        well, verdict="faulty", findings=["gpu_lost"], status=replace(well.status, cordoned=True)
+    )
+    fixes = [_without_incident("n2", one) for one in (well, broken, silent()["n2"])]
+    assert [fix.action for fix in fixes] == ["nothing", "person", "person"]
+    assert fixes[1].command == "gridctl uncordon n2"
+    for fix in fixes:
+        carry_out(fix, fleet())
+
+
+def test_a_verdict_says_to_make_sure_that_a_node_assumed_dead_is_off():
+    plan = plan_for(fleet())
+    assert "make sure" not in dict(consequences(plan))
+    assert dict(consequences(replace(plan, assume_dead=True)))["make sure"].startswith("n2 is off")

@@ -93,7 +93,7 @@ def test_all_dead_ranks_come_back_at_one_boundary() -> None:
 
 
 def test_no_other_node_of_a_stalled_job_can_be_swapped_first() -> None:
-    with pytest.raises(Refused, match="gridctl swap plan n2") as refused:
+    with pytest.raises(Refused, match="gridctl fix lm") as refused:
         plan_for(nodes(), node="n3")
     assert refused.value.code == "job-stands"
 
@@ -227,7 +227,7 @@ def test_an_unreachable_node_is_assumed_dead_only_on_request() -> None:
     with pytest.raises(Refused) as refused:
         plan_for(silent())
     assert refused.value.code == "node-unreachable"
-    assert "`gridctl swap plan n2 --assume-dead`" in refused.value.blockers[1].text
+    assert "`gridctl fix lm`" in refused.value.blockers[1].text
     plan = plan_for(silent(), assume_dead=True)
     assert plan.assume_dead
     assert [(m.rank, m.dead, m.origin, m.source.session, m.holder) for m in plan.moves] == [
