@@ -1,4 +1,4 @@
-"""The process that passes a rank's output on and keeps a copy. A script that needs only the standard library.
+"""The process that passes a rank's output on and keeps a copy. A script that needs no installed package.
 
 A segment is what one process printed as one rank. Its files are named JOB@RANK@START_US@HOW@OFFSET, where
 OFFSET counts the segment's earlier bytes, and hold lines of `TIME_US TEXT`; a `!` for the space marks a note.
@@ -19,6 +19,11 @@ import time
 from collections import deque
 from math import inf
 
+if __name__ == "__main__":
+    sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
+
+from gridagent.redact import SplitSecrets, redacted_text
+
 PART_BYTES, PARTS_MAX = 1 << 20, 4
 #: Of one user on one node.
 FOLDER_BYTES_MAX, FILES_MAX, AGE_S_MAX = 256 << 20, 1000, 7 * 86400.0
@@ -29,6 +34,8 @@ _READ_BYTES, _WAITING_BYTES_MAX, _BYTES_PER_S = 64 << 10, 1 << 20, 2 << 20
 #: A progress bar is kept this often.
 _UNFINISHED_S = 5.0
 _EXIT_S = 2.0
+#: Of a core, for redacting and writing.
+_CPU_SHARE = 0.2
 _SENDER = struct.Struct("iII")  # pid, uid, gid
 _LABEL = -1
 
@@ -71,6 +78,7 @@ class Segment:
         self._file, self._offset, self._size_bytes = -1, 0, 0
         self._parts: deque[str] = deque()
         self._unfinished: dict[int, tuple[bytes, float]] = {}  #: by stream, with the time of its start
+        self._secrets = SplitSecrets()
         self.lost_bytes = 0
         self._write(b"", 0.0)
 
@@ -103,7 +111,13 @@ class Segment:
         self._write(b"", time.time())
         self._close_part()
 
+    def _redacted(self, lines: bytes) -> bytes:
+        each = lines.decode(errors="surrogateescape").split("\n")[:-1]
+        text = "".join(f"{redacted_text(self._secrets.redacted(line, line))}\n" for line in each)
+        return text.encode(errors="surrogateescape")
+
     def _write(self, lines: bytes, t_unix_s: float) -> None:
+        lines = self._redacted(lines)
         stamp = b"%d" % (t_unix_s * 1e6)
         data = stamp + b" " + lines[:-1].replace(b"\n", b"\n" + stamp + b" ") + b"\n" if lines else b""
         if self.lost_bytes:
@@ -199,6 +213,7 @@ class Keeper:
                 self._changed.wait_for(lambda: self._waiting, _UNFINISHED_S / 2)
                 items, size_bytes = self._waiting, self._waiting_bytes
                 self._waiting, self._waiting_bytes = deque(), 0
+            began_s = time.thread_time()
             for stream, data, t_unix_s in items:
                 if isinstance(data, int):
                     is_cut = True
@@ -213,7 +228,9 @@ class Keeper:
                     is_cut = is_cut and b"\n" not in data
             if segment:
                 segment.flush(time.time() - _UNFINISHED_S)
-            time.sleep(0 if self._has_ended else size_bytes / _BYTES_PER_S)
+            rest_s = max(size_bytes / _BYTES_PER_S, (time.thread_time() - began_s) / _CPU_SHARE)
+            with self._changed:
+                self._changed.wait_for(lambda: self._has_ended, rest_s)
 
 
 def _pass_on(data: bytes, target: int, *, is_file: bool) -> None:

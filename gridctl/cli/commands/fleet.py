@@ -259,11 +259,7 @@ _SHOWN = {"nodes_unmonitored": _with_pointer, "nodes_low_on_disk": _with_pointer
 
 
 def _fleet_page(found: dict[str, Any], facts: list[tuple[str, object]]) -> Page:
-    columns = [
-        Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None)
-        for key in found
-        if key != "stalled"
-    ]
+    columns = [Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None) for key in found]
     shown = [
         Column(
             column.title,
@@ -272,6 +268,7 @@ def _fleet_page(found: dict[str, Any], facts: list[tuple[str, object]]) -> Page:
             label=_FLEET_LABELS.get(column.title, ""),
         )
         for column in columns
+        if column.title != "stalled"  # the page opens with that
         if column.title in _ALWAYS or (column.title in _IF_ANY and found[column.title])
     ]
     shown.sort(key=lambda column: (*_ALWAYS, *_IF_ANY).index(column.title))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import stat
@@ -402,7 +403,9 @@ def test_no_secret_reaches_the_disk(world: Fleet, agent: Agent) -> None:
     agent.end()
     for path in agent.home.rglob("*"):
         if path.is_file() and path.parent.name != "launch":  # a command line is kept where it is needed
-            assert b"hush-" not in path.read_bytes(), path
+            # The script has printed HUSH, whose name does not tell that it is a secret.
+            secret = rb"hush-[1-4]" if path.parent.name == "output" else b"hush-"
+            assert not re.search(secret, path.read_bytes()), path
     agent.start()
     assert agent.client().op("handover.specialise", order, id="s1").state == "done"
     with pytest.raises(Refused, match="another operation"):

@@ -103,7 +103,7 @@ def test_every_route_refuses_lower_roles_nodes_and_strangers(fleet: SwapFleet, t
         path = re.sub(r"\{\w+(?::([a-z-]*)[^}]*)?\}", lambda found: found[1] or "x", route.path)
         routes.append((route.method, path, route.role))
     reading = (
-        r"/v1/(hosted/.*|latency|fabric/paths|(.*/)?(preview|list|ls|show|diff|status)"
+        r"/v1/(hosted/.*|logs/.*|latency|fabric/paths|(.*/)?(preview|list|ls|show|diff|status)"
         r"|slurm/(nodes|jobs|reservations))"
     )
     assert not [r for r in routes if (r[0], r[2]) == ("POST", "viewer") and not re.fullmatch(reading, r[1])]
