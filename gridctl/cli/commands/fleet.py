@@ -268,7 +268,6 @@ def _fleet_page(found: dict[str, Any], facts: list[tuple[str, object]]) -> Page:
             label=_FLEET_LABELS.get(column.title, ""),
         )
         for column in columns
-        if column.title != "stalled"  # the page opens with that
         if column.title in _ALWAYS or (column.title in _IF_ANY and found[column.title])
     ]
     shown.sort(key=lambda column: (*_ALWAYS, *_IF_ANY).index(column.title))
