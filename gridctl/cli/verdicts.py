@@ -103,8 +103,12 @@ def _headline(group: Sequence[Diagnosis], calm: bool) -> str:
     if _is_unread(one):
         return "Not understood"
     action = _plain(one.action) + (f", {_WHEN[one.when]}" if one.when in _WHEN else "")
-    if one.why.rule == "job.exception":
+    if one.action == "restart_app" and one.when == "after_restart":
+        action = _plain(one.action)
+    elif one.why.rule == "job.exception":
         action = "read the job's first failure"
+    elif one.why.rule == "job.relayed":
+        action = "read the log of the process that died"
     elif one.action == "none" and not calm:
         action = "for information"
     elif one.action == "isolate_suspect_rank":
@@ -123,7 +127,9 @@ def _facts(group: Sequence[Diagnosis]) -> Iterator[tuple[str, str]]:
     code = f"Xid {one.xid}: " if one.xid is not None else f"SXid {one.sxid}: " if one.sxid is not None else ""
     yield "Reason", code + one.why.evidence[-1]
     first = next((other.first_failure for other in group if other.first_failure), None)
-    if first and first.own:
+    if first and first.own and _is_stop(one):
+        yield "Evidence", first.error
+    elif first and first.own:
         yield from _first_failure(first)
     lines = list(dict.fromkeys(line for other in group for line in _evidence(other, len(group) > 1)))
     yield from (("Evidence", line) for line in lines[:_EVIDENCE_MAX])
@@ -138,15 +144,22 @@ def _facts(group: Sequence[Diagnosis]) -> Iterator[tuple[str, str]]:
         yield "Rule", f"{one.why.rule} ({one.kind}, {one.severity}{fault})"
 
 
+def _is_stop(one: Diagnosis) -> bool:
+    """Return whether Slurm ended the job, so that no process of it failed first."""
+    return one.why.rule in ("job.time-limit", "job.preempted", "job.cancelled", "slurm.node-failure")
+
+
 def _evidence(one: Diagnosis, shared: bool) -> Iterator[str]:
     """Yield the lines of evidence, each with the host and device that it does not name itself."""
     error = one.first_failure.error if one.first_failure else None
     device = one.pci
     for line in one.why.evidence[:-1]:
-        if error and (line.startswith(_SAID) or " ".join(line.split()) == error):
-            continue
         if line == f"explains the job's error: {error}":
             yield "this explains the job's error"
+            continue
+        if error and (line.startswith(_SAID) or " ".join(line.split()).endswith(error)):
+            continue
+        if one.first_failure and line == f"seen by {_who(one.first_failure)}" and not _is_stop(one):
             continue
         host = one.hosts[0] if shared and len(one.hosts) == 1 and one.hosts[0] not in line else ""
         named = any(one.pci and one.pci[5:-2] in other.lower() for other in one.why.evidence)
@@ -163,14 +176,17 @@ def _each(one: Diagnosis) -> Iterator[str]:
             yield f"{' '.join(names)}: {_plain(str(event['action']))}"
 
 
+def _who(first: FirstFailure) -> str:
+    return " on ".join(filter(None, ("" if first.rank is None else f"rank {first.rank}", first.host)))
+
+
 def _first_failure(first: FirstFailure) -> Iterator[tuple[str, str]]:
-    who = " on ".join(filter(None, ("" if first.rank is None else f"rank {first.rank}", first.host)))
     where = ("standard input" if first.file == "-" else first.file) + (
         f", line {first.line}" * bool(first.line)
     )
     ended = f", exit code {first.exit_code}" if first.exit_code else ""
     did = "failed first" if first.own else "noticed it first, but is not shown to be the cause"
-    yield "First", f"{who or 'a process'} {did}{ended} ({where})"
+    yield "First", f"{_who(first) or 'a process'} {did}{ended} ({where})"
     yield "First", first.error
     if first.frame:
         yield "First", f"at {first.frame}"

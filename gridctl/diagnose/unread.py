@@ -21,6 +21,7 @@ from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefilter import form_of
 from gridctl.diagnose.input.text import Sifted, all_lines, lines_with, sought
 from gridctl.diagnose.job import unknown as program
+from gridctl.diagnose.job.decorations import undecorated
 from gridctl.diagnose.job.messages import message_in
 from gridctl.diagnose.job.nccl import PEER_WORDS
 from gridctl.diagnose.job.torch_log import WATCHDOG_WORDS
@@ -62,10 +63,11 @@ _PASSIVE = ("none", "observe")
 _BOOT_WORDS = sought("Linux version ", "-- Boot ", "-- Reboot ")
 _FAILED_COMMENT = re.compile(r"\s*# [^|]{1,80}: .{0,40}FAILED")  # the verdict of nccl-tests
 _RAISED = re.compile(r"[\w.]{2,200}(?:Error|Exception): +[A-Za-z]{2,40} ")
+_CALL_FAILED = re.compile(r"\w{2,80}\([^()]{0,80}\) failed: ")
 #: Errors that were weighed: a job's by `first_failure`, the fabric manager's by what it logged afterwards.
 _WEIGHED = re.compile("|".join(map(re.escape, (*PEER_WORDS, *WATCHDOG_WORDS, ": port active", "] [tid "))))
-#: How lines of rocm-smi, of a rank and of a traceback begin: these are no details of the line above.
-_NO_DETAILS = ("GPU[", "[rank", "raise ")
+#: How lines of rocm-smi, NVML, a rank and a traceback begin: these are no details of the line above.
+_NO_DETAILS = ("GPU[", "NVML: ", "[rank", "raise ")
 _RANGES_SHOWN = 8
 _RANGES_MAX = 256
 
@@ -158,7 +160,7 @@ def _is_foreign(line: Line) -> bool:
     if _EMPTY.fullmatch(line) or PROMPT.match(line) or system.is_kernel_line(line) or message_in(line):
         return False  # judged elsewhere
     text = Line.of(bare(line.strip()), line.number, line.origin, line.source)
-    if message_in(text):  # indented, it passed for source code
+    if message_in(text) or (line[0].isspace() and _is_raised(text)):  # indented, it passed for a detail
         return True
     if error := error_of(text, "", ""):
         return bool(error.rule)
@@ -172,6 +174,12 @@ def _is_foreign(line: Line) -> bool:
         return True
     of_job = program.is_log_line(text) and not _WEIGHED.search(text)
     return bool(_RAISED.match(text) or (of_job and program.sounds_like_fault(text)))
+
+
+def _is_raised(text: Line) -> bool:
+    """Return whether a line is an exception behind a label, or the failure of a call."""
+    plain = undecorated(text)
+    return bool(_CALL_FAILED.match(text) or (plain != text and program.origin_of_exception(plain)))
 
 
 def _not_routine(

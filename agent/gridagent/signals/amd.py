@@ -39,6 +39,8 @@ _FORMS = (
     ("page_fault", re.compile(r"\[\w{1,12}\] (?:(?:no-)?retry |VMC )?page fault|GPU fault detected: ")),
 )
 _RING = re.compile(r"\[drm:amdgpu_job_timedout(?: \[amdgpu\])?\] \*ERROR\* " + _HANG)
+#: Older kernels name no GPU here.
+_QUEUE = re.compile(r"(?:amdgpu: )?(?:qcm fence wait loop timeout|The cp might be in an unrecoverable state)")
 _LOST_MEMORY = re.compile(r"\[drm\] VRAM is lost")
 
 
@@ -56,7 +58,7 @@ class AmdEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 def amd_event(message: str) -> AmdEvent | None:
     """Parse a kernel message about an AMD GPU; return None for any other message."""
-    if _RING.match(message):
+    if _RING.match(message) or _QUEUE.match(message):
         return AmdEvent(says="hang")
     if _LOST_MEMORY.match(message):
         return AmdEvent(says="memory_lost")

@@ -27,6 +27,7 @@ _PLAIN = re.compile(
 _SERVICE = re.compile(
     r"nvidia-fabricmanager\.service: (?:Main process exited|Control process exited|Failed with result|"
     r"Deactivated successfully|A process of this unit has been killed)"
+    r"|Job for nvidia-fabricmanager\.service failed|Unit nvidia-fabricmanager\.service entered failed"
 )
 _START = re.compile(
     r"(?P<word>Failed to start|Started|Stopped|Stopping) "
@@ -57,6 +58,8 @@ _MULTI_NODE = re.compile(rf"\b(?:{'|'.join(_RACKS)})\b")
 #: Models whose boards of eight have NVSwitches. A rack's are managed from its switch trays.
 _SWITCHED = re.compile(r"[AH][18]00.{0,8}(?:SXM|HBM3)|\bH(?:200|20|800)\b(?! NVL| PCI)|\bB[123]00|V100-SXM3")
 _UNSWITCHED_MAX = 4
+#: Cards that never sit on a board with NVSwitches.
+_CARD = re.compile(r"GeForce|RTX|PCI[Ee]|\b(?:T4|L4|L40S?|A10G?|A40)\b")
 _NVLINK5 = "Detected NVL5+ system"
 _NO_MODULE = re.compile(r"\bib_umad\b.{0,40} not (?:been )?(?:loaded|found)")
 _WORDS = (
@@ -222,6 +225,7 @@ class Fabric:
                 self._set_manager_state("down", line)
         elif "nvidia-fabricmanager.service" in record.message[:80]:
             self.service = True
+            return not _FAILURE.search(record.message)  # an unknown failure must not pass as read
         else:
             return False
         return True
@@ -257,7 +261,11 @@ class Fabric:
         known = [state for state in states if state.outcome != "unknown"]
         bad = [state for state in states if state.outcome != "ok"]
         multi_node = multi_node or any(_clustered(gpu) for gpu in gpus)
-        if self.manager in ("down", "nothing"):
+        if self.manager == "down" and not (self.switched or known) and _are_cards(gpus):
+            yield rule(
+                "fabric.not_applicable", [*self.evidence, f"{gpus[0].product} needs no fabric manager"]
+            )
+        elif self.manager in ("down", "nothing"):
             yield self._manager(states, known, self.switched or _has_switches(gpus))
         elif bad and (known or not any(gpu.checked for gpu in gpus)):
             yield _registration(bad, known)
@@ -348,6 +356,10 @@ def _state_and_status(gpu: Gpu) -> tuple[str, str]:
 def _has_switches(gpus: Sequence[Gpu]) -> bool:
     """Return whether these GPUs of one node are on a board with NVSwitches. Boards of four have none."""
     return sum(bool(_SWITCHED.search(gpu.product)) for gpu in gpus) > _UNSWITCHED_MAX
+
+
+def _are_cards(gpus: Sequence[Gpu]) -> bool:
+    return bool(gpus) and all(_CARD.search(gpu.product) for gpu in gpus)
 
 
 def _clustered(gpu: Gpu) -> bool:

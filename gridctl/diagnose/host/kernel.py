@@ -26,10 +26,12 @@ from gridctl.rules.diagnosis import diagnosis_for_rule
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 
+_AMD_QUEUE = ("qcm fence wait", "The cp might be")
 #: Lines without any of these are skipped: this test is cheaper than unwrapping the line.
 WORDS = (
     "NVRM", "fallen off", "installed in", "nvswitch", "detected NVSwitch", "amdgpu", "[drm] VRAM",
     *host_parser.WORDS, *aftermath.WORDS, *notices.WORDS, "] error status", ":   [", ":    [",
+    *_AMD_QUEUE,
     "Kernel panic", "soft lockup", "hard LOCKUP",
     "Link is ", "Link down", "Link up", "Link DOWN", "Link ACTIVE", "Port module event", "firmware version: ",
     "Linux version", "BOOT_IMAGE=", "-- Boot ", "-- Reboot ", "messages lost", "imjournal", "imuxsock",
@@ -133,7 +135,7 @@ class KernelLogs:
         if "vswitch" in message[:80].lower() and (error := switch_error(message)):
             self.switches.take(host, when, error, message)
             self._fault(host, "nvidia", when, lasting=bool(error.fatal))
-        elif message.startswith(("amdgpu ", "[drm")) and (amd := amd_event(message)):
+        elif message.startswith(("amdgpu", "[drm", *_AMD_QUEUE)) and (amd := amd_event(message)):
             self.amd.take(host, amd, message)
             if amd.says not in ("reset", "memory_lost"):  # these do not name their cause
                 self._fault(host, "amd", when, lasting=amd.says not in _AMD_PASSING)

@@ -44,6 +44,12 @@ _NOTICES = (
         rf"{_ADAPTER}(?:Wait for completion \(polling\) timeout|The device didn't send any completion)",
     ),
     (
+        "nic.probe_failed",
+        "adapter",
+        r"(?:mlx[45]_core|efa|bnxt_en|ice|ionic)(?:: probe of \S{12}| \S{12}: probe with driver \w{1,20})"
+        r" failed with error -(?!517)",  # -517 defers the probe
+    ),
+    (
         "nic.no_resources",
         "",
         rf"{_ADAPTER}(?:Failed to (?:process command (?:REG_MR|CREATE_[QCA]|ALLOC_)|register mr"
@@ -66,6 +72,7 @@ WORDS = (
     "bandwidth, limited by",
     "ritical temperature",
     " nvidia/",
+    " failed with error -",
     *("Failed to process command", "Failed to register mr", "Failed to create ", "Failed to allocate "),
     *("Failed to pin and map", "get failed", "Wait for completion", "send any completion"),
 )
@@ -73,6 +80,7 @@ WORDS = (
 _EXPLAINED_BY = {
     "driver.boot_timeout": (EXPLAINED,),
     "nic.command_timeout": ("nic.firmware_",),
+    "nic.probe_failed": ("nic.firmware_", "nic.command_timeout"),
     "amd.reset": ("amd.",),
 }
 #: These do not explain a reset.

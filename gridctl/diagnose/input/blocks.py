@@ -13,7 +13,7 @@ from gridctl.model.diagnosis import InputText
 PROMPT = re.compile(
     r"(?:\([\w.-]{1,40}\) )?"
     r"(?:\[?[\w.-]{1,64}@[\w.-]{1,64}[^$#]{0,80}|(?:ba)?sh[0-9.-]{0,6}|(?:[\w.-]{1,64}:)?~[\w./-]{0,80})?"
-    r"[$#] (?P<command>[a-z./].{0,4000})"
+    r"[$#] {1,8}(?P<command>[a-z./].{0,4000})"
 )
 #: Lines of one input that are cut into blocks. The rest stays unread, and is reported as such.
 BLOCK_LINES_MAX = 1_000_000

@@ -31,7 +31,8 @@ _LABEL = (
     r"|\[(?:(?:[\w.-]{1,150}@)?[0-9]{1,6},)?(?P<mpi>[0-9]{1,7})\]<std(?:out|err)>:(?: (?=\S))?"
     r"|\[[0-9]{1,6}\](?::| (?=\[rank))"  # torchrun --tee without a role, and mpiexec -prepend-rank
     r"|\[pod/(?P<pod>[\w.-]{1,253})(?:/[\w.-]{1,63})?\] "  # kubectl logs --prefix
-    r"|\((?:raylet|(?:[\w.:()<>-]{1,100}(?:, rank=[0-9]{1,6},|,)? )?pid=[0-9]{1,10})"  # Ray and SkyPilot
+    r"|\((?:raylet|(?:[\w.:()<>-]{1,100}(?:, rank=[0-9]{1,6},| rank=(?P<worker>[0-9]{1,7})|,)? )?"
+    r"pid=[0-9]{1,10})"  # Ray, vLLM and SkyPilot, whose rank is a node's
     r"(?:, ip=(?P<ip>[\w.:-]{1,64}))?\) ?"
     # containerd, and kubectl logs --timestamps
     rf"|(?P<stamp>{_ISO}(?:\.[0-9]{{1,9}})?(?:Z|[+-][0-9:]{{5}})(?= std(?:out|err) [FP] )|{_ISO}\.[0-9]{{9}}Z"
@@ -150,7 +151,7 @@ def origin_of(prefix: str, host: str = "") -> Origin:
         elif match := _FIELD.match(text, at):
             found = _said_by(match) | found
         at = match.end() if match else at + 1
-    rank, task = found.get("rank", found.get("mpi")), found.get("task")
+    rank, task = found.get("rank") or found.get("mpi") or found.get("worker"), found.get("task")
     return Origin(
         host=found.get("host")
         or found.get("pod")

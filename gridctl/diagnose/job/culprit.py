@@ -16,6 +16,8 @@ from gridctl.rules.diagnosis import clean
 
 _FRAME_WORDS = sought('File "')
 _FRAME = re.compile(r'File "(?P<file>[^"]{1,500})", line (?P<line>[0-9]{1,9}),? in (?P<function>\S{1,200})')
+_ACTOR_WORDS = sought("class_name: ", "pid: ", "ip: ")
+_ACTOR_FIELD = re.compile(r"\s+(class_name|pid|ip): ([\w.:-]{1,100})\s*")
 #: How many lines a frame may be from its exception: alone, and among the lines of other ranks.
 _NEAR_LINES, _INTERLEAVED_LINES = 8, 400
 #: The launcher's SIGTERM, and the watchdog's SIGABRT.
@@ -72,6 +74,19 @@ class Witnesses:
             alike=_names(alike, set()),
             followed=_names(followed, set(_names(alike, set()))),
         )
+
+
+def dead_actor(error: Line, inputs: Sequence[InputText]) -> dict[str, str]:
+    """Return the class, pid and address that Ray lists below the exception for a dead actor."""
+    return {
+        field[1]: field[2]
+        for material in inputs
+        if material.name == error.source.name
+        for line in lines_with(material, *_ACTOR_WORDS)
+        if line.source is error.source
+        and 0 < line.number - error.number <= _NEAR_LINES
+        and (field := _ACTOR_FIELD.fullmatch(line))
+    }
 
 
 def _names(places: Sequence[Place], without: set[str]) -> list[str]:

@@ -17,13 +17,13 @@ from gridctl.diagnose.host.unknown import is_log_line
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import Sifted, all_lines, sought, sought_form, understood
 from gridctl.diagnose.job.cuda_log import cuda_errors
-from gridctl.diagnose.job.culprit import Witnesses
+from gridctl.diagnose.job.culprit import Witnesses, dead_actor
 from gridctl.diagnose.job.endings import Sign, signs_of_ending
 from gridctl.diagnose.job.nccl import PEER_WORDS
 from gridctl.diagnose.job.places import place_of
 from gridctl.diagnose.job.timeline import Episode, Failure, episodes, time_s
 from gridctl.diagnose.job.torch_log import WATCHDOG_WORDS
-from gridctl.diagnose.job.unknown import OTHER_EXCEPTION, origin_of_exception
+from gridctl.diagnose.job.unknown import OTHER_EXCEPTION, RELAYED, origin_of_exception
 from gridctl.model.diagnosis import Diagnosis, FirstFailure, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule, with_remarks
@@ -144,7 +144,13 @@ def _named(
         return found
     understood(sign.line)
     events = [{"host": first.host, "rank": first.rank, "file": first.file, "lines": str(sign.line.number)}]
-    unknown = diagnosis_for_rule("job.exception", [sign.line.strip()], events=events, raw_lines=1)
+    rule, evidence = "job.exception", [sign.line.strip()]
+    if RELAYED.search(sign.line):
+        actor = dead_actor(sign.line, inputs)
+        rule, events[0]["host"] = "job.relayed", actor.get("ip")
+        if actor:
+            evidence.append("the actor that died: " + ", ".join(map(" ".join, actor.items())))
+    unknown = diagnosis_for_rule(rule, evidence, events=events, raw_lines=1)
     return [*found, replace(unknown, first_failure=first)]
 
 

@@ -147,11 +147,14 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         (" CANCELLED AT ", r"CANCELLED AT \S{10,30} (?:\*|$|DUE TO JOB REQUEUE|DUE to SIGNAL)"),
     ),
     "job.timeout": (
-        ("terminated with exception: ", "Watchdog caught collective"),
+        ("with exception: ", "Watchdog caught collective"),
         ("Error: [Rank ", "Watchdog caught collective"),
         ("what():  [Rank ", "Watchdog caught collective"),
+        ("Watchdog caught collective", r"^(?:\[Rank [0-9]+\] )?Watchdog caught .{0,40}WorkNCCL"),
         ("Timed out waiting ", r"ms for (?:recv|send) operation"),
         ("failed to pass monitoredBarrier", ""),
+        ("DeepEP error: ", "timeout"),
+        ("RPC call to ", r"Error: RPC call to \w+ timed out"),
     ),
     "job.connection-lost": (
         ("gloo/transport/", r"Connection (?:closed|reset) by peer|Read error|Broken pipe|Socket closed"),
@@ -171,6 +174,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Timed out initializing process group", ""),
         ("from [0] via c10d key-value store", "got error"),
         ("Error: Socket Timeout", ""),
+        ("waitForInput: socket ", "timed out after"),
     ),
     "job.imex-channel": (
         ("Check the IMEX channel configuration", ""),
@@ -203,6 +207,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("message truncated", r"NET/Socket ?: .{0,120}message truncated"),
         ("collective mismatch error", "NET/IB"),
     ),
+    "slurm.spool": (("error: execve(): ", r"/job[0-9]+/slurm_script: (?:No such file|Permission denied)"),),
     "job.environment": (
         ("error: execve(): ", ""),
         ("error while loading shared libraries: ", ""),
@@ -220,6 +225,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Node configuration differs from hardware", ""),
         ("appears to have a different slurm.conf", ""),
         ("Duplicated NodeHostName", _SLURM),
+        ("Unable to determine this slurmd's NodeName", _SLURM),
         ("Could not establish a configuration source", _SLURM),
         ("Requested node configuration is not available", _SLURM),
         ("Invalid generic resource (gres) specification", _SLURM),
@@ -295,6 +301,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
             r"\((?P<how>[\w ]{1,40})",
         ),
         (" terminated with ", r"[Pp]rocess .{1,24} terminated with (?:signal|exit code|code) (?P<how>-?\w+)"),
+        (" died", r"(?:[Ww]orker|[Pp]rocess).{0,80} died.{0,20}?exit code:? (?P<how>-?[1-9][0-9]{0,2})\b"),
         ("died with <Signals.", r"<Signals\.(?P<how>SIG[A-Z]{2,8})"),
         ("received by PID", r"Signal [0-9]{1,2} \((?P<how>SIGKILL|SIGSEGV|SIGBUS)\) received"),
         ("is killed by signal: ", r"DataLoader worker .{1,24} is killed by signal: (?P<how>[\w ]{1,40})"),

@@ -222,7 +222,12 @@ def _ofi(reports: Reports, host: str, failed: re.Match[str], message: str) -> No
             host = ends["My"] if host == _UNNAMED else host
             reports.host_of.setdefault(ends["My"], host)
         peer = ends.get("Peer") if _OFI_SILENT.search(text) else None
-        reports.silent.setdefault((host, peer or f"a peer of {host}"), message)
+        reports.silent.setdefault((host, peer or f"a peer of {host}"), _with_peer(message, ends))
+
+
+def _with_peer(message: str, ends: dict[str, str]) -> str:
+    """Put the peer first: it stands at the end of a line that is too long to be shown."""
+    return f"to {ends['Peer']}: {message}" if "Peer" in ends else message
 
 
 def _other(reports: Reports, status: str, message: str) -> None:
@@ -306,7 +311,8 @@ def _suspects(
     if not found or len(found) > limits().fleet["suspects_max"]:
         rule = "nccl.peers-many" if found else "nccl.peer-ambiguous"
         events = [{"reporter": reporter, "peer": peer} for reporter, peer in edges]
-        yield diagnosis_for_rule(rule, [what, *_first(edges)], events=events, raw_lines=raw_lines)
+        pairs = [f"{reporter} got no answer from {peer}" for reporter, peer in _first_named(edges)]
+        yield diagnosis_for_rule(rule, [what, *pairs, *_first(edges)], events=events, raw_lines=raw_lines)
         return
     for end, others in found.items():
         rule = "nccl.peer-silent" if end in named else "nccl.reporter-alone"
@@ -318,6 +324,10 @@ def _suspects(
             events=[{"suspect": suspect, "victims": others[:1024]}],
             raw_lines=raw_lines,
         )
+
+
+def _first_named(edges: dict[tuple[str, str], str]) -> list[tuple[str, str]]:
+    return [(reporter, peer) for reporter, peer in edges if " " not in peer][:2]
 
 
 def _first(lines: dict[tuple[str, str], str]) -> list[str]:

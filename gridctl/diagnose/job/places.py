@@ -16,6 +16,8 @@ _NAMED = re.compile(
     r"|(?:^|\] )(?P<nccl>[\w.-]{1,100}):[0-9]{1,10}:[0-9]{1,10} \["
     r"|^[A-Z][a-z]{2} [ 0-9][0-9] [0-9:]{8} (?P<syslog>[\w.-]{1,100}) "
 )
+#: A check that names its own rank. "[Rank 3]" is no such name: it counts within a group.
+_SAID_RANK = re.compile(r"(?:Error: Rank|Unexpected result .{1,40} on rank) ([0-9]{1,7})(?:: | at )")
 _AFTER_BAR = re.compile(r"\] ?\[rank([0-9]{1,7})\]:")
 _PLACES_MAX = 1024
 _SHOWN = 8
@@ -39,8 +41,9 @@ def place_of(line: Line, host: str = "", rank: str = "") -> Place:
     if named := _NAMED.search(line, 0, 300):
         host = host or named["megatron"] or named["nccl"] or named["syslog"]
         rank = rank or named["rank"] or ""
-    if not rank and line.origin.rank is None and (label := _AFTER_BAR.search(line, 0, 1000)):
-        rank = label[1]
+    if not rank and line.origin.rank is None:
+        label = _AFTER_BAR.search(line, 0, 1000) or _SAID_RANK.search(line, 0, 300)
+        rank = label[1] if label else ""
     number = int(rank) if rank.isdecimal() and len(rank) < 8 else line.origin.rank
     return Place(host or line.host, number, line.origin.task)
 

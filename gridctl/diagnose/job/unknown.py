@@ -100,6 +100,11 @@ _BY_PEER = re.compile(
     r"|Broken ?[Pp]ipe|^EOFError"
     r"|Actor(?:Died|Unavail)|RayActor|NodeDied|Horovod|UNAVAILABLE|DEADLINE_EXCEEDED|Watchdog"
 )
+#: Exceptions with which a supervisor reports that another process failed.
+RELAYED = re.compile(
+    r"ActorDiedError|RayActorError|WorkerCrashedError|EngineDeadError|BrokenProcessPool"
+    r"|exception in a background process|[Ss]ee (?:the )?(?:stack trace|root cause)(?: \(?above| for)"
+)
 _BY_DEVICE = re.compile(
     r"(?:CUDA|HIP|cuDNN)\b.{0,20}error|CUDA_ERROR|CUBLAS_|NVML|\bECC\b|Input/output error"
 )
@@ -143,4 +148,6 @@ def origin_of_exception(line: str) -> Literal["program", "peer", "device"] | Non
         return None
     if not (_EXCEPTION.match(head) or OTHER_EXCEPTION.match(head)) or _AFTERMATH.search(head):
         return None
-    return "peer" if _BY_PEER.search(head) else "device" if _BY_DEVICE.search(head) else "program"
+    if _BY_PEER.search(head) or RELAYED.search(head):
+        return "peer"
+    return "device" if _BY_DEVICE.search(head) else "program"
