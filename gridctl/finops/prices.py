@@ -38,10 +38,22 @@ _TERMS = set(
 _SPELLINGS = {"hour": "h", "hours": "h", "hr": "h", "hourly": "h", "gpuh": "gpu h", "server": "node"}
 _SPELLINGS |= {"mo": "month", "monthly": "month", "yearly": "year", "annual": "year"}
 _FILLERS = {"per", "a", "an", "in", "each", "price", "cost"}
+#: What a quote says about the hardware: the GPU's model, perhaps how many, and words that go with it.
+_MODEL = re.compile(
+    r"\b(?:([1-9][0-9]?) ?x ?)?(?:nvidia |amd )?(?:[dh]gx )?"
+    r"(?:g?[abhv][1-4]00|h20|[ah]800|l40s?|mi[23][0-9]{2}[ax]?)\b"
+    r"(?: (?:sxm[0-9]?|pcie|nvl|[0-9]{2,3} ?gb)\b)*"
+)
+#: "GPU node" is a node, not a node's price for each GPU; in "reserved 3 years" the years are a term.
+_DESCRIBING = re.compile(r"(?<![0-9] )\b(?:gpu|compute|training) (?=node\b)|\b(?:purchase|capacity)\b")
+_TERM = re.compile(r"\b[0-9]{1,2} ?(?:y|yrs?|years?|months?)\b(?: term| commit\w*)?")
 _SCALED = re.compile(r"\bin (thousands|millions|cents)\b", re.IGNORECASE)
 #: A price whose comma has spilled into the next column.
 _SPLIT = re.compile(r"[^0-9]{0,4}[0-9]{1,3},([0-9.]+ ?(k|M|USD|EUR|\W)? ?((/|per ) ?(\d+ )?[A-Za-z].*)?)")
-_EXPECTED = "the columns item and price, and optionally low, high, unit and currency"
+_EXPECTED = (
+    "the columns item and price, and optionally low, high, unit and currency, headed in English."
+    " Give each price a row of its own, such as: on-demand,4.10,GPU-hour"
+)
 
 #: A unit outside the unit column is applied: never; if only that makes the price usual; unless that makes a
 #: usual price unusual; always.
@@ -63,6 +75,7 @@ class _Item(NamedTuple):
     wanted: Input
     unit: Unit  #: that the name states, as in "annual budget"
     is_exact: bool  #: otherwise the row may mean something else, so its faults are only warnings
+    taken_as: str = ""  #: the name without the words that describe the hardware, if it had any
 
 
 def read_prices(path: Path, exchange_rate: float | None = None, known: Scenario | None = None) -> Prices:
@@ -174,7 +187,7 @@ class _Price:
         self.reader, self.row, self.wanted = reader, row, item.wanted
         self.cell = partial(reader.cell, row)
         self.remark = self.cell("item").partition("(")[2]
-        self.notes: list[str] = []
+        self.notes = [f"it is taken as {item.taken_as!r}"] if item.taken_as else []
         self.gpus = reader.gpus.value
         self.unit = merged(item.unit, {} if is_blank(self.cell("unit")) else _unit(self.cell("unit")))
 
@@ -319,11 +332,23 @@ def _item(text: str) -> _Item | None:
     name = _key(text.partition("(")[0][:200])
     if name in _names():
         return _names()[name]
+    plain = _without_description(name)
+    if plain in _names():
+        return _names()[plain]._replace(is_exact=False, taken_as=plain)
+    name, taken_as = plain, plain * (plain != name)
     for key, item in _names().items():
         before, found, after = f" {name} ".partition(f" {key} ")
         if found and not item.unit and (unit := _whole_unit(f"{before} {after}")):
-            return _Item(item.wanted, unit, False)
+            whole = item.wanted is NODE_USD and unit.get("/gpu", 1) > 1  # "4-GPU node" prices the node
+            return _Item(item.wanted, unit | _unit("node") if whole else unit, False, taken_as)
     return None
+
+
+def _without_description(name: str) -> str:
+    name = _MODEL.sub(lambda model: f"{model[1]} gpu" if model[1] else "", name)
+    if re.search(r"\b(?:reserved|committed)\b", name):
+        name = _TERM.sub("", name)
+    return " ".join(_DESCRIBING.sub("", name).split())
 
 
 def _words(text: str) -> list[str]:

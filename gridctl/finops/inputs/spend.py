@@ -70,10 +70,20 @@ SPELL_DAYS = Input(
     most=3650,
 )
 REPAIR_USD = Input(
-    "repair_usd", "USD", "Parts and labour for one fault, after warranty.", (100, 500, 3000), "judgement"
+    "repair_usd",
+    "USD",
+    "Parts and labour for one fault, after warranty.",
+    (100, 500, 3000),
+    "judgement",
+    aliases=("repair", "repair per fault"),
 )
 CALL_OUT_USD = Input(
-    "call_out_usd", "USD", "Premium for one immediate repair.", (200, 800, 3000), "judgement"
+    "call_out_usd",
+    "USD",
+    "Premium for one immediate repair.",
+    (200, 800, 3000),
+    "judgement",
+    aliases=("call out", "callout"),
 )
 REPAIR_WINDOW_DAYS = Input(
     "repair_window_days", "days", "Time between two visits for deferred repairs.", 7, most=365, choice=True

@@ -51,6 +51,13 @@ def sections(plan: Plan) -> list[Section]:
         f"Independent failures (a binomial) would need {_count(plan.binomial)},"
         f" enough for {options[BINOMIAL].covered.text} of the time."
     ]
+    owned, mixed = options[RECOMMENDED].usd_per_year, options[plan.cheapest]
+    if plan.cheapest != OWN and mixed.usd_per_year.value < owned.value:
+        notes.insert(
+            0,
+            f"That is for spares that you own: {owned.text} a year with the waiting. If rented nodes can join"
+            f" the job, {mixed.name} ({_nodes(mixed)}) costs {mixed.usd_per_year.text}.",
+        )
     if CURRENT in options:
         notes.append(f"The current pool is enough for {options[CURRENT].covered} of the time.")
     measured, usual = plan.inputs[CORRELATION.name], Scenario()[CORRELATION]

@@ -164,3 +164,29 @@ def test_a_unit_anywhere_is_applied_or_named(tmp_path, text, value, said):
     assert [one.value for one in found.figures.values()] == [value]
     warnings = "\n".join([*found.warnings, *(text for _, text in doubts(found.figures))])
     assert said in warnings if said else not warnings
+
+
+@pytest.mark.parametrize(
+    ("row", "name", "value"),
+    [
+        ("GPU node,300000,", "node_usd", 300_000),
+        ("GPU server purchase,300000,", "node_usd", 300_000),
+        ("8-GPU node,300000,", "node_usd", 300_000),
+        ("4xA100 80GB server,90000,", "node_usd", 90_000),
+        ("NVIDIA HGX B200 node,450000,", "node_usd", 450_000),
+        ("GPU node,24,hour", "usd_per_gpu_h", 3),
+        ("MI300X spot,1.5,GPU-hour", SPOT, 1.5),
+        ("8x H200 spot,16,hour", SPOT, 2),
+        ("Reserved 3 years,1.9,GPU-hour", "reserved_usd_per_gpu_h", 1.9),
+        ("Repair,650,", "repair_usd", 650),
+    ],
+)
+def test_words_that_describe_the_hardware_are_no_unit(tmp_path, row, name, value):
+    found = read(tmp_path, f"item,price,unit\n{row}")
+    assert {key: one.value for key, one in found.figures.items()} == {name: value}
+
+
+def test_of_two_models_one_is_taken_and_both_are_named(tmp_path):
+    taken, ignored = read(tmp_path, "item,price\nH100 spot,2\nA100 spot,1").warnings
+    assert "'H100 spot' is read as 2 " in taken
+    assert "'A100 spot' is ignored" in ignored
