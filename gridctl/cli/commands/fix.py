@@ -18,6 +18,7 @@ from gridctl.cli.page import Output, Page, present, print_preview, to_full_built
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
 from gridctl.model.fixes import FOLLOW, PARK, PERSON, WAIT, Fix
+from gridctl.model.fleet import Job
 from gridctl.model.plans import NOT_PROVEN
 from gridctl.model.runbooks import FENCE
 
@@ -89,6 +90,8 @@ def fix(
             detach=detach,
         )
         if not goes_on:
+            if found.job and not detach:
+                print_notice(_job_now(console, found.job))
             return
         found = _settled(console, f"job/{found.job}", after_fence=True)
     if found.action == FOLLOW and not dry_run:
@@ -103,6 +106,14 @@ def fix(
         print_notice(f"Once `gridctl spares` lists it, run `gridctl fix {quote(stalls[0].job)}` again.")
     if found.action in _EXITS:
         raise typer.Exit(_EXITS[found.action])
+
+
+def _job_now(console: Console, name: str) -> str:
+    """Say what the job does after the run, which alone does not prove that it trains."""
+    job = next((job for job in console.controller.view("jobs", Job) if job.name == name), None)
+    if job and job.state == "training" and all(stall.job != name for stall in stalls_of(console.controller)):
+        return f"{name} is training."
+    return f"{name} is not seen training yet: gridctl jobs {quote(name)}"
 
 
 def _settled(console: Console, name: str, *, after_fence: bool = False) -> Fix:

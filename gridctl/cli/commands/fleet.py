@@ -100,7 +100,7 @@ def _why(entry: NodeRanks) -> str:
     reasons = [f"rank {rank.rank} of {rank.job} died; the job is stalled" for rank in entry.dead]
     reasons += [
         f"rank {now.rank} of {now.job} has run on {now.node} since generation {now.epoch}; process {old.pid}"
-        f" here is left over from generation {old.epoch}"
+        f" here {'is' if node.reachable else 'may be'} left over from generation {old.epoch}"
         for old, now in entry.old
     ]
     if not node.reachable:

@@ -98,7 +98,9 @@ def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
         parked(client)
         run.ranks[1].process.send_signal(signal.SIGSTOP)
         recommended(client, "fence")
-        assert json.loads(gridctl(home, "fix", run.name, *YES, "-o", "json").stdout)["state"] == "done"
+        done = gridctl(home, "fix", run.name, *YES, "-o", "json")
+        assert json.loads(done.stdout)["state"] == "done"
+        assert done.stderr.splitlines()[-1] == f"{run.name} is training."
         wait_for("both incidents to close", lambda: not client.view("open-incidents", Incident))
         assert "1 job, recovered by a person" in gridctl(home, "digest").stdout
         run.ranks[1], run.left = spare, []

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from gridagent.journal import read, verify
@@ -161,6 +162,7 @@ def test_conflicting_actions_of_two_operators_leave_a_consistent_state(fleet: Sw
     folded = Incidents()
     for record in read(fleet.home.journal):
         folded.take(record)
+    reported = {name: msgspec.structs.replace(one, fix=None) for name, one in reported.items()}  # not stored
     assert {name: folded.get(name) for name in names} == reported, "the journal reproduces the state"
     history = {row["incident"]: row for row in History(fleet.home.journal).incidents()}
     for name, incident in reported.items():

@@ -94,7 +94,8 @@ def site(stub: Stub) -> Iterator[Site]:
 def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site: Site) -> None:
     root = site.fleet.root
     (incident,) = site.client.view("incidents", Incident)
-    assert "gridctl reset plan n1 --gpu 1" in gridctl(root, "incident", "show", incident.id).stdout
+    shown = gridctl(root, "incident", "show", incident.id).stdout
+    assert f"reset gpu:1 of n1: gridctl fix {incident.id}" in shown
     plan = data(root, "reset", "plan", "n1", "--gpu", "1")
     assert plan["incident"] == incident.id
     assert any("cannot be undone" in note and "error counters" in note for note in plan["notes"])
