@@ -162,7 +162,7 @@ def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
     with drill(fleet, on_gpus("ddp", SIM_MEMORY_MIB="200")) as it:
         it.run.pace(0.2)
         run = it.apply(plan := it.plan(node="n2"))
-        assert "new communicators may take 512 MiB" in " ".join(plan.notes)
+        assert "new communicators may take 536.9 MB" in " ".join(plan.notes)
         assert (run.state, "fabric" in run.text) == ("aborted", False), run.text
         assert "of its GPU's memory" in run.text
         assert it.finish() == 0
