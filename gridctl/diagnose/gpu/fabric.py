@@ -60,6 +60,8 @@ _SWITCHED = re.compile(r"[AH][18]00.{0,8}(?:SXM|HBM3)|\bH(?:200|20|800)\b(?! NVL
 _UNSWITCHED_MAX = 4
 #: Cards that never sit on a board with NVSwitches.
 _CARD = re.compile(r"GeForce|RTX|PCI[Ee]|\b(?:T4|L4|L40S?|A10G?|A40)\b")
+#: An NVSwitch as lspci lists it.
+_BRIDGE = re.compile(r"Bridge(?: \[0680\])?: NVIDIA Corporation .{0,40}(?:NVSwitch|\b(?:1ac2|1af1|22a3)\b)")
 _NVLINK5 = "Detected NVL5+ system"
 _NO_MODULE = re.compile(r"\bib_umad\b.{0,40} not (?:been )?(?:loaded|found)")
 _WORDS = (
@@ -68,7 +70,7 @@ _WORDS = (
 )  # fmt: skip
 #: Prefilter tests for the lines that this module reads.
 PREFILTER_TESTS: tuple[Test, ...] = (
-    *map(containing, (*_WORDS, "NVL", "VR")),
+    *map(containing, (*_WORDS, "NVL", "VR", ": NVIDIA Corporation ")),
     like(r"(?<![.=] )(?<![.=])GB"),  # GB200 without its digits, but not a size such as "61.3 GB"
     like(rf"\n[^\S\n]*+(?:{'|'.join(map(form_of, _STATES))})[^\S\n]*+\n"),
 )
@@ -83,6 +85,7 @@ class Fabrics:
         self._nodes: dict[str, Fabric] = {}
         self._multi_node = False
         self._first_named = ""
+        self._bridged = False  #: lspci lists an NVSwitch
         self._asked = False  #: the command asked systemd about the fabric manager
         self._words: Sequence[str] = _WORDS  #: the keywords that may occur in the lines that follow
         self._status_lines = 0  #: how many of the next lines may be details of systemctl status
@@ -101,6 +104,7 @@ class Fabrics:
     def scan(self, text: str) -> None:
         """Scan the upcoming text for the keywords that `feed` needs, and for a multi-node rack's name."""
         self._words = [word for word in _WORDS if word in text]
+        self._bridged = self._bridged or ("Bridge" in text and _BRIDGE.search(text) is not None)
         if not self._multi_node and any(word in text for word in _RACKS):
             self._multi_node = _MULTI_NODE.search(text) is not None
 
@@ -133,6 +137,8 @@ class Fabrics:
             by_host.setdefault(gpu.host, []).append(gpu)
         if "" in self._nodes:  # it has the lines of the first host that a system log names
             self._nodes[""].switched |= _has_switches(by_host.get(self._first_named, []))
+        if self._bridged and len(self._nodes) == 1:  # of several hosts, it may be another's
+            next(iter(self._nodes.values())).switched = True
         for host, own in by_host.items():
             for found in self._nodes.get(host, Fabric()).findings(own, self._multi_node):
                 events = [{"node": host, **event} for event in found.events or [{}]] if host else found.events

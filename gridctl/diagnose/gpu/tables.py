@@ -33,6 +33,8 @@ _QUERY = re.compile(r"--query-(?:gpu|remapped-rows)[= ][\"']?(?P<fields>[\w.,]{1
 _NAME_FORMS = {form_of(name) for name in NAMES}
 #: A cell with more non-alphanumeric characters than this may be truncated among them.
 _SIGNS_MAX = 100
+#: The form of the time that Python's loggers print; its comma separates no cells.
+_LOGGED = re.compile(r"\[?-- ::,")
 
 
 def _may_be_header(forms: str) -> bool:
@@ -40,6 +42,7 @@ def _may_be_header(forms: str) -> bool:
     return any(
         separator in form and sum(map(_may_be_name, form.split(separator))) > 1
         for form in forms.split("\n")
+        if not _LOGGED.match(form)
         for separator in ",;\t"
     )
 

@@ -57,6 +57,12 @@ _NOTICES = (
         r"|.{0,80}umem.get failed.{0,4}-(?:12|14)\b)",
     ),
     (
+        "nic.no_resources",
+        "",
+        r"(?:infiniband mlx5_|mlx5_core ).{0,120}"
+        r"(?:reg mr failed|CREATE_(?:MKEY|[QC][PQ])\().{0,120}[ (]-12\b",
+    ),
+    (
         "lspci.slow",
         "",
         r"mlx5_core .{0,80}limited by .{1,20} PCIe x[1248] link at .{1,80} PCIe x16 link",
@@ -75,6 +81,7 @@ WORDS = (
     " failed with error -",
     *("Failed to process command", "Failed to register mr", "Failed to create ", "Failed to allocate "),
     *("Failed to pin and map", "get failed", "Wait for completion", "send any completion"),
+    *("reg mr failed", "CREATE_"),
 )
 #: Rule -> the beginnings of the rules that explain it, if they apply to the same node.
 _EXPLAINED_BY = {

@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
+from itertools import islice
 
 from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridagent.signals.values import number as as_number
@@ -17,7 +18,7 @@ from gridctl.diagnose.input.json_docs import documents, looks_like_json, sized_d
 from gridctl.diagnose.input.normalise import normalised
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefixes import origin_of, without_labels
-from gridctl.diagnose.input.text import all_lines, contains_any, lines_of, lines_with
+from gridctl.diagnose.input.text import all_lines, contains_any, lines_of, lines_with, pieces_of
 from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
 
 #: Meaning -> spellings, the most exact first.
@@ -226,11 +227,11 @@ def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[R
 
 
 def _csv(material: InputText) -> Iterator[tuple[Row, int]]:
-    rest = all_lines(material)
-    heading = [cell.strip().strip('"') for cell in next(rest, "").lstrip("#").split(",")]
+    first = next(pieces_of(material), "")[:LINE_CHARS_MAX].partition("\n")[0]
+    heading = [cell.strip().strip('"') for cell in first.lstrip("#").split(",")]
     if len(heading) < 2 or not all(re.fullmatch(r"[A-Za-z_@][\w .()/%-]{0,60}", cell) for cell in heading):
         return
-    for line in rest:
+    for line in islice(all_lines(material), 1, None):
         cells = [cell.strip().strip('"') for cell in line.split(",")]
         if len(cells) == len(heading):
             row = Row(dict(zip(heading, cells, strict=True)))

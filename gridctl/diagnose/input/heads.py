@@ -16,7 +16,7 @@ TIME = (
     rf"{_CLOCK}"
 )
 #: What a system log puts after the time.
-PROGRAM = r" (?P<syslog>[\w.-]{1,100}+) (?!kernel:)[\w./@-]{1,64}+(?:\[[0-9]{1,10}\])?:(?= |\n|$)"
+PROGRAM = r" (?P<syslog>[\w.-]{1,100}+) (?!kernel:|[0-9]+:)[\w./@-]{1,64}+(?:\[[0-9]{1,10}\])?:(?= |\n|$)"
 _LEVEL = r"(?:CRITICAL|FATAL|ERROR|WARN(?:ING)?|INFO|DEBUG)\b"
 _GROUP = r"\[[^\[\]\"\n]{1,120}+\]|\([^()\"\n]{1,120}+\)|<\w{1,20}+>|\{[^{}\"\n]{1,120}+\}"
 _NUMBERED = r"[A-Za-z_./@=+-]{0,100}+[0-9][\w./@=+-]{0,200}+"

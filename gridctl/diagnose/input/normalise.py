@@ -31,6 +31,11 @@ _JSON = re.compile(r'\s{0,8}(?:\{\s{0,8}"|\[\s{0,8}[{\["])')
 #: Markdown around the lines of a paste: backticks that are no fence of their own, and linked addresses.
 _TICKS = re.compile(r"^`{1,3}+(?!\w*+ *$)(.*?)`{0,3}$|^([^`\n]++)`{1,3}$", re.MULTILINE)
 _LINKED = re.compile(r"\[([\w.:-]{1,100})\]\(https?://\1/?\)")
+#: Colours whose escape character was spelled out, replaced or dropped on the way.
+_COLOUR = re.compile(
+    r"(?:\^\[|#033|\\033|\\x1[bB]|\\e|[\u241b\ufffd])?\[[0-9]{1,2}(?:;[0-9]{1,3}){0,5}m(?!\])"
+)
+_ENTITIES = {"&lt;": "<", "&gt;": ">", "&quot;": '"', "&#39;": "'", "&#x27;": "'", "&nbsp;": " "}
 _HOSTS_MAX = 65_536
 _NESTED_MAX = 4
 _FIRST_PIECES_MAX = 256
@@ -82,8 +87,8 @@ def _pieces(
         if len(text) > 2 * LONG_LINE_CHARS or len(text) - text.rfind("\n", 0, -1) > LONG_LINE_CHARS:
             text = _without_long_lines(text, first, source)
         first += count
-        if pasted and ("`" in text or "](http" in text):
-            text = _LINKED.sub(r"\1", _TICKS.sub(r"\1\2", text))
+        if pasted:
+            text = _without_markup(text)
         if pasted and (joined := unwrapped(parts := text.split("\n"), stands_alone)):
             begins = {index for index, _ in joined}
             source.joined = {at + 1: part for at, part in enumerate(parts) if at not in begins}
@@ -122,6 +127,18 @@ def _plain(text: str) -> str:
             if character in text and not (plain == '"' and '{"' in text):
                 text = text.replace(character, plain)
     return strip_colours(_LINE_END.sub("\n", text) if "\r" in text else text)
+
+
+def _without_markup(text: str) -> str:
+    """Undo what web pages and viewers do to a paste. JSON and XML need their escapes."""
+    if "`" in text or "](http" in text:
+        text = _LINKED.sub(r"\1", _TICKS.sub(r"\1\2", text))
+    if "[0m" in text and '{"' not in text:
+        text = _COLOUR.sub("", text)
+    if "&" in text and '{"' not in text and "</" not in text:
+        for entity, plain in _ENTITIES.items():
+            text = text.replace(entity, plain)
+    return text
 
 
 def _without_long_lines(text: str, first: int, source: Source) -> str:

@@ -32,11 +32,12 @@ _LABEL = (
     r"|\[[0-9]{1,6}\](?::| (?=\[rank))"  # torchrun --tee without a role, and mpiexec -prepend-rank
     r"|\[pod/(?P<pod>[\w.-]{1,253})(?:/[\w.-]{1,63})?\] "  # kubectl logs --prefix
     r"|\((?:raylet|(?:[\w.:()<>-]{1,100}(?:, rank=[0-9]{1,6},| rank=(?P<worker>[0-9]{1,7})|,)? )?"
-    r"pid=[0-9]{1,10})"  # Ray, vLLM and SkyPilot, whose rank is a node's
+    r"(?:[TDPE]P[0-9]{1,5} ){0,4}pid=[0-9]{1,10})"  # Ray, vLLM and SkyPilot, whose rank is a node's
     r"(?:, ip=(?P<ip>[\w.:-]{1,64}))?\) ?"
     # containerd, and kubectl logs --timestamps
-    rf"|(?P<stamp>{_ISO}(?:\.[0-9]{{1,9}})?(?:Z|[+-][0-9:]{{5}})(?= std(?:out|err) [FP] )|{_ISO}\.[0-9]{{9}}Z"
-    r"(?! \S+ [\w./-]+(?:\[[0-9]+\])?: ))(?: std(?:out|err) [FP])? "
+    rf"|(?P<stamp>{_ISO}(?:\.[0-9]{{1,9}})?(?:Z|[+-][0-9:]{{5}})(?= std(?:out|err) [FP] )"
+    rf"|{_ISO}\.[0-9]{{7,9}}Z"
+    r"(?! \S+ (?![0-9]+:)[\w./-]+(?:\[[0-9]+\])?: ))(?: std(?:out|err) [FP])? "
     r"|[1-9][0-9]{0,8}(?::(?![0-9a-fA-F]{2}[:.]|[0-9]{1,3}\b| )|-(?=[ \t\[]))"  # grep -n
     r"|> "  # a quotation in mail or Markdown
 )
@@ -45,6 +46,8 @@ _ANY = re.compile(f"{_LABEL}|{_GREP}")
 _FIELD = re.compile(FIELD)
 _TIME = re.compile(TIME)
 _RANK = re.compile(r"(?i:\brank)[ =:_]?([0-9]{1,7})\b")
+#: The ranks of SGLang and vLLM within each kind of parallelism.
+_PARALLEL = re.compile(r"(?<![A-Za-z0-9-])([TDP])P([0-9]{1,5})(?![A-Za-z0-9.-])")
 _WORD = re.compile(r"\[?(?:(?:host|node|pod)=)?(?P<name>[a-zA-Z0-9][a-zA-Z0-9._-]{1,100})\]?")
 _NOT_NAME = re.compile(r".*\.(?:py|go|sh|cc|cpp)|(?i:critical|warn|debug|std(?:out|err)|root|[tdpe]p[0-9]+)")
 _NESTED_MAX = 4
@@ -152,6 +155,8 @@ def origin_of(prefix: str, host: str = "") -> Origin:
             found = _said_by(match) | found
         at = match.end() if match else at + 1
     rank, task = found.get("rank") or found.get("mpi") or found.get("worker"), found.get("task")
+    if rank is None and [kind for kind, _ in _PARALLEL.findall(prefix)] == ["T"]:  # else it is within a group
+        rank = _PARALLEL.findall(prefix)[0][1]
     return Origin(
         host=found.get("host")
         or found.get("pod")

@@ -102,7 +102,7 @@ def _cut_at_spaces(lines: list[str], width: int) -> dict[int, str]:
     glue: dict[int, str] = {}
     for index in range(1, len(lines)):
         before, line = lines[index - 1].rstrip(), lines[index]
-        of_job = width <= _MAIL_WIDTH_MAX and _JOB_RECORD.match(before)
+        of_job = width <= _USUAL_WIDTHS[-1] and _JOB_RECORD.match(before)
         in_record = index - 1 in glue or _STAMP.match(before) or of_job
         if in_record and _continues(line) and len(before) + 1 + len(line.split()[0]) > width - 1:
             glue[index] = "" if lines[index - 1].endswith(" ") or line.startswith(" ") else " "

@@ -13,8 +13,9 @@ import msgspec
 
 from gridagent.plural import plural
 from gridagent.signals.values import number
-from gridctl.diagnose.input.fields import bare, field, key_of, leaves, objects_of, ranks_in, words_of
-from gridctl.diagnose.input.text import all_lines, lines_with, sought, understood
+from gridctl.diagnose.input.fields import field, key_of, leaves, log_lines, objects_of, ranks_in, words_of
+from gridctl.diagnose.input.text import all_lines, sought, understood
+from gridctl.diagnose.job.decorations import without_bar
 from gridctl.model.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
@@ -27,12 +28,13 @@ _OFFSET = re.compile(r"\s*[0-9a-fA-F]{6,16}(?::|\s{2})\s*")
 _ZIP_BEGIN, _ZIP_END = b"PK\x03\x04", b"PK\x05\x06"
 _HEX_BYTES_MAX = 1 << 24
 _LOAD_ERRORS = re.compile(
-    r"(?:[\w.]{0,60}(?:Error|Exception|BadZipFile): )?(?:"
+    r"(?:(?:[\w.]{0,60}(?:Error|Exception|BadZipFile) ?|what\(\)): +){0,3}"
+    r"(?:\[enforce fail at [\w.:]{1,60}\] \. )?(?:"
     r"PytorchStreamReader failed (?:reading zip archive|reading file|locating file)"
-    r"|Ran out of input|unexpected EOF|pickle data was truncated|File is not a zip file"
+    r"|Ran out of input|unexpected EOF(?! while| on)|pickle data was truncated|File is not a zip file"
     r"|failed finding central directory|End-of-central-directory signature not found"
-    r"|Error while deserializing header: (?:MetadataIncomplete|HeaderToo|InvalidHeader)"
-    r"|invalid load key, '\\x00'|Truncated file|truncated file"
+    r"|Error while deserializing header: |storage has wrong (?:byte )?size|Invalid magic number; corrupt"
+    r"|invalid load key, |Truncated file|truncated file"
     r"|Unable to (?:synchronously )?open file \(truncated file)"
 )
 _LOAD_WORDS = sought(
@@ -46,6 +48,13 @@ _LOAD_WORDS = sought(
     "deserializing header",
     "invalid load key",
     "runcated file",
+    "storage has wrong ",
+    "Invalid magic number",
+    "FileNotFoundError",
+)
+#: The files of sharded checkpoints: torch's, DeepSpeed's and Megatron's.
+_PART_MISSING = re.compile(
+    r"FileNotFoundError: .{0,600}(?:/\.metadata|\.distcp|_(?:optim|model)_states\.pt|/model_optim_rng\.pt)'"
 )
 _STATISTICS = (
     "abs_mean",
@@ -173,13 +182,17 @@ def _bytes(material: InputText) -> bytes:
 
 
 def _load_error(material: InputText) -> Iterator[Diagnosis]:
-    first = ""
-    for line in lines_with(material, *_LOAD_WORDS):
-        if _LOAD_ERRORS.match(message := bare(line).strip()):
-            understood(line)
-            first = first or message
-    if first:
-        yield diagnosis_for_rule("checkpoint.load-failed", [first])
+    first: dict[str, str] = {}
+    for line in log_lines(material, *_LOAD_WORDS):
+        message = without_bar(line).strip()
+        for rule, error in (
+            ("checkpoint.load-failed", _LOAD_ERRORS),
+            ("checkpoint.part-missing", _PART_MISSING),
+        ):
+            if error.match(message):
+                understood(line)
+                first.setdefault(rule, message)
+    yield from (diagnosis_for_rule(rule, [message]) for rule, message in first.items())
 
 
 def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:

@@ -18,6 +18,14 @@ _RAISED = (
     r"^(?!.*(?:\b(?:INFO|DEBUG|WARN(?:ING)?)\b|Warning: | kernel: |OFI|inotify))(?!\[ *[0-9]+\.[0-9]+\])"
 )
 _OF_FILE = rf"{_RAISED}.*(?:(?:^|[ '\"(=])\.?/[\w.-]+/|\(os error |(?i:\b(?:file|directory)\b)|: write error)"
+_OF_LOADER = rf"{_RAISED}(?:\s*(?:[\w.]+Error: |Could not load library )|\S+: symbol lookup error: )"
+_OF_CACHE = rf"{_RAISED}.*Error: .*(?:triton[/_-]?cache|/torchinductor_)[^/ ]*/\w"
+#: A verbs call that any library was refused for its limits or arguments. An adapter that fails gives others.
+_VERB = r"ibv_(?:cmd_|exp_)?(?:reg_\w+|create_[cq]\w+|alloc_pd|modify_qp)\b"
+_REFUSED = (
+    rf"^(?!.*\b(?:INFO|DEBUG)\b).*(?:status: (?:12|14|22) {_VERB}"
+    rf"|{_VERB}.{{0,200}}(?:Cannot allocate memory|Bad address|Invalid argument|with (?:12|14|22)\b))"
+)
 #: Rule -> (words of the line, a pattern that it must match as well). The first match wins.
 _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
     "job.shared-memory": (
@@ -80,7 +88,9 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("NET/OFI Couldn't ", r"Couldn't (?:open (?:AV|CQ|a fabric)|(?:allocate|enable) endpoint)"),
         ("NET/OFI Creating new endpoint", "failed"),
         ("Try selecting NICs of", "NET/IB"),
-        ("Call to ibv_", r"ibv_(?:reg_\w+|create_[cq]\w+|modify_qp) failed(?:$|.*(?:Invalid arg|Bad addr))"),
+        ("Call to ibv_", rf"{_VERB} failed$"),
+        ("ibv_", _REFUSED),
+        (" MR", r"^Couldn't (?:allocate|register) (?:GPU )?MR\b"),
         ("cxil_map: write error", ""),
         ("Unable to register MR", "Cannot allocate memory|Bad address|Invalid argument|not supported"),
         ("fi_mr_reg", r"fi_mr_reg.{0,300}(?:Cannot allocate memory|Bad address)"),
@@ -96,11 +106,9 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
             "Call to ibv_",
             r"ibv_(?:open_device|alloc_pd|reg_\w+) failed.{0,40}(?:not permitted|denied|not supported)",
         ),
-        ("ibv_", r"UCX +ERROR +(?:\S+ )?ibv_(?:reg_mr|create_[cq]\w+).{0,200}Cannot allocate memory"),
         ("No IP interface found", "NET/IB"),
         ("NET/OFI ", r"Unable to register memory|Couldn't register memory"),
         ("ibv_modify_qp failed", "Connection timed out|Network is unreachable|No such device"),
-        ("Call to ibv_", r"ibv_(?:reg_\w{1,20}|create_cq|create_qp) failed.{0,40}Cannot allocate memory"),
     ),
     "job.setup": (
         ("Multiple Ranks are using the same GPU", ""),
@@ -129,6 +137,8 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("have incompatible link types", ""),
         ("connect to incompatible devices", ""),
         ("[127.0.1.1]", r"(?i:gloo).{0,400}(?:refused|timed out)"),
+        ("remote=[127.0.0.1]", r"connectFullMesh failed.{0,300}timed out connecting"),
+        ("Error: host not found: ", ""),
         ("ss1.ss_family == ss2.ss_family", ""),
         ("Unable to find address for", "gloo"),
         ("invalid device ordinal", "CUDA|Cuda|HIP"),
@@ -180,7 +190,7 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Check the IMEX channel configuration", ""),
         (
             "operation not permitted",
-            r"Cuda failure (?:800 )?'operation not permitted'",
+            r"(?:(?i:cuda) (?:driver )?(?:error|failure)|\bcuMem[A-Z]).{0,160}operation not permitted",
         ),
         ("CUDA_ERROR_NOT_PERMITTED", r"cuMem|(?i:fabric|imex)"),
         ("nvidia-caps-imex-channels", r"^(?!ls: ).*(?:[Nn]o such file|ermission denied)"),
@@ -206,12 +216,10 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
     "job.sizes-differ": (
         ("message truncated", r"NET/Socket ?: .{0,120}message truncated"),
         ("collective mismatch error", "NET/IB"),
+        # A count of zero or of millions is what a failed collective left in the buffer.
+        ("DDP expects same model", r"has inconsistent [1-9][0-9]{0,4} params"),
     ),
     "slurm.spool": (("error: execve(): ", r"/job[0-9]+/slurm_script: (?:No such file|Permission denied)"),),
-    "job.environment": (
-        ("error: execve(): ", ""),
-        ("error while loading shared libraries: ", ""),
-    ),
     "slurm.unreachable": (
         ("Unable to contact slurm controller", _SLURM),
         ("Socket timed out on send/recv operation", _SLURM),
@@ -255,7 +263,22 @@ _MESSAGES: dict[str, tuple[tuple[str, str], ...]] = {
         ("Communication error on send", _OF_FILE),
         ("Device or resource busy", rf"{_RAISED}.*\.nfs[0-9a-f]{{8}}"),
     ),
+    "job.kernel-cache": (
+        ("No such file or directory", _OF_CACHE),
+        ("Device or resource busy", _OF_CACHE),
+        ("file too short", _OF_CACHE),
+    ),
+    # After the errors of file systems, which the loader reports in the same words.
+    "job.environment": (
+        ("error: execve(): ", ""),
+        ("error while loading shared libraries: ", ""),
+        ("undefined symbol: ", _OF_LOADER),
+        ("cannot open shared object file", _OF_LOADER),
+        ("' not found (required by", rf"{_RAISED}.*version [`']"),
+        ("with link time reference", _OF_LOADER),
+    ),
     "job.no-route": (
+        ("Connect: exceeded ", r"socket\w{1,20}Connect: exceeded (?:retries|timeouts)"),
         ("OFI poll failed", r"UNDELIVERABLE|_NOT_FOUND|CANCELED|CONN_CLOSED"),
         (": connect returned ", r"exceeded error retry count|retrying \(([0-9]+)/\1\)"),
         ("Transport retry count exceeded on", ""),
@@ -338,12 +361,13 @@ SOURCE_CODE = re.compile(
     r"[\s│|❱0-9]{2,40}+(?:(?:raise|assert|except|return|if|elif|with|for|def|from|import) |File \"|#|f?[\"']"
     r"|[\w.\[\], ]{1,80}+(?:\(|(?<= )[+*]?= )|message=)"
 )
-_CHARS_MAX = 2000
+_CHARS_MAX, _TAIL_CHARS = 2000, 200
 
 
 def message_in(line: str) -> tuple[str, dict[str, str]] | None:
     """Return the rule for a line, and the `host` and `rank` that the message names."""
-    line = line[:_CHARS_MAX]
+    if len(line) > _CHARS_MAX:  # launchers print the whole command before its exit code
+        line = f"{line[: _CHARS_MAX - _TAIL_CHARS]} {line[-_TAIL_CHARS:]}"
     for words, pattern, rule in _rows_for(form_of(line)):
         if words in line and (match := pattern.search(line.rstrip())):
             if SOURCE_CODE.match(line) and "what():" not in line:

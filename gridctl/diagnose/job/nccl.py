@@ -78,13 +78,16 @@ PEER_WORDS = sought(
 _WORDS = (
     *PEER_WORDS,
     *sought(" event: ", " event : ", "INFO Bootstrap", "Socket : Using", "INFO bootstrap.cc:"),
+    *sought("Connect: exceeded ", "Connect: connect returned "),
 )
 _USING = re.compile(r"(?:Bootstrap|NET/Socket) ?: Using ")
+#: Some releases give up on a connection without naming its address.
+_GAVE_UP = re.compile(r"socket\w{1,20}Connect: (?:exceeded |connect returned .{0,80}exceeded)")
 _INTERFACE = re.compile(r"([\w.-]{1,32}):([0-9a-f.:]{3,45})(?:%[\w.-]{1,32})?<")
 _BOOTSTRAP_FAILED = re.compile(r"bootstrap\.cc:[0-9]{1,6} -> [26]")
 #: Interfaces that end inside their host, and the addresses of Docker's and libvirt's bridges and of one link.
 _LOCAL_INTERFACE = re.compile(r"docker|br-|virbr|veth|cni[0-9]|lxcbr|podman|usb|enx|idrac|nodelocaldns|kube-")
-_LOCAL_ADDRESS = re.compile(r"172\.17\.0\.1$|192\.168\.122\.1$|169\.254\.|fe80:|127\.0\.1\.1$")
+_LOCAL_ADDRESS = re.compile(r"172\.1[7-9]\.0\.1$|192\.168\.122\.1$|169\.254\.|fe80:|127\.0\.1\.1$")
 _NO_PATH = re.compile(r"No route to host|Network is unreachable|timed out|connection abort")
 #: ibverbs work completion states (rdma-core, enum ibv_wc_status).
 _RETRY_EXCEEDED, _FLUSHED = 12, 5
@@ -113,6 +116,7 @@ class Reports(msgspec.Struct):
     unopened: dict[tuple[str, str], str] = {}  #: those of `closed` whose connection never came about
     interfaces: dict[str, dict[str, str]] = {}  #: address -> host -> the interface that it chose
     starting: set[str] = set()  #: hosts whose bootstrap failed
+    gave_up: dict[str, str] = {}  #: host -> the line of a failed connection that names no address
     flushed: int = 0
     retried: int = 0
     undelivered: int = 0  #: libfabric's equivalent of status 12
@@ -143,7 +147,9 @@ def read(inputs: Sequence[InputText]) -> Reports:
                 understood(line)
     if not (reports.silent or reports.closed or reports.other or reports.flushed):
         ports = reports.ports or repeated.ports
-        return msgspec.structs.replace(repeated, ports=ports, interfaces=reports.interfaces)
+        return msgspec.structs.replace(
+            repeated, ports=ports, interfaces=reports.interfaces, gave_up=reports.gave_up
+        )
     return reports
 
 
@@ -172,27 +178,36 @@ def _line(reports: Reports, host: str, text: str, message: str) -> bool:
             if ended["failed"] and "onnect" in text[: ended.end()]:
                 reports.unopened.setdefault((host, ended["failed"]), message)
     else:
-        _start(reports, host, text)
+        _start(reports, host, text, message)
         return False
     return True
 
 
-def _start(reports: Reports, host: str, text: str) -> None:
+def _start(reports: Reports, host: str, text: str, message: str) -> None:
     """Record which interfaces a host chose, and whether its bootstrap failed."""
     if _USING.match(text) and len(reports.interfaces) < _HOSTS_MAX:
         for name, address in _INTERFACE.findall(text):
             reports.interfaces.setdefault(address, {})[host] = name
     elif _BOOTSTRAP_FAILED.match(text) and len(reports.starting) < _HOSTS_MAX:
         reports.starting.add(host)
+    elif _GAVE_UP.match(text) and len(reports.gave_up) < _HOSTS_MAX:
+        reports.gave_up.setdefault(host, message)
 
 
 def _wrong_interface(reports: Reports) -> Diagnosis | None:
     """Diagnose a connection that never came about because of the address, not because the peer had exited."""
-    for (host, peer), line in reports.unopened.items():
+    failed = reports.unopened or {
+        (host, address): reports.gave_up[host]
+        for address, owners in reports.interfaces.items()
+        for host, name in owners.items()
+        if host in reports.gave_up and _LOCAL_INTERFACE.match(name)
+    }
+    for (host, peer), line in failed.items():
         owners = reports.interfaces.get(peer.partition("%")[0], {})
         # A host reaches its own bridge, so a refusal from there may be a process that has exited.
-        at_home = set(owners) <= {host} and "refused" in line
+        at_home = set(owners) == {host} and "refused" in line
         local = _LOCAL_ADDRESS.match(peer) or any(map(_LOCAL_INTERFACE.match, owners.values()))
+        local = local or ("lo" in owners.values() and host not in (*owners, _UNNAMED))
         if len(owners) > 1:
             what = (
                 f"{', '.join(sorted(owners)[:8])} all chose {next(iter(owners.values()))} with address {peer}"
@@ -203,7 +218,7 @@ def _wrong_interface(reports: Reports) -> Diagnosis | None:
             what = f"{host} has no path to {peer}"
         else:
             continue
-        hosts = sorted({reporter for reporter, _ in reports.unopened}.union(owners))
+        hosts = sorted({reporter for reporter, _ in failed}.union(owners))
         return diagnosis_for_rule(
             "nccl.peer-interface", [what, line], events=[{"host": one} for one in hosts]
         )

@@ -1,7 +1,7 @@
 """Diagnose the watchdog lines of torch's ProcessGroupNCCL, together with NCCL's RAS output.
 
 Every rank reports a timeout. The rank that is behind the others, or reports nothing, is the first suspect,
-but needs a second signal before its node is drained. A line counts only if it begins with torch's log header.
+but needs a second signal before its node is drained. A line must begin with torch's log header or a group.
 """
 
 import re
@@ -20,7 +20,7 @@ from gridctl.rules.diagnosis import SHOWN_CHARS_MAX, diagnosis_for_rule
 _RANK_LABEL = re.compile(r"(?:^|\s)\[(?:rank|default)([0-9]{1,7})\]:")
 _GLUED_LABEL = re.compile(r"\[rank([0-9]{1,7})\]:")
 _HEAD = re.compile(
-    r"\[?[A-Z][0-9]{0,4}[ 0-9:.-]{0,40} ?ProcessGroup\w{0,40}\.(?:cpp|hpp):[0-9]{1,6}\] "
+    r"(?:\[?[A-Z][0-9]{0,4}[ 0-9:.-]{0,40} ?ProcessGroup\w{0,40}\.(?:cpp|hpp):[0-9]{1,6}\] |(?=\[PG ))"
     r"\[(?P<group>(?:[^\[\]]{0,200}?[ ,])?)[Rr]ank (?P<rank>[0-9]{1,7})\] *(?P<text>.*)"
 )
 #: The ID counts the groups of one process, so different groups share it. The GUID is unique.
