@@ -176,11 +176,11 @@ def read(text: str, wanted: str, gpus_per_node: float = 0, mark: str = "") -> fl
         raise ValueError(f"{text[:40]!r} is too long for a number")
     if (money := currency(text)) and not wanted.startswith(money):
         raise ValueError(f"it is in {wanted or 'no unit'}, not in {money}")
-    if wanted in duration.UNITS_S and re.fullmatch(r"[0-9.].*(:.*|[^\W\d_])", text.strip()):
+    if wanted in duration.UNITS_S and re.fullmatch(r"[0-9.].*(:.*|[^\W0-9_])", text.strip()):
         try:
             return float(duration.parse_s(text, wanted) / duration.UNITS_S[wanted])
         except ValueError:
-            if not re.fullmatch(r"[0-9.,]+\s*([^\W\d]{2,}|[sdhy])", text.strip()):  # 1,5 h and 3 months
+            if not re.fullmatch(r"[0-9.,]+\s*([^\W0-9]{2,}|[sdhy])", text.strip()):  # 1,5 h and 3 months
                 raise
     digits, given = split(text, priced=wanted.startswith("USD"))
     if "share" in given:
@@ -209,7 +209,7 @@ def _tokens(text: str) -> list[str]:
     text = without_currency(text[: 10 * _CHARS_MAX])
     for pattern, replacement in _REWRITTEN.items():
         text = re.sub(pattern, replacement, text)
-    tokens = re.findall(r"[0-9]+(?:[.,][0-9]+)*|[^\W\d_][^\W_]*|[^\s\-–‑_()\[\].,'’·×]", text.lower())
+    tokens = re.findall(r"[0-9]+(?:[.,][0-9]+)*|[^\W0-9_][^\W_]*|[^\s\-–‑_()\[\].,'’·×]", text.lower())
     return [re.sub(r",(?=[0-9]{3}\b)", "", token) for token in tokens]
 
 

@@ -49,7 +49,7 @@ _DESCRIBING = re.compile(r"(?<![0-9] )\b(?:gpu|compute|training) (?=node\b)|\b(?
 _TERM = re.compile(r"\b[0-9]{1,2} ?(?:y|yrs?|years?|months?)\b(?: term| commit\w*)?")
 _SCALED = re.compile(r"\bin (thousands|millions|cents)\b", re.IGNORECASE)
 #: A price whose comma has spilled into the next column.
-_SPLIT = re.compile(r"[^0-9]{0,4}[0-9]{1,3},([0-9.]+ ?(k|M|USD|EUR|\W)? ?((/|per ) ?(\d+ )?[A-Za-z].*)?)")
+_SPLIT = re.compile(r"[^0-9]{0,4}[0-9]{1,3},([0-9.]+ ?(k|M|USD|EUR|\W)? ?((/|per ) ?([0-9]+ )?[A-Za-z].*)?)")
 _EXPECTED = (
     "the columns item and price, and optionally low, high, unit and currency, headed in English."
     " Give each price a row of its own, such as: on-demand,4.10,GPU-hour"

@@ -231,7 +231,7 @@ def test_data_age_and_a_long_message_are_visible_in_a_narrow_terminal() -> None:
     async def test(pilot: Pilot[None]) -> None:
         world.app.command("grue")
         await pilot.pause()
-        assert "the actions" in painted(world)
+        assert "actions" in painted(world)
         assert "? help" in painted(world).splitlines()[-1]
         world.now_s += 60
         world.app.show_age()

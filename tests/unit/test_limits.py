@@ -34,6 +34,9 @@ ROWS = {
     "SQL": "gridctl.history.query.nesting DEPTH_MAX gridctl.history.query.reader MEMORY_MAX",
     "A query from": "gridctl.control.hosted.calls QUERY_S"
     " gridctl.control.hosted.workers ANSWER_BYTES_MAX MEMORY_BYTES_MAX WORKERS_MAX",
+    "A rank's output": "gridagent.output.recorder PARTS_MAX PART_BYTES _BYTES_PER_S FOLDER_BYTES_MAX"
+    " FILES_MAX _FREE_BYTES_MIN",
+    "One answer": "gridagent.wire.output LINES_MAX gridagent.output.store _ANSWER_BYTES_MAX LINE_BYTES_MAX",
     "A note": "gridctl.control.incidents.actions REASON_BYTES_MAX VALUE_CHARS_MAX",
     "A silence": "gridctl.control.incidents.notifier SILENCE_MAX_S",
     "JSON in": "gridagent.nesting DEPTH_MAX CONTAINERS_MAX",

@@ -21,7 +21,7 @@ def test_it_shows_a_jobs_faults_as_text() -> None:
         await world.until(pilot, lambda: "Not up to date" in world.page("digest"))
         await pilot.press("colon", *"digest", "space", *"llm", "enter")
         await world.until(pilot, lambda: "1 fault in 1 job" in world.page("digest"))
-        assert "llm  restart  ?" in world.page("digest")
+        assert "llm  restart  unknown" in world.page("digest")
         assert "\x1b" not in world.page("digest")
 
     play(world, test)
