@@ -70,7 +70,7 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
             if data.get("state") in ("done", "held"):
                 stopped.set()
 
-        ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append)
+        ledger = SimpleNamespace(runs={"r1": ("p1", before.progress())}, append=append, advancing={})
         lease = SimpleNamespace(fence_on=lambda _: 1, holder="h")
         world: Any = SimpleNamespace(
             state=ledger,
