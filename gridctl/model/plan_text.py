@@ -78,7 +78,7 @@ def is_compared(plan: Plan) -> bool:
 def _standing(plan: Plan, now_unix_s: float, why_not: str) -> str:
     left_s = plan.expires_unix_s - now_unix_s
     if why_not:
-        return f"PREVIEW only ({why_not})"
+        return f"Only a preview ({why_not})"
     if left_s <= 0:
         return f"EXPIRED: plan again with `{plan.command}`"
     condition = f" if you accept {plural(len(plan.blockers), 'risk')}" if plan.blockers else ""

@@ -51,7 +51,7 @@ def test_the_verdict_comes_first_and_fits(runbook, blockers, monkeypatch, capsys
 
 def test_a_plan_that_cannot_be_applied_says_so_first():
     assert verdict(swap(), NOW + 301)[0][1] == "EXPIRED: plan again with `gridctl swap plan n2`"
-    assert verdict(swap(), NOW, "read-only")[0][1].startswith("PREVIEW only")
+    assert verdict(swap(), NOW, "read-only")[0][1].startswith("Only a preview")
 
 
 @pytest.mark.parametrize("defer_h", [0, 24])
