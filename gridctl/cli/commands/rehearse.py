@@ -23,7 +23,6 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import GridctlError, NoResponse, UsageError
-from gridctl.model import units
 from gridctl.model.plans import Gate
 from gridctl.model.rehearsals import (
     CONFIRMATION,
@@ -37,7 +36,7 @@ from gridctl.model.rehearsals import (
     Rehearsal,
     RehearsalRequest,
 )
-from gridctl.model.units import duration, size
+from gridctl.model.units import duration, rate, size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -51,9 +50,9 @@ TRIALS = (
     Column("state", lambda t: t.state),
     Column("losses", lambda t: None if t.name == "baseline" else t.losses),
     Column("digests", lambda t: None if t.name == "baseline" else t.digests),
-    Column("pause_s", lambda t: t.pause_s, lambda s: "-" if s is None else units.duration(s)),
+    Column("pause_s", lambda t: t.pause_s, lambda s: "-" if s is None else duration(s)),
     Column("moved_bytes", lambda t: t.state_bytes, lambda count: size(count) if count else "-"),
-    Column("bandwidth", lambda t: t.bytes_per_s, lambda rate: f"{size(rate)}/s" if rate else "-"),
+    Column("bandwidth", lambda t: t.bytes_per_s, lambda speed: rate(speed) if speed else "-"),
     Column("text", lambda t: t.text.partition("\n")[0], wraps=True),
 )
 REHEARSALS = (
