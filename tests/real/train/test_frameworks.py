@@ -170,8 +170,9 @@ def test_a_release_that_has_renamed_a_method_warns_and_is_restarted():
 
 @pytest.mark.matrix
 @pytest.mark.timeout(3600)
-def test_distilgpt2_loses_three_processes_and_no_step():
+def test_distilgpt2_loses_three_processes_and_no_step(monkeypatch):
     """About 1 GB of state, in processes that are started as a user starts them."""
+    monkeypatch.setattr("support.fleets.swap_fleet.PATIENCE_S", 1200)  # a swap spans 30 steps of seconds each
     which = Script(EXAMPLES / "train_trainer.py", ("distilbert/distilgpt2",), auto=True, world=2)
     with closing(ScriptFleet(modules=())) as fleet, script(fleet, which) as it:
         copied = it.swap(rank=0, shadow=False)
