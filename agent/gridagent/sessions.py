@@ -6,6 +6,7 @@ lost once its process is gone, or after `RECONNECT_S` without a connection.
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
 import sys
@@ -474,6 +475,8 @@ class Sessions:
                 "grad_norm": entry.grad_norm,
                 "world_size": session.world_size,
             }
+            if entry.loss is not None and not math.isfinite(entry.loss):  # in JSON it is null, as no loss is
+                values["no_loss"] = str(entry.loss)
             if entry.checkpoint_s:
                 values["checkpoint_s"] = entry.checkpoint_s
             if entry.startup_s:

@@ -67,8 +67,12 @@ def _swappable(picture: Picture, name: str) -> str:
         return unknown_node(picture, name)
     if busy := next((run for run in picture.runs if run.node == name and run.state not in ENDS), None):
         return f"run {busy.id} on {name} is {busy.state}: open it in the runs view"
+    stall = next((stall for stall in picture.stalls if stall.node == name), None)
+    if stall and (row.state == "unreachable" or not row.ranks):
+        return f"{stall.job} is stalled: gridctl fix {quote(stall.job)}"
     if row.state == "unreachable":
-        return f"{name} is unreachable, not necessarily failed: gridctl swap plan {name} --assume-dead"
+        command = f"fix {name}" if row.incident else f"swap plan {name} --assume-dead"
+        return f"{name} is unreachable, not necessarily failed: gridctl {command}"
     return "" if row.ranks else f"no known ranks on {name}"
 
 

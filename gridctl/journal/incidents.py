@@ -215,6 +215,7 @@ def _state(incident: Incident, record: Record) -> dict[str, Any]:
         "state": "open",
         "closed_unix_s": 0.0,
         "kind": data["kind"],
+        "node": incident.node or data.get("node", ""),
         "title": data["title"],
         "part_of": data.get("follows", incident.part_of),
         **reset_fields,

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.findings import SEVERITIES
-from gridctl.notify.schedule import Notice, Subject
+from gridctl.notify.schedule import STALLED, Notice, Subject
 
 LINE_CHARS_MAX = 300
 LINES_MAX = 20
@@ -52,11 +52,12 @@ def render(notice: Notice, subjects: Sequence[Subject]) -> Message:
     acked_by = one_line(next((subject.acked_by for subject in subjects if subject.acked_by), ""))
     first = subjects[0]
     more = f" and {len(subjects) - 1} more" if len(subjects) > 1 else ""
+    stalled = any(news.endswith(f" {STALLED}") for news in notice.news)
     what = {
         "acked": f"acknowledged by {acked_by}: ",
         "closed": "closed: ",
         "grown": "more incidents: ",
-        "updated": "update: ",
+        "updated": "update: " + "a job is now stalled: " * stalled,
         "opened": f"unacknowledged, escalation level {notice.escalation}: " if notice.escalation else "",
     }[notice.event]
     lines = [line for subject in subjects[:LINES_MAX] for line in _incident_lines(subject)]

@@ -24,6 +24,8 @@ from gridctl.notify.config import NOTICES, Config, Labels, Route, matches
 
 #: The event of a morning digest. It has no incidents; its `thread` ends in the Unix time of its period's end.
 DIGEST = "digest"
+#: The WHAT of the news that an incident's job has stalled.
+STALLED = "stalled"
 
 
 class Subject(msgspec.Struct, frozen=True, kw_only=True):

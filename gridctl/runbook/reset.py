@@ -20,6 +20,7 @@ from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.evidence import DESTROYED_BY, missing, newest
 from gridctl.runbook.engine.gates import with_digest
+from gridctl.runbook.leaving import move_command
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.preflight import fatal
@@ -74,7 +75,7 @@ def build(
     refuse_if_fatal(
         [
             *_stalled_job_blockers(node, nodes),
-            *process_blockers(node),
+            *process_blockers(node, incident),
             *_request_blockers(request, node, samples),
         ]
     )
@@ -100,7 +101,7 @@ def build(
     )
 
 
-def process_blockers(node: Node) -> Iterator[Blocker]:
+def process_blockers(node: Node, incident: Incident | None = None) -> Iterator[Blocker]:
     """Yield a blocker for every rank and spare, known to the agent, that a reset would kill."""
     status = status_of(node)
     if not status.complete:
@@ -109,7 +110,7 @@ def process_blockers(node: Node) -> Iterator[Blocker]:
     for rank in status.ranks:
         if rank.state in _LIVE_STATES:
             text = f"rank {rank.rank} of {rank.job} (process {rank.pid}) is {rank.state} on {node.name}"
-            yield fatal("not-idle", f"{text}: move it with `gridctl swap plan {node.name}`")
+            yield fatal("not-idle", f"{text}: move it with `{move_command(node.name, incident)}`")
     for spare in status.spares:
         text = f"a spare is {spare.state} on {node.name}: stop its process {spare.pid}, and park another"
         yield fatal("not-idle", f"{text} elsewhere (`gridagent park`)")
@@ -119,7 +120,7 @@ def _stalled_job_blockers(node: Node, nodes: Mapping[str, Node]) -> Iterator[Blo
     for job in jobs(nodes.values()):
         if job.state == "standing" and any(rank.node == node.name for rank in job.ranks):
             text = f"{job.name} is stalled, waiting for a rank that was on {node.name}: recover it first"
-            yield fatal("job-stands", f"{text} (`gridctl swap plan {node.name}`)")
+            yield fatal("job-stands", f"{text} (`gridctl fix {job.name}`)")
 
 
 def _request_blockers(request: Request, node: Node, samples: Mapping[str, Sample]) -> Iterator[Blocker]:

@@ -23,6 +23,7 @@ from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import join_names
 from gridctl.model.launches import launches
 from gridctl.model.runs import Incident
+from gridctl.model.titles import title_of
 from gridctl.ports.slurm import Slurm
 
 #: How long to wait for the exits of ranks that no agent reports: one may be restarting.
@@ -164,7 +165,9 @@ class JobDeaths:
             return None
         fault, found = cause
         if fault.kind in KINDS:  # the stall was seen first; as a stall it would close when the job restarts
-            self._rename(fault, found["kind"], f"{found['kind']} on {fault.node}")
+            self._rename(
+                fault, found["kind"], title_of(found["kind"], fault.node, found.get("device", "node"))
+            )
         return self._state.incidents.get(fault.id)
 
     def _show_in(self, fault: Incident, job: str, text: str) -> None:

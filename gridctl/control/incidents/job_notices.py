@@ -4,11 +4,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.detect.job.dead_ranks import KINDS
+from gridctl.detect.job.dead_ranks import EXIT, KINDS
 from gridctl.model import ladder
 from gridctl.model.findings import SEVERITIES
+from gridctl.model.fixes import PERSON, Fix, Stall
 from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
+from gridctl.notify.schedule import STALLED
 
 #: A stall is notified once no further rank has died for `SETTLE_S`, and after `SETTLE_MAX_S` at the latest.
 SETTLE_S, SETTLE_MAX_S = 15.0, 45.0
@@ -45,6 +47,29 @@ def severity_of(incident: Incident) -> str:
 def last_death(incident: Incident) -> list[dict[str, Any]]:
     """Return the newest finding that the job has died, if any. It outdates what was found before."""
     return [found for found in incident.findings if found.get("kind") == JOB_DIED][-1:]
+
+
+def first_exit(incident: Incident) -> str:
+    """Return how the first dead rank ended, such as "rank 1 on n2: killed by SIGKILL"; or ""."""
+    if last_death(incident) or any(found.get("kind") == ladder.JOB_HUNG for found in incident.findings):
+        return ""  # a death has all the exits, and the signal of a fence is no cause
+    notes = (entry.what for entry in incident.timeline if entry.kind == "note")
+    return next((note.removeprefix(EXIT) for note in notes if note.startswith(EXIT)), "")
+
+
+def urgent_news(
+    incident: Incident, fix: Fix, stall: Stall | None, now_unix_s: float, *, is_paged: bool
+) -> dict[str, list[str]]:
+    """Return, as `Subject.news`, the levels of urgency that the recommendation has reached.
+
+    Each is sent once. A level includes the one below, so a recommendation that relaxes is no news.
+    """
+    if incident.kind in (*_SETTLING, QUORUM_LOST) or fix.incident not in ("", incident.id):
+        return {}  # the stall's own page says it
+    if stall is None:
+        return {f"{incident.id} move": []} if fix.plans and fix.job else {}
+    needs_somebody = (fix.plans or fix.action == PERSON) and now_unix_s - stall.since_unix_s >= SETTLE_S
+    return {f"{incident.id} {level}": [] for level in ("move", STALLED) if needs_somebody or not is_paged}
 
 
 def own_news(incident: Incident) -> dict[str, list[str]]:

@@ -24,6 +24,7 @@ from gridctl.detect.standing import Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState, close_incident
+from gridctl.model import ladder
 from gridctl.model.findings import Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.fleet import Job, Node
 from gridctl.model.live import Saved
@@ -84,7 +85,7 @@ class IncidentMonitor:
         self._placed: list[Job] = []
         self._conditions = Conditions()
         self._grouper = Grouper(
-            policy.thresholds.grouping, state.incidents.index, self._watch.facts, self._jobs
+            policy.thresholds.grouping, state.incidents.index, self._watch.facts, self._jobs, self._stall
         )
         self._stalls = StalledJobs(state.deaths)
         self._exits = RankExits(state)
@@ -95,6 +96,8 @@ class IncidentMonitor:
         self.is_in_doubt: Callable[[Job], bool] = lambda _: False
         #: Whether somebody has drained the node and no rank is on it, so that it may be switched off.
         self.is_vacated: Callable[[str], bool] = lambda _: False
+        #: Opens the incident of a job that hangs, if that is due and no tick has done it yet.
+        self.report_hang: Callable[[str], None] = lambda _: None
         #: Returns node -> its leaf switches.
         self.switches: Callable[[], Mapping[str, tuple[str, ...]]] = dict
         #: Returns for how many seconds records may be waiting unread. That time is nobody's silence.
@@ -339,9 +342,23 @@ class IncidentMonitor:
         incident = self._state.incidents.get(data["incident"])
         if died:
             data["death"] = msgspec.to_builtins(self._stalls.death(output.job), order="sorted")
-        if died and incident and incident.kind == RANK_SILENT:  # the silent rank is now known to be dead
-            self._state.append("incident", _opening_record(incident.id, output))
+        if incident and isinstance(output, Finding) and output.kind in KINDS:
+            self._follow_ranks(incident, output)
         self._state.append("finding" if isinstance(output, Finding | Verdict) else "decision", data)
+
+    def _stall(self, job: str) -> tuple[str, str] | None:
+        recovery = self._state.recoveries.open.get(job)
+        return (recovery.incident, recovery.trouble.node) if recovery else None
+
+    def _follow_ranks(self, incident: Incident, found: Finding) -> None:
+        """Give a stall's incident the kind and node of its missing rank: plans and its end go by those."""
+        record, recovery = _opening_record(incident.id, found), self._state.recoveries.open.get(found.job)
+        if (incident.kind, found.kind) == (RANK_SILENT, RANK_DIED):  # it is now known to be dead
+            self._state.append("incident", record)
+        elif recovery and recovery.incident == incident.id and incident.kind in ladder.KINDS:
+            kind = incident.kind if recovery.gave_up else found.kind  # that one must outlast the ranks
+            if (kind, found.node) != (incident.kind, incident.node):
+                self._state.append("incident", record | {"kind": kind, "title": incident.title})
 
     def _incident(self, output: Output) -> Incident | None:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""

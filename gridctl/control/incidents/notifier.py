@@ -17,9 +17,18 @@ import msgspec
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.digests import gather
-from gridctl.control.incidents.job_notices import last_death, own_news, routine, settling, severity_of
+from gridctl.control.incidents.job_notices import (
+    first_exit,
+    last_death,
+    own_news,
+    routine,
+    settling,
+    severity_of,
+    urgent_news,
+)
 from gridctl.control.incidents.pages import subjects_to_notify
 from gridctl.control.incidents.unattended import EXPECTED, Judgement, judge_now
+from gridctl.detect.job.dead_ranks import RANK_DIED
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.masking import foreign_jobs, masked
 from gridctl.model.notices import (
@@ -48,6 +57,7 @@ CONCURRENT_SENDS_MAX = 2
 SILENCE_MAX_S = 92 * 86400.0
 #: An incident that closed before anybody was told of it is still reported for this long.
 OWED_S = 900.0
+_CAUSE_CHARS_MAX = 120
 #: These drop a repeat, so their notices need not wait for an earlier sender.
 _DEDUPLICATING = ("pagerduty", "alertmanager")
 
@@ -440,6 +450,11 @@ class Notifier:
             outcome=next((m.what for m in reversed(incident.timeline) if m.kind == "incident"), ""),
         )
         tenant = self._config.limit_of(subject.labels)
+        # An exception's text is the job's own, and the job may be a guest on the tenant's node.
+        if (how := first_exit(incident)) and (
+            not tenant or self._fleet.tenancy.of_job(incident.job) == tenant
+        ):
+            subject = _with_exit(subject, how)
         if incident.state == "open":
             try:
                 subject = self._with_fix(subject, incident, tenant)
@@ -452,8 +467,13 @@ class Notifier:
             return subject
         scene = self.scene((lambda job: self._fleet.tenancy.of_job(job) == tenant) if tenant else None)
         fix = scene.fix_of(incident)
-        exits = (stall.exit_unix_s for stall in scene.stalls.values() if stall.fix is fix)
-        return msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=next(exits, 0.0))
+        stall = next((stall for stall in scene.stalls.values() if stall.fix is fix), None)
+        news = subject.news
+        if HANDLED not in subject.labels:
+            is_paged = incident.id in self.history.paged
+            news = news | urgent_news(incident, fix, stall, time.time(), is_paged=is_paged)
+        exit_unix_s = stall.exit_unix_s if stall else 0.0
+        return msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=exit_unix_s, news=news)
 
     def _limited(self, subject: Subject, tenant: str) -> Subject:
         """Return a subject without the names of other tenants' jobs."""
@@ -474,6 +494,14 @@ class Notifier:
         except ConfigError as error:
             self.config_error = str(error)
             log.warning("%s; keeping the previous configuration", error)
+
+
+def _with_exit(subject: Subject, how: str) -> Subject:
+    """Add a rank's signal or exception; to the title too, which is all that a pager shows."""
+    cause = how.partition(": ")[2]
+    is_told = subject.labels["kind"] != RANK_DIED or cause[:_CAUSE_CHARS_MAX] in subject.title
+    title = subject.title if is_told else f"{subject.title}: {cause[:_CAUSE_CHARS_MAX]}"
+    return msgspec.structs.replace(subject, title=title, why=[*subject.why[:2], how, *subject.why[2:]])
 
 
 def _is_fresh(incident: Incident, now_unix_s: float) -> bool:

@@ -167,7 +167,7 @@ class Climb:
         if (recovery := self._state.recoveries.open.get(self._job)) is None:
             return
         own = self._state.incident(recovery.incident).runs
-        # The rank that a person fences dies in an incident of its own, and is replaced there.
+        # A rank that dies on another node meanwhile has its own incident, and may be replaced there.
         later = [i for i in self._state.incidents.since(recovery.began_unix_s) if i.kind in DEAD_RANKS]
         for name in reversed([*(run for incident in later for run in incident.runs), *own]):
             run = self._state.run(name)
@@ -194,16 +194,18 @@ class Climb:
     def _close(self, recovery: Recovery, sight: Sight) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
         runs_now = any(r.answers and r.of.state == "running" for r in sight.holders.values())
-        runs_now |= any(
-            rank.state == "training" and rank.t_step_unix_s > recovery.began_unix_s for rank in sight.ranks
-        )
+        stepped = [r.t_step_unix_s > recovery.began_unix_s for r in sight.ranks if r.state == "training"]
+        runs_now |= any(stepped)
         is_new = sight.launch is not None and sight.launch.id not in ("", recovery.trouble.launch)
+        if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
+            return  # the frozen rank was killed or continued, and the others have yet to notice
         is_open = self._state.incident(recovery.incident).state == "open"
         if recovery.gave_up and is_open and not (runs_now or is_new):
             return
         why = RESUMED if runs_now or is_new else "the job has ended"
         records.note(self._state, self._job, "ended", f"{self._job}: {why}")
-        close_incident(self._state, recovery.incident, f"{self._job}: {why}")
+        if why == RESUMED or not records.is_left_to_detection(self._state.incident(recovery.incident)):
+            close_incident(self._state, recovery.incident, f"{self._job}: {why}")
 
     # ------------------------------------------------------------------------------------------ rungs
 

@@ -11,6 +11,7 @@ from gridagent.wire import StreamRecord, plain
 from gridagent.wire.runner import Roster
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.ladder import records
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
@@ -44,6 +45,7 @@ class Ladder:
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
+        monitor.report_hang = self._report_hang
 
     async def tick(self) -> None:
         """Start what is due, without waiting for it."""
@@ -94,6 +96,11 @@ class Ladder:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _report_hang(self, job: str) -> None:
+        trouble = troubles.find(self._sights.of(job), self._fleet.policy.hangs)
+        if trouble and trouble.kind in ("stopped", "hang") and job not in self._fleet.state.recoveries.open:
+            records.begin(self._fleet.state, job, trouble)
 
     def _climb(self, job: str) -> None:
         parts = (self._fleet, self._monitor, self._runs, self._sights, self._allocations)

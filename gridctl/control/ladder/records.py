@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.state import JournalState
 from gridctl.model import ladder
@@ -13,6 +14,7 @@ from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision, Finding
 from gridctl.model.ladder import LadderEvent, Trouble
 from gridctl.model.pool import REPEATED_CRASHES
+from gridctl.model.runs import Incident
 
 _KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.JOB_HUNG}
 _RULE = "job.ladder"
@@ -20,11 +22,13 @@ _RULE = "job.ladder"
 
 def begin(state: JournalState, job: str, trouble: Trouble) -> None:
     """Begin a recovery, in the incident of the job's stall if one is open."""
-    stalls = [i for i in state.incidents.open() if i.job == job and i.kind in (*STALLS, *ladder.KINDS)]
+    own = [i for i in state.incidents.open() if i.job == job]
+    stalls = [i for i in own if i.kind in (*STALLS, *ladder.KINDS)]
     if stalls:
         incident = min(stalls, key=lambda found: found.node != trouble.node).id
     else:
-        incident, kind = f"i-{secrets.token_hex(4)}", _KINDS.get(trouble.kind, ladder.JOB_FAILED)
+        hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= trouble.since_unix_s)
+        incident, kind = next(hangs, f"i-{secrets.token_hex(4)}"), _KINDS.get(trouble.kind, ladder.JOB_FAILED)
         node = trouble.node if trouble.kind == "lost" else ""
         _open(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
         _find(state, incident, kind, node, job, [trouble.text])
@@ -35,6 +39,11 @@ def note(state: JournalState, job: str, event: str, text: str, **more: Any) -> N
     """Add to the job's open recovery."""
     recovery = state.recoveries.open[job]
     _note(state, recovery.incident, job, recovery.trouble.node, text, LadderEvent(event=event, **more))
+
+
+def is_left_to_detection(incident: Incident) -> bool:
+    """Return whether the ladder's incident has become a missing rank's, and so reports the job's end."""
+    return incident.kind not in ladder.KINDS and any(f.get("kind") in ladder.KINDS for f in incident.findings)
 
 
 def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = False) -> None:

@@ -70,7 +70,10 @@ async def plan_fence(inputs: Inputs, request: Request) -> Plan:
     """Make a hung job stop waiting for a process or a node."""
     request, job = resolve_request(request, inputs.nodes)
     command = fence.build(request, job, inputs.nodes)
-    ids = new_id("p"), request.incident or new_id("i")
+    if not inputs.preview:  # after the fence nothing shows that the job hung
+        inputs.monitor.report_hang(job.name)
+    recovery = inputs.fleet.state.recoveries.open.get(job.name)
+    ids = new_id("p"), request.incident or (recovery.incident if recovery else new_id("i"))
     return command.plan(request, inputs.nodes, inputs.fleet.policy, ids, time.time())
 
 

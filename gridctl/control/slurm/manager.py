@@ -20,6 +20,7 @@ from gridctl.model.slurm import Reservation, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook.engine import gates
+from gridctl.runbook.leaving import move_command
 from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm import drains
 
@@ -113,8 +114,9 @@ class SlurmManager:
         node, incident = self._fleet.nodes.get(name), self._fleet.state.incidents.open_on(name)
         if verb == "resume" and node and node.status and node.status.cordoned:
             return f"{name} is cordoned: run `gridctl uncordon {name}` first"
-        if verb == "reboot" and node and active_ranks(node):
-            return f"ranks are training on {name}: move them with `gridctl swap plan {name}`"
+        if verb == "reboot" and node and (ranks := active_ranks(node)):
+            move = move_command(name, self._fleet.state.incidents.open_for(name, ranks[0].job))
+            return f"ranks are training on {name}: move them with `{move}`"
         if verb == "reboot" and incident and incident.kind != "manual" and not incident.evidence:
             return (
                 f"rebooting {name} would destroy the evidence for {incident.id}:"

@@ -11,6 +11,7 @@ from gridagent.journal import Journal
 from gridagent.wire import Member
 from gridctl.demo.simulation import world
 from gridctl.model.plans import Move, Plan
+from gridctl.model.titles import title_of
 
 _DAY_S = 86_400
 _Entry = tuple[float, str, dict[str, Any]]
@@ -61,7 +62,7 @@ def _incident(t_s: float, node: str, kind: str, why: str) -> Iterator[_Entry]:
     key, device = chance.randbytes(4).hex(), f"gpu:{chance.randrange(world.GPUS)}"
     plan = _plan(t_s + 5, node, key)
     about: dict[str, Any] = {"incident": plan.incident, "node": node, "job": plan.job}
-    incident = about | {"kind": kind, "title": f"{kind} on {node} {device} (simulated)"}
+    incident = about | {"kind": kind, "title": f"{title_of(kind, node, device)} (simulated)"}
     found = about | {"kind": kind, "device": device, "action": "evacuate_and_reset_gpu", "why": [why]}
     run = about | {"run": f"r-{key}", "plan": plan.id, "who": "ann"}
     step = {"incident": plan.incident, "run": run["run"], "step": "cut", "index": 0}

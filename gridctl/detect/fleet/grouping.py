@@ -15,12 +15,12 @@ from gridagent.plural import plural
 from gridctl.detect.fleet.correlation import rail
 from gridctl.detect.fleet.families import OUTSIDE, family, is_symptom
 from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.detect.job.dead_ranks import RANK_DIED, RANK_SILENT
 from gridctl.detect.liveness.conditions import DISK_FULL, DRIVER_RULE
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.hostlist import compress
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import Incident
+from gridctl.model.titles import title_of
 from gridctl.rules.tables import Grouping
 
 RULE = "incident.shared-fate"
@@ -28,7 +28,6 @@ SILENT_HANG = "silent_hang"
 _PLACES = ("rack", "nvlink_domain", "cooling_zone")
 _WARNING_INDEX = SEVERITIES.index("warning")
 _CLOSED_MAX = 1024
-_TITLES = {RANK_DIED: "a rank died on {}", RANK_SILENT: "a rank on {} does not answer"}
 
 
 def opens_incident(out: Output) -> bool:
@@ -39,10 +38,7 @@ def opens_incident(out: Output) -> bool:
 
 def title(out: Output) -> str:
     """Return the title of the incident that an output opens."""
-    if out.node and out.kind in _TITLES:
-        return _TITLES[out.kind].format(out.node)
-    node = out.node or (f"job {out.job}" if out.job else "several nodes")
-    return f"{out.kind} on {node if out.device == 'node' else f'{out.device} of {node}'}"
+    return title_of(out.kind, out.node or (f"job {out.job}" if out.job else "several nodes"), out.device)
 
 
 class Index:
@@ -107,7 +103,10 @@ class Kinship(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Grouper:
-    """Place outputs among the incidents of `index`. `jobs`: node -> the jobs that have a rank on it."""
+    """Place outputs among the incidents of `index`. `jobs`: node -> the jobs that have a rank on it.
+
+    `stall` returns, for a job that is being recovered, that incident and the node at fault, or "" for it.
+    """
 
     def __init__(
         self,
@@ -115,7 +114,9 @@ class Grouper:
         index: Index,
         facts: Callable[[str], WatchedNode],
         jobs: Mapping[str, set[str]],
+        stall: Callable[[str], tuple[str, str] | None] = lambda _: None,
     ) -> None:
+        self._stall = stall
         self._limits = limits
         self._index = index
         self._facts = facts
@@ -125,8 +126,19 @@ class Grouper:
 
     def incident_of(self, out: Output) -> Incident | None:
         """Return the open incident that an output belongs to; if there is none, see `opens_incident`."""
-        if not out.node:
-            return self._of_job_or_place(out)
+        return (self._of_node(out) if out.node else self._of_job_or_place(out)) or self._of_stall(out)
+
+    def _of_stall(self, out: Output) -> Incident | None:
+        """A stall shows in turns: a rank freezes, no step ends, a fence kills the rank. It is one event."""
+        if not (family(out.kind) == "rank" or out.kind == SILENT_HANG) or not (stall := self._stall(out.job)):
+            return None
+        incident = self._index.known.get(stall[0])
+        if incident is None or incident.state != "open":
+            return None
+        is_elsewhere = out.node and {stall[1], incident.node} - {"", out.node}
+        return None if is_elsewhere else incident
+
+    def _of_node(self, out: Output) -> Incident | None:
         incidents = self._index.open_on(out.node, out.job)
         if same := next((i for i in incidents if _has_family(i, out.kind)), None):
             return same
@@ -301,7 +313,7 @@ class Grouper:
         place = self._place(members)
         if not place and (jobs := set.intersection(*(self._jobs.get(i.node, set()) for i in members))):
             place = f"job {min(jobs)}"
-        return f"{members[0].kind} on {count}" + (f" of {place}" if place else "")
+        return title_of(members[0].kind, count + (f" of {place}" if place else ""))
 
     def finding(self, members: list[Incident], out: Output) -> Finding:
         """Return the finding that says why these incidents, the last of which `out` opens, are grouped."""

@@ -11,6 +11,7 @@ from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu_log import suppressed
 from gridctl.detect.liveness.heartbeat import PhiAccrualDetector
 from gridctl.model.findings import Finding, Suppressed
+from gridctl.model.fleet import NOT_FINITE
 from gridctl.rules.tables import Heartbeat, Progress
 
 _JOBS_MAX = 1024
@@ -32,6 +33,7 @@ class _Job:
     __slots__ = (
         "hangs",
         "lost",
+        "nans",
         "nodes",
         "pause_s",
         "pauses",
@@ -53,6 +55,8 @@ class _Job:
         self.pause_s = 0.0  #: the longest of them
         self.runs: dict[Hashable, int] = {}  #: rank -> consecutive finite losses; negative: non-finite since
         self.lost: set[Hashable] = set()  #: ranks whose loss is no longer finite
+        #: rank -> how many losses in a row it has reported as not finite, and the step of the last
+        self.nans: dict[Hashable, tuple[int, float]] = {}
 
 
 class Jobs:
@@ -81,8 +85,16 @@ class Jobs:
                 return
             job = self._jobs[name] = _Job()
         job.nodes.add(node)
-        rank = v.get("rank")
-        if self._is_first_nonfinite(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
+        rank = v["rank"] if isinstance(v.get("rank"), int) else node
+        # Both count every report.
+        signs = (
+            self._keeps_reporting_nan(job, rank, step, v),
+            self._has_lost_loss(job, rank, number(v.get("loss"))),
+        )
+        is_first = not job.lost
+        if any(signs):
+            job.lost.add(rank)
+        if any(signs) and is_first:
             steps = self._limits.nan_steps
             why = f"the loss of {name} was not finite for {steps} steps, up to step {step:.0f}"
             yield _finding(
@@ -98,10 +110,27 @@ class Jobs:
         job.rhythm.beat(t_s, self._rhythm)
         job.t_s, job.step, job.hangs, job.unexplained = t_s, step, False, False
 
-    def _is_first_nonfinite(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
-        """Return whether this is the first rank whose loss has become non-finite.
+    def _keeps_reporting_nan(self, job: _Job, rank: Hashable, step: float, v: Mapping[str, Any]) -> bool:
+        """Return whether the rank has just said often enough that its loss is not finite, if it ever was."""
+        count, last_step = job.nans.get(rank, (0, step))
+        if step < last_step:  # the job has started again, and may diverge again
+            job.nans.clear()
+            job.lost.clear()
+            count = 0
+        if number(v.get("loss")) is not None:
+            job.nans.pop(rank, None)
+            return False
+        is_nan = str(v.get("no_loss") or v.get("loss")).lower() in NOT_FINITE
+        if not is_nan or (not count and len(job.nans) >= _RANKS_MAX):
+            return False
+        job.nans[rank] = count + 1, step
+        return count + 1 == self._limits.nan_steps
 
-        An unreported loss looks the same, so only ranks that reported a loss at every step count.
+    def _has_lost_loss(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
+        """Return whether the rank's loss has just been missing for long enough to be non-finite.
+
+        From an older agent an unreported loss looks the same, so only ranks that reported a loss at every
+        step count.
         """
         run = job.runs.get(rank, 0)
         if loss is not None:
@@ -112,10 +141,7 @@ class Jobs:
         if not run:
             return False
         job.runs[rank] = 0 if 0 < run < _FINITE_LOSSES_MIN else min(run, 0) - 1
-        if -job.runs[rank] != self._limits.nan_steps:
-            return False
-        job.lost.add(rank)
-        return len(job.lost) == 1
+        return -job.runs[rank] == self._limits.nan_steps
 
     def resume(self, from_s: float, now_s: float) -> None:
         """See `Watch.resume`."""

@@ -9,7 +9,7 @@ from gridagent.journal import Record
 from gridagent.plural import plural
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
-from gridctl.history.report.opening import opening
+from gridctl.history.report.opening import ladder_events, opening
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.incidents import Incidents
@@ -315,13 +315,16 @@ def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: lis
         and cutover.to_unix_s
         and cutover.outcome == "commit"
     ]
+    troubles = (event.trouble for event in ladder_events(folded.records) if event.trouble)
+    # A hang is found only after it has lasted.
+    hung = [trouble.since_unix_s for trouble in troubles if trouble.kind in ("stopped", "hang")]
     return facts.Times(
         detect_s=_duration_s(begin, seen),
         decide_s=_duration_s(seen, decided),
         act_s=_duration_s(decided, started),
         resolve_s=_duration_s(begin, max(done, default=None)),
         pause_s=sum(cutover.pause_s for cutover in cutovers) if cutovers else None,
-        stood_s=_duration_s(begin, max(resumed, default=None)),
+        stood_s=_duration_s(min([begin, *hung]), max(resumed, default=None)),
     )
 
 

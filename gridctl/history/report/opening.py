@@ -54,7 +54,8 @@ def _utc(t_unix_s: float) -> str:
         return "an unknown time"
 
 
-def _ladder_events(records: Sequence[Record]) -> Iterator[LadderEvent]:
+def ladder_events(records: Sequence[Record]) -> Iterator[LadderEvent]:
+    """Yield the well-formed events of the recovery ladder."""
     for record in records:
         try:
             yield msgspec.convert(record.data["ladder"], LadderEvent)
@@ -66,7 +67,7 @@ class _Story:
     def __init__(self, report: Report, plans: Mapping[str, Plan], records: Sequence[Record]) -> None:
         self._report, self._plans, self._incident = report, plans, report.incident
         self._job = f"job {self._incident.job}" if self._incident.job else "the job"
-        self._events = list(_ladder_events(records))
+        self._events = list(ladder_events(records))
         self._evidence = [found for found in report.evidence if found.lines]
         self._began_unix_s = min([self._incident.opened_unix_s, *(f.t_unix_s for f in report.evidence)])
         kinds = {self._incident.kind, *(found.kind for found in report.evidence)}
@@ -108,7 +109,10 @@ class _Story:
     def _exit(self) -> str:
         """Return how the first process ended, or what else stopped the job; "" if that is not recorded."""
         lines = [entry.what for entry in self._report.timeline if entry.kind == "note"]
+        # The signal of a fence is no cause.
+        hung = [found.lines[0] for found in self._evidence if found.kind == ladder.JOB_HUNG]
         told = [
+            *hung,
             *(line.removeprefix(dead_ranks.EXIT) for line in lines if line.startswith(dead_ranks.EXIT)),
             *(event.trouble.text for event in self._events if event.trouble),
             *(found.lines[0] for found in self._evidence if found.kind in (JOB_DIED, *ladder.KINDS)),

@@ -65,7 +65,9 @@ def read(history: History, incident: str) -> Source:
         raise Refused(
             "unknown-incident", f"the journal has no incident {incident!r}: see `gridctl incidents`"
         )
-    node, job = str(opened[0].data.get("node", "")), _job(records)
+    # A stall's incident may get its node later.
+    node = next((str(r.data["node"]) for r in records if r.kind == "incident" and r.data.get("node")), "")
+    job = _job(records)
     begin = min(
         _event_time(record) for record in records if record.data.get("type") == "finding" or record in opened
     )

@@ -101,9 +101,8 @@ def describe(drain: Drain, state: str, deadline_s: float) -> str:
         return f"the drain of {node} was lifted: no swap is needed"
     if state == "expired":
         fate = "its pods may now be evicted" if evicts else "it drains at job end"
-        return (
-            f"the deadline has passed with ranks on {node}: {fate}. To move them: `gridctl swap plan {node}`"
-        )
+        move = f"gridctl fix {drain.incident or node}"
+        return f"the deadline has passed with ranks on {node}: {fate}. To move them: `{move}`"
     if evicts:
         return f"no rank is left on {node}: its pods may be evicted"
     return f"no rank is left on {node}; if a job still has it, `gridctl slurm shrink {node}` frees it"

@@ -236,8 +236,7 @@ def _watched(state: RunState, event: Watched) -> Advance:
         ranks = ", ".join(map(str, event.lost))
         text = (
             f"rank {ranks} exited during the watch after the swap. If the other ranks are stalled,"
-            f" `gridctl jobs {state.plan.job}` shows the node with the dead process, and"
-            " `gridctl swap plan` for that node replaces it; otherwise the job must be requeued"
+            f" `gridctl fix {state.plan.job}` replaces it; otherwise the job must be requeued"
         )
         return _fail(state, Problem("job-lost", text))
     verdict = judge(event.before, event.after)

@@ -28,7 +28,7 @@ from gridctl.runbook.swap.selection import (
 )
 from gridctl.runbook.swap.spares import NO_CLAIMS
 
-_REPLACE = "`gridctl recover rank {job}` replaces a replica that is left out"
+_REPLACE = "`gridctl fix {job}` replaces a replica that is left out"
 _SAVE = "its replicas share no step boundary. Save from the script, and report that with session.saved()"
 _NO_STANDBY = "it has no standbys, since it trains on after a death. Park a spare with `gridagent park`"
 #: Runbook -> why a quorum job has no use for it, and what to do.
@@ -192,7 +192,7 @@ def why_needed(job: Job, replicas: set[int]) -> str:
     if (rest := quorum.replicas - len({*replicas, *quorum.left_out, *doubtful})) >= quorum.needed:
         return ""
     if quorum.left_out:
-        then = f"first replace {name_replicas(quorum.left_out)} with `gridctl recover rank {job.name}`"
+        then = f"first replace {name_replicas(quorum.left_out)} with `gridctl fix {job.name}`"
     elif len(replicas) > 1 and quorum.needed < quorum.replicas:
         then = "move one at a time with `gridctl recover device NODE GPU`"
     else:

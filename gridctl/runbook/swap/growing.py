@@ -98,7 +98,7 @@ def launch_doubts(move: Move, own: LaunchSpec, adopters: LaunchSpec) -> Iterator
 
 def _job_blockers(request: Request, job: Job) -> Iterator[Blocker]:
     if any(rank.state == "standing" for rank in job.ranks):
-        yield fatal("job-stands", f"{job.name} is stalled: run `gridctl recover rank {job.name}` first")
+        yield fatal("job-stands", f"{job.name} is stalled: run `gridctl fix {job.name}` first")
     elif not job.absent:
         yield fatal(
             "nothing-to-move",

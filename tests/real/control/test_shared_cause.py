@@ -21,7 +21,7 @@ def test_three_nodes_are_listed_as_one_incident() -> None:
         )
         (cause,) = data(fleet.root, "incidents")
         assert (cause["title"], cause["nodes"]) == (
-            "row_remap_pending on 3 nodes of rack r1",
+            "bad memory awaiting a reset on 3 nodes of rack r1",
             ["n1", "n2", "n3"],
         )
         assert len(data(fleet.root, "incidents", "--members")) == 4

@@ -274,7 +274,7 @@ async def test_members_are_visible_in_the_console_the_history_and_the_postmortem
         picture = Picture(incidents=[incident_row(incident) for incident in site.state.incidents.all()])
     shown = "\n".join(incident_lines(cause, picture))
     assert "n[0-2]" in shown
-    assert all(f"{name}  open  thermal_throttle on gpu:0" in shown for name in cause.members)
+    assert all(f"{name}  open  overheating on GPU 0" in shown for name in cause.members)
     history = History(tmp_path / "journal")
     rows = history.query("SELECT incident, member, node FROM incident_members ORDER BY node")[1]
     assert [tuple(row) for row in rows] == [(cause.id, m, f"n{i}") for i, m in enumerate(cause.members)]

@@ -62,7 +62,9 @@ def test_the_incident_names_the_switch_and_leaves_out_a_port_of_another() -> Non
     incidents = ReplayIncidents(LIMITS, facts, {})
     for n, name in enumerate(("a70", "b70", "c70", "d10")):
         list(incidents.feed(found(700.0 * n, name, "link_flap", "nic:mlx5_0/1")))
-    assert [i.title for i in incidents.all.values() if i.members] == ["link_flap on 3 nodes of switch leaf-7"]
+    assert [i.title for i in incidents.all.values() if i.members] == [
+        "a network link went down and up on 3 nodes of switch leaf-7"
+    ]
 
 
 def test_different_faults_of_one_rack_stay_apart() -> None:

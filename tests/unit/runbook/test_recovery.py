@@ -178,7 +178,7 @@ def test_a_rank_that_exits_during_the_watch_points_to_gridctl_jobs() -> None:
     world = FakeFleet(plan_for(fleet()), lost_after=[1])
     world.drive_to_end()
     text = next(data["text"] for _, data in world.journal if data.get("code") == "job-lost")
-    assert "`gridctl jobs lm` shows the node" in text
+    assert "`gridctl fix lm` replaces it" in text
     assert "swap plan n2" not in text
 
 
@@ -234,7 +234,7 @@ def test_an_unreachable_node_is_assumed_dead_only_on_request() -> None:
         (1, True, "n2", "s2", "")
     ]
     assert "assumed dead at your request" in plan.notes[0]
-    assert "GRIDAGENT_HOLD_S" in plan.notes[0]
+    assert "until it gives up waiting and exits" in plan.notes[0]
     assert any("is assumed dead, and the other ranks are stalled" in note for note in plan.notes)
     calls = [call for step in plan.steps for call in (*step.calls, *step.inverse)]
     assert "n2" not in {call.node for call in calls}, "no calls go to an unreachable node"

@@ -1,0 +1,80 @@
+"""The titles of incidents: what happened and where, in plain words. Scripts use the incident's `kind`."""
+
+#: By the kind of a finding. The place takes the position of {}, or else follows after "on".
+WORDS = {
+    "amd_ras_fatal": "an uncorrectable hardware error",
+    "channel_teardown": "GPU work cancelled by the driver",
+    "collective_timeout": "a collective timed out",
+    "config_mismatch": "a wrong driver or system setting",
+    "congestion": "network congestion",
+    "context_switch_timeout": "a GPU timed out switching tasks",
+    "cpu_thermal": "an overheating CPU",
+    "diagnostic_failed": "a failed hardware test",
+    "disk_full": "the agent's disk is running out of space",
+    "dram_corrected": "corrected errors in host memory",
+    "driver_unresponsive": "the GPU driver does not respond",
+    "ecc_contained": "a memory error, contained to one process,",
+    "ecc_corrected_rate": "many corrected memory errors",
+    "ecc_dbe": "an uncorrectable memory error",
+    "ecc_storm": "a burst of memory errors",
+    "ecc_uncontained": "a memory error that may have corrupted data",
+    "ecc_uncorrectable_dram": "an uncorrectable memory error",
+    "fabric_registration_failed": "a failure to join the NVLink fabric",
+    "fabricmanager_down": "the fabric manager is down",
+    "gpu_count_mismatch": "the wrong number of GPUs",
+    "gpu_init_failure": "a GPU failed to start",
+    "gpu_lost": "lost contact with {gpu}",
+    "gpu_oom": "no GPU memory left",
+    "gpu_stopped_processing": "{gpu} stopped computing",
+    "gsp_error": "a GPU firmware error",
+    "gsp_timeout": "the GPU firmware does not respond",
+    "host_oom": "a process was killed for lack of memory",
+    "hw_power_brake": "too little power",
+    "ib_port_down": "a network port is down",
+    "kill_task_failed": "a process cannot be killed",
+    "link_flap": "a network link went down and up",
+    "loss_spike": "a spike of the loss",
+    "missing_data": "monitoring data is missing from {}",
+    "mmu_fault": "an illegal memory access",
+    "nic_firmware_dead": "a network adapter's firmware failed",
+    "nic_slot_power": "too little power for a network adapter",
+    "node_failure": "a failure of the host",
+    "numerical_corruption": "the loss is NaN or infinite",
+    "nvlink_degraded": "a degraded NVLink",
+    "nvlink_error": "an NVLink error",
+    "nvlink_fabric_error": "an error of the NVLink fabric",
+    "nvlink_silent_fallback": "traffic bypasses NVLink",
+    "nvswitch_fatal": "a fatal NVSwitch error",
+    "nvswitch_nonfatal": "a non-fatal NVSwitch error",
+    "pcie_corrected": "corrected PCIe errors",
+    "pcie_downgrade": "a slow or narrow PCIe link",
+    "pcie_uncorrected": "an uncorrectable PCIe error",
+    "peer_unreachable": "{} cannot be reached",
+    "pmu_halt": "the GPU's power controller halted",
+    "power_supply_lost": "a power supply failed",
+    "rank_died": "a rank died",
+    "rank_silent": "a rank on {} does not answer",
+    "rdma_cqe_errors": "failed RDMA transfers",
+    "recovery_action_pending": "the driver asks for a reset or reboot",
+    "repeated_crashes": "repeated crashes",
+    "row_remap_failure": "bad memory that cannot be remapped",
+    "row_remap_pending": "bad memory awaiting a reset",
+    "silent_corruption": "wrong results without an error",
+    "silent_hang": "busy GPUs but no steps in {}",
+    "sm_exception": "a GPU program crashed",
+    "storage_lost": "failing or unreachable storage",
+    "straggler": "slow steps",
+    "thermal_throttle": "overheating",
+    "unknown_xid": "an unknown GPU error",
+    "watchdog_stuck": "NCCL's watchdog is stuck",
+}
+
+
+def title_of(kind: str, place: str, device: str = "node") -> str:
+    """Return a title. `place` is a node, "job NAME" or such as "3 nodes"; `device` is as in a finding."""
+    where = place if device == "node" else f"{device.replace('gpu:', 'GPU ', 1)} of {place}"
+    words = WORDS.get(kind)
+    if words is None:  # a site's own rule
+        return f"{kind.replace('_', ' ')} on {where}"
+    gpu = where if device.startswith("gpu:") else f"a GPU ({device}) of {place}".replace(" (node)", "", 1)
+    return (words if "{" in words else f"{words} on {{}}").format(where, gpu=gpu)
