@@ -2,20 +2,21 @@
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice, pairwise
 from math import inf
 
 from aiohttp import web
 
 from gridagent.journal import Tail
+from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.control.api.limited.sight import BATCH, SIGHT, Sight
 from gridctl.control.api.routes import Route, any_segment, json_response, read_body, shielded
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.journal.stays import RankStay, RankStays, tenants_of
-from gridctl.model.fleet import JobIndex
+from gridctl.model.fleet import JobIndex, join_names
 from gridctl.model.logs import LogLine, LogQuery, Logs
 from gridctl.model.runbooks import RESTART
 from gridctl.model.team import VIEWER
@@ -46,7 +47,7 @@ class LogRoutes:
         if query.cursor is None:
             await self._fleet.survey(set())
         job, sight = request.match_info["id"], request.get(SIGHT)
-        stream = _Stream(self._fleet, job, query, self._stays.by_job.get(job, {}), sight)
+        stream = _Stream(self._fleet, job, query, self._stays.by_job, sight)
         return json_response(await stream.gather())
 
     async def _catch_up(self) -> None:
@@ -67,10 +68,11 @@ class _Stream:
         fleet: FleetState,
         job: str,
         query: LogQuery,
-        ranks: dict[int, dict[str, list[RankStay]]],
+        jobs: Mapping[str, dict[int, dict[str, list[RankStay]]]],
         sight: Sight | None,
     ) -> None:
         self._fleet, self._job, self._query, self._sight = fleet, job, query, sight
+        self._jobs, ranks = jobs, jobs.get(job, {})
         self._stays = ranks.get(query.rank, {})
         self._live = JobIndex(sight.nodes() if sight else fleet.nodes.values()).get(job)
         self._world_size = self._live.world_size if self._live else 0
@@ -119,9 +121,10 @@ class _Stream:
         if not self._is_known:
             silent = sum(not node.reachable for node in self._fleet.nodes.values())
             unasked = f" ({silent} did not answer)" * bool(silent)
-            raise Refused(
-                "unknown-job", f"no node has output of rank {rank} of {job}{unasked}: see `gridctl jobs`"
-            )
+            # Output outlives a job's row in `gridctl jobs`, where a guest would look up the full name.
+            guests = [one for one in self._jobs if not self._sight and job_of(uid_in(one), self._job) == one]
+            what_next = f"give its full name ({join_names(guests)})" if guests else "see `gridctl jobs`"
+            raise Refused("unknown-job", f"no node has output of rank {rank} of {job}{unasked}: {what_next}")
         if rank >= self._world_size:
             ranks = f"its ranks are 0 to {self._world_size - 1}" if self._world_size else "try a lower one"
             raise Refused("unknown-rank", f"the job {job} has no rank {rank}: {ranks}")

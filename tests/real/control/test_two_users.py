@@ -1,6 +1,7 @@
 """Two Unix users train on the same nodes, under one job name, and the ranks of both move."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from gridctl.model.runs import Incident
 from gridctl.runbook.swap.owners import park_args
 from support.fleets.agents import free_port
 from support.fleets.command_line import gridctl
+from support.fleets.followed_logs import followed_logs
 from support.fleets.swap_fleet import PATIENCE_S, SCRIPT, SwapFleet, ended, gate, parked, wait_for
 from support.services.unix_users import ALICE, BOB, ROOT, User, open_fleet
 
@@ -91,6 +93,7 @@ def test_each_rank_moves_to_a_spare_of_its_own_user() -> None:
         both = f"{job_of(client, ALICE).name}, {his.name}"
         for line in (
             "jobs lm",
+            "logs lm",
             "swap plan n2 --job lm",
             "checkpoint stop lm --dry-run",
             "deploy firewall lm",
@@ -114,13 +117,27 @@ def test_each_rank_moves_to_a_spare_of_its_own_user() -> None:
         assert {Path(p).name for p in found.stdout.split()} <= {"agent.toml", "agent.log", "settings.json"}
 
         for user in (ALICE, BOB):
-            job_of(client, user, last + 1)
-            (fleet.root / user.name / "stop").touch()
+            with followed_logs(fleet.root, job_of(client, user, last + 1).name, 1) as read:
+                output = read()
+                (fleet.root / user.name / "stop").touch()
+            assert re.findall("writes to (.*)", output)[0] == str(fleet.root / user.name)
+            assert re.findall(r"^--- (.*?)(?:: .*)? ---$", output, re.M) == [
+                "rank 1 started on n2",
+                "rank 1 moved from n2 to n3",
+            ]
+            assert re.findall(r"taken over rank 1 of (\S+)", output) == [f"lm.uid{user.uid}"]
         assert [task.wait(PATIENCE_S) for task in tasks] == [0] * 5
         # They have computed the same, though their ranks moved at different times.
         losses = [(fleet.root / u.name / "rank-1.txt").read_text().splitlines()[:last] for u in (ALICE, BOB)]
         assert losses[0] == losses[1]
         assert [int(line.split()[0]) for line in losses[0]] == list(range(last))
+
+        for agent in fleet.agents.values():
+            agent.end(signal.SIGKILL)
+            agent.start()
+        wait_for("the jobs are no longer listed", lambda: not client.view("jobs", Job))
+        assert f"full name ({both})" in gridctl(fleet.root, "logs", "lm", expect=4).stderr
+        assert f"rank 0 writes to {fleet.root / BOB.name}" in gridctl(fleet.root, "logs", his.name).stdout
 
         client.stop()
         node = fleet.agents["n3"].client()

@@ -1,10 +1,12 @@
 """From the units' own command lines to a fleet that a real Prometheus watches."""
 
+import json
 import os
 import re
 import shlex
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from gridctl.control.api.metrics import METRICS
+from gridctl.deploy.grafana import DASHBOARD_FILE
+from gridctl.deploy.prometheus import files
 from support.fleets.agents import Client, Refused, free_port, wait_for
 from support.fleets.command_line import gridctl
 from support.fleets.swap_fleet import JOB, parked, swap_fleet, training
@@ -115,8 +119,23 @@ def test_from_init_to_an_alert(stack: ExitStack, monkeypatch: pytest.MonkeyPatch
     ]
 
 
+def panels(folder: Path, port: int) -> dict[str, dict[str, float]]:
+    """Ask Prometheus each panel's query. Return title -> legend, or a table's state -> the last value."""
+    found: dict[str, dict[str, float]] = {}
+    for panel in json.loads((folder / DASHBOARD_FILE).read_text())["panels"]:
+        for target in panel["targets"]:
+            query, now = target["expr"].replace("$fleet", "testfleet"), time.time()
+            over = {"start": f"{now - 5:.3f}", "end": f"{now:.3f}", "step": "1"} if target["range"] else {}
+            legend = (target["legendFormat"] or "{{state}}").replace("{{", "{").replace("}}", "}")
+            found[panel["title"]] = {
+                legend.format_map(one["metric"]): float(one.get("values", [one.get("value")])[-1][1])
+                for one in ask(port, "query_range" if over else "query", query=query, **over)["result"]
+            }
+    return found
+
+
 @pytest.mark.matrix
-def test_the_page_shows_jobs_and_spares() -> None:
+def test_the_page_and_the_dashboard_show_jobs_and_spares() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2")
         fleet.train("n1")
@@ -126,6 +145,24 @@ def test_the_page_shows_jobs_and_spares() -> None:
         parked(client)
         url = client.call("POST", "/v1/listen", str, "127.0.0.1:0")
         page = Client(url, fleet.trust_of("viewer")).request("GET", "/metrics").decode()
+        made = files([url.removeprefix("https://")], fleet.trust_of("viewer"))
+        made["prometheus.yml"] = made["gridctl.prometheus.yml"].replace(": 15s", ": 1s")
+        for name, text in made.items():
+            (fleet.out / name).write_text(text)
+        with server(fleet.out) as port:
+            wait_for("Prometheus is up", lambda: "Server is ready" in (fleet.out / "log").read_text())
+            wait_for("the rank is scraped", lambda: value(port, "gridagent_rank_loss"))
+            wait_for("the job is scraped", lambda: value(port, "gridctl_job_step"))
+            shown = panels(fleet.out, port)
+    print(shown)
+    for title in ("Step", "Step time", "Loss"):
+        assert shown[title].keys() == {JOB}
+        assert shown[title][JOB] > 0
+    assert all(shown.values()), "a panel is empty"
+    assert shown["Stalled jobs"] == {"Stalled jobs": 0}
+    assert shown["Spares ready"] == {"Spares ready": 1}
+    assert shown["Jobs that are not training"] == {"none": 1}
+    assert (shown["Nodes"]["ready"], shown["Spares"]["parked"]) == (2, 1)
     assert f'gridctl_job_state{{fleet="testfleet",training_job="{JOB}",state="training"}} 1.0' in page
     assert 'gridctl_spares{fleet="testfleet",state="parked"} 1.0' in page
     assert set(re.findall(r"^gridctl_(\w+)", page, re.M)) == set(METRICS)

@@ -27,6 +27,7 @@ def main(folder: Path) -> None:
     torch.manual_seed(100 + rank)
     data = torch.Generator().manual_seed(200 + rank)
     session = Session(model=model, optimizer=optimizer, data=data)
+    print(f"rank {rank} writes to {folder}", flush=True)
     stop = torch.zeros(1)
     while not stop.item():
         batch = torch.randn(16, 32, generator=data)
