@@ -89,6 +89,7 @@ def _advise(
     mtti: float | None = None,
     stall: float | None = None,
     restart: float | None = None,
+    price: float | None = None,
 ) -> "tuple[Conditions, Sequence[Advice]]":
     from gridctl.assess.cadence import Conditions, advise
 
@@ -98,6 +99,7 @@ def _advise(
         known, schedule = _measured_conditions(client, live), _schedule(live)
         now_s = schedule.every_s or schedule.every_steps * live.ranks[0].step_s_median
     given = {"mtti_s": mtti, "stall_s": stall, "restart_s": restart, "spread": 1.0 if mtti else None}
+    given["usd_per_gpu_h"] = price
     known |= {name: value for name, value in given.items() if value is not None}
     if "stall_s" not in known:
         raise Refused("not-now", f"{job} has no measured checkpoint stall yet; pass --stall")

@@ -16,9 +16,9 @@ from gridctl.visible import visible
 CELL_MIN = 6
 GAP = "  "
 ELLIPSIS = "…"
-#: The only column and fact that is coloured: elsewhere "open" or "done" may mean anything.
 #: The label of a fact that is printed loudly.
 STALLED = "STALLED"
+#: The only column and fact that is coloured: elsewhere "open" or "done" may mean anything.
 STATE = "state"
 
 #: SGR colour code -> states shown in it. The word is always printed too.
@@ -31,6 +31,7 @@ _SGR = {
         "fail",
         "faulty",
         "died",
+        "stalled",
         "open",
         "held",
         "expired",

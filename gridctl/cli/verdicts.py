@@ -72,9 +72,11 @@ def verdicts(found: Sequence[Diagnosis], width: int, colour: bool) -> str:
     groups: dict[tuple[object, ...], list[Diagnosis]] = {}
     named = tuple(f": {one.first_failure.error}" for one in found if one.first_failure)
     for one in sorted(found, key=_is_unread):
-        repeats = _is_unread(one) and one.event_count == 1 and one.why.evidence[-2].endswith(named)
+        repeats = (
+            _is_unread(one) and one.event_count == 1 and "".join(one.why.evidence[-2:-1]).endswith(named)
+        )
         if one.why.rule not in _SUMMARIES and not repeats:
-            key = (one.why.rule, one.severity, one.action, one.when, one.why.evidence[-1])
+            key = (one.why.rule, one.xid, one.sxid, one.severity, one.action, one.when, one.why.evidence[-1])
             groups.setdefault(key, []).append(one)
     width = max(width, _WIDTH_MIN)
     calm = all(one.action == "none" for one in found)

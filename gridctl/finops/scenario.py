@@ -13,7 +13,7 @@ from gridctl.finops.inputs import Input, catalogue
 from gridctl.finops.inputs.common import CHECKPOINT_TB, GPUS_PER_NODE, NODES, SPARES
 from gridctl.finops.plausible import CONFIRMED, likely_mark
 from gridctl.history.report.document import Section, Table
-from gridctl.model.plans import format_amount
+from gridctl.model import units
 
 GPUS_A_NODE = "GPUs a node"
 
@@ -112,7 +112,7 @@ def checked(wanted: Input, values: Sequence[float], basis: str) -> Figure:
     for value in values:
         if not wanted.least <= value <= wanted.highest:
             least, most = (
-                format_amount(end, 16 if wanted.whole else 9) for end in (wanted.least, wanted.highest)
+                units.amount(end, 16 if wanted.whole else 9) for end in (wanted.least, wanted.highest)
             )
             percent = wanted.unit == FRACTION and 1 < value <= 100 * wanted.highest
             advice = f"; for a percentage write {value:g}%" if percent else ""

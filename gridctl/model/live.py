@@ -5,13 +5,14 @@ values that change every second and that the client can compute (the age of an a
 an empty line.
 """
 
+from collections.abc import Container
 from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
 
 from gridctl.model.fixes import Fix, Stall
-from gridctl.model.fleet import Spare
+from gridctl.model.fleet import Job, Spare
 from gridctl.model.proofs import Proved
 from gridctl.model.quorum import Quorum
 from gridctl.model.rollout import RolloutStatus
@@ -118,6 +119,11 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     quorum: Quorum | None = None
 
 
+def shown_state(job: Job | JobRow, stalled: Container[str] = ()) -> str:
+    """Return a job's state for people. The ranks of a hung job still report that they train."""
+    return job.ended or ("stalled" if job.name in stalled or job.state == "standing" else job.state)
+
+
 class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One incident, open, or closed within the last day."""
 
@@ -207,6 +213,10 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[Run] = []
     maintenances: list[MaintenanceRow] | None = None  #: None: not reported, as in a replay
     seat: Seat | None = None
+
+    def state_of(self, job: Job | JobRow) -> str:
+        """Return a job's state for people."""
+        return shown_state(job, [stall.job for stall in self.stalls])
 
     @property
     def rollout(self) -> RolloutStatus | None:

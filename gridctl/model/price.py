@@ -7,6 +7,11 @@ AT_ASSUMED = f"at an assumed {money(ASSUMED_USD_PER_GPU_H)}/GPU-h"
 ASSUMED = f"{AT_ASSUMED}; set price_usd_per_gpu_h in policy.toml"
 
 
+def dollars(gpu_h: float, usd: float | None) -> str:
+    """Format a cost in a table that says elsewhere whether the price is assumed. `usd` is then None."""
+    return money(gpu_h * ASSUMED_USD_PER_GPU_H if usd is None else usd)
+
+
 def priced(gpu_h: float, usd: float | None) -> str:
     """Format a cost. `usd` is None if no price was set."""
-    return f"{money(gpu_h * ASSUMED_USD_PER_GPU_H)} {AT_ASSUMED}" if usd is None else money(usd)
+    return dollars(gpu_h, usd) + f" {AT_ASSUMED}" * (usd is None)

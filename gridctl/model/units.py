@@ -53,6 +53,13 @@ def duration(time_s: float) -> str:
     return f"{time_s * 1e3:.0f} ms" if time_s >= 0.001 else "<1 ms"
 
 
+def step_time(time_s: float | None, missing: str = "-") -> str:
+    """Format the time of a step finely enough to compare ranks: "250 ms", "1.234 s". 0 is `missing` too."""
+    if not time_s or not 0 < time_s < _DURATION_MAX_S:
+        return missing
+    return f"{amount(time_s, 4)} s" if time_s >= 0.9995 else f"{amount(round(time_s * 1e3, 2))} ms"
+
+
 @_or_unknown
 def elapsed(time_s: float) -> str:
     """Format an age or a countdown in whole seconds, in its two largest units: "3 s", "2 h 05 m"."""

@@ -72,14 +72,16 @@ def is_installed(file: str) -> bool:
     path = Path(file)
     if file.startswith("<") or {"site-packages", "dist-packages"} & set(path.parts):
         return True
+    path = Path(os.path.abspath(path))
+    searched = {Path(os.path.abspath(entry)) for entry in sys.path if isinstance(entry, str)}
     return path.is_relative_to(_STDLIB) or any(
-        path.parts[len(folder.parts)] in _installed_in(folder) for folder in path.parents
+        path.parts[len(folder.parts)] in _installed_in(folder) for folder in searched & set(path.parents)
     )
 
 
 @functools.cache
 def _installed_in(folder: Path) -> frozenset[str]:
-    """Return the names that pip has put into a folder of `sys.path`."""
-    records = folder.glob("*.dist-info/RECORD") if os.fspath(folder) in sys.path else ()
+    """Return the names that pip has put into a folder."""
+    records = folder.glob("*.dist-info/RECORD")
     lines = (line for record in records for line in _content(record).decode(errors="replace").splitlines())
     return frozenset(line.partition(",")[0].partition("/")[0] for line in lines)

@@ -4,6 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.actions import cadence
 from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
@@ -11,14 +12,16 @@ from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Console, Reason, Yes, time_option
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
-from gridctl.model.units import duration
+from gridctl.errors import GridctlError
+from gridctl.model.price import ASSUMED, dollars
+from gridctl.model.units import duration, money
 
 ADVICE = (
     Column("by", lambda a: a.by),
     Column("interval_s", lambda a: a.interval_s, duration),
     Column("lost_share", lambda a: a.lost_share, "{:.3%}".format),
     Column("gpu_h_per_day", lambda a: a.gpu_h_per_day, "{:.2f}".format),
-    Column("usd_per_day", lambda a: a.usd_per_day, lambda usd: f"{usd:.2f}" if usd else ""),
+    Column("usd_per_day", lambda a: a.usd_per_day, cell=lambda a: dollars(a.gpu_h_per_day, a.usd_per_day)),
 )
 
 
@@ -93,6 +96,16 @@ def now(
     plan_and_apply(context, cadence.NOW, job, reason, output, yes=yes, dry_run=dry_run)
 
 
+def _price(context: typer.Context) -> float:
+    """Return the site's price of a GPU-hour, or 0: advice without a job needs no fleet."""
+    from gridctl.control.hosted import config
+
+    try:
+        return config.policy(Console.of(context).home).price_usd_per_gpu_h
+    except GridctlError:
+        return 0.0
+
+
 def advise(
     context: typer.Context,
     job: Annotated[
@@ -119,7 +132,10 @@ def advise(
         raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
     job = job_names.resolve(Console.of(context), job, yes=yes)
     client = Console.of(context).controller if job else None
-    conditions, found = cadence.ADVISE.call(client, job, None, mtti=mtti, stall=stall, restart=restart)
+    conditions, found = cadence.ADVISE.call(
+        client, job, None, mtti=mtti, stall=stall, restart=restart, price=None if job else _price(context)
+    )
+    price = f"at {money(conditions.usd_per_gpu_h)}/GPU-h" if conditions.usd_per_gpu_h else ASSUMED
     basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"
     facts = [
         (
@@ -131,6 +147,7 @@ def advise(
             "per checkpoint",
             f"{conditions.stall_s:.3g} s stall, on disk {conditions.write_s:.3g} s later",
         ),
+        ("costs", f"of {plural(conditions.gpus, 'GPU')}, {price}"),
     ]
     page = Page(
         {"conditions": to_full_builtins(conditions), "advice": to_full_builtins(found)}, ADVICE, found, facts

@@ -44,7 +44,9 @@ from gridctl.model.fleet import (
     user_of,
 )
 from gridctl.model.lag import lag_warning
+from gridctl.model.live import shown_state
 from gridctl.model.runs import ENDS, Incident, Run
+from gridctl.model.units import step_time
 
 _SKEWED_S = 1.0
 
@@ -156,12 +158,7 @@ RANKS = (
     Column("state", _rank_state, cell=lambda r: "stopped" if _is_stopped(r) else _rank_state(r)),
     Column("epoch", lambda r: r.epoch, label="generation"),
     Column("step", lambda r: r.step),
-    Column(
-        "step_s_median",
-        lambda r: r.step_s_median,
-        lambda s: f"{s * 1000:.0f} ms" if s else "-",
-        label="step time",
-    ),
+    Column("step_s_median", lambda r: r.step_s_median, step_time, label="step time"),
     Column("loss", lambda r: r.loss, cell=lambda r: loss_text(r.loss, r.no_loss, ".4f")),
     Column("pid", lambda r: r.pid),
     Column("session", lambda r: r.session),
@@ -169,7 +166,7 @@ RANKS = (
 
 JOBS = (
     Column("name", lambda j: j.name),
-    Column("state", lambda j: j.state, cell=lambda j: j.ended or j.state),
+    Column("state", lambda j: j.state, cell=shown_state),
     Column(
         "ranks", lambda j: len(j.ranks), cell=lambda j: str(sum(r.state in ACTIVE_STATES for r in j.ranks))
     ),
@@ -343,11 +340,6 @@ def jobs(
         return dataclasses.replace(shown, facts=[*stall_facts(stalls), *risks, *shown.facts])
 
     fetch_and_present(lambda: console.controller.view("jobs", Job), with_stalls, output, watch)
-
-
-def shown_state(job: Job, stalled: set[str]) -> str:
-    """Return a job's state for people. The ranks of a hung job still report that they train."""
-    return job.ended or ("stalled" if job.name in stalled else job.state)
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:

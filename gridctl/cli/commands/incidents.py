@@ -27,6 +27,7 @@ from gridctl.client.stalls import stalls_of
 from gridctl.model import units
 from gridctl.model.fixes import Stall
 from gridctl.model.hostlist import compress
+from gridctl.model.price import AT_ASSUMED, dollars
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
@@ -53,7 +54,7 @@ TIMELINE = (
 ALTERNATIVES = (
     Column("action", lambda a: a["action"]),
     Column("gpu_h", lambda a: a["cost"]["gpu_h"], units.gpu_time, label="GPU time"),
-    Column("usd", lambda a: a["cost"]["usd"], lambda usd: "" if usd is None else units.money(usd)),
+    Column("usd", lambda a: a["cost"]["usd"], cell=lambda a: dollars(a["cost"]["gpu_h"], a["cost"]["usd"])),
     Column("refused", lambda a: a.get("refused", "")),
     Column("parts", lambda a: _parts(a["cost"]), wraps=True),
 )
@@ -167,7 +168,9 @@ def choice_facts(
 
 def alternatives(items: list[dict[str, Any]]) -> Page:
     """Return a page with the alternatives of a choice and their costs."""
-    return Page(data=None, columns=ALTERNATIVES, items=items, title="Alternatives, expected cost over 24 h")
+    is_assumed = any(item["cost"]["usd"] is None and item["cost"]["gpu_h"] for item in items)
+    title = "Alternatives, expected cost over 24 h" + f", {AT_ASSUMED}" * is_assumed
+    return Page(data=None, columns=ALTERNATIVES, items=items, title=title)
 
 
 def _parts(cost: dict[str, Any]) -> str:

@@ -14,6 +14,7 @@ from itertools import islice
 
 from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridagent.signals.values import number as as_number
+from gridctl.diagnose.input.heads import TIME
 from gridctl.diagnose.input.json_docs import documents, looks_like_json, sized_documents
 from gridctl.diagnose.input.normalise import normalised
 from gridctl.diagnose.input.pieces import Line
@@ -43,13 +44,8 @@ _KEYS_MAX = 20_000
 _NAMES_MAX = 4096
 _SORTED_MAX = 16_384
 _RANKS = re.compile(r"[0-9]{1,7}(?: ?(?:-|\.\.) ?[0-9]{1,7})?")
-_LABEL = re.compile(r"(?:[0-9]{1,6}: ?|\[[a-z]{4,8} ?[0-9]{1,6}\]: ?)(?=\S)")
-_KUBE = re.compile(
-    r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,18}(?:Z|[+-][0-9]{2}:[0-9]{2}) std(?:out|err) [FP] "
-)
-_BRACKET_TIME = re.compile(
-    r"\[[0-9]{4}-[0-9]{2}-[0-9]{2}[T ][0-9]{2}:[0-9]{2}:[0-9]{2}(?:[.,:][0-9]{1,9})?\] ?"
-)
+#: Slurm's time, and torchrun's label with a role of the user's. `normalised` may keep them.
+_BRACKETED = re.compile(rf"^(?:\[{TIME}\]|\[[a-z]{{4,8}} ?[0-9]{{1,6}}\]:)[ \t]*")
 
 
 @lru_cache(_CACHED_MAX)  # the same few names come in every record
@@ -68,13 +64,11 @@ _SPELLINGS = {meaning: tuple(key_of(name) for name in names.split()) for meaning
 
 
 def bare(line: str) -> str:
-    """Strip the prefixes of srun, torchrun, syslog and container logs from a program's line."""
+    """Strip a system log's head, which `normalised` keeps, and the labels around it from a program's line."""
     line = line[:LINE_CHARS_MAX].lstrip(" \t")
     for _ in range(3):
         begin = line
-        for pattern in (_KUBE, _LABEL, _BRACKET_TIME):
-            if match := pattern.match(line):
-                line = line[match.end() :].lstrip(" \t")
+        line = _BRACKETED.sub("", without_labels(f"\n{line}")[1:].lstrip(" \t"))
         if line[:1].isdecimal() or line[:1].isupper():
             line = unwrap(line).message
         if line == begin:

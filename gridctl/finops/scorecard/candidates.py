@@ -1,10 +1,13 @@
 """Read what vendors declare: a table with a row for each node on offer."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from gridagent import quantity
+from gridagent.quantity import Unit
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import CONFIGURED, Figure, exact
 from gridctl.finops.inputs.scorecard import CHECKPOINT, ENCRYPTION, FIRMWARE, HANDOFF, METRICS, POWER, Metric
@@ -20,13 +23,9 @@ _HEADS = {
     ENCRYPTION.name: "encrypt(ed|ion)( snapshots?( support)?)?|security( compliance)?",
     "driver": "driver( version)?",
 }
-_SECONDS = dict.fromkeys(("s", "sec", "second", "seconds"), 1.0) | {"ms": 0.001, "min": 60.0}
-_UNITS: dict[str, dict[str, float]] = {
-    "ms": {word: 1000 * seconds for word, seconds in _SECONDS.items()},
-    "s/TB": {f"{word}{per} tb": seconds for word, seconds in _SECONDS.items() for per in ("", " per")},
-    "W": {"w": 1, "watt": 1, "watts": 1, "kw": 1000},
-    ENCRYPTION.unit: {"yes no": 1, "boolean": 1},
-}
+_METRICS = {metric.name: metric for metric in METRICS}
+#: A longer time in a heading is no unit: "firmware year".
+_UNIT_MAX_S = 60
 _ANSWERS = dict.fromkeys(("yes", "y", "true", "1", "1.0", "ja", "wahr", "oui", "vrai", "✓"), 1)
 _ANSWERS |= dict.fromkeys(("no", "n", "false", "0", "0.0", "nein", "falsch", "non", "faux", "✗"), 0)
 _VALUE_MAX = 1e9
@@ -50,12 +49,12 @@ def read_candidates(path: Path) -> list[Candidate]:
     )
     heads = [words(head) for head in sheet.heads]
     columns = {"name": next(heads.index(name) for name in _NAMES if name in heads)}
-    factors = {}
+    units = {}
     for column, head in enumerate(sheet.heads):
         if meaning := _meaning(head):
             if columns.setdefault(meaning[0], column) != column:
                 raise ConfigError(f"{path}: two columns give {meaning[0]}; remove one")
-            factors[meaning[0]] = meaning[1]
+            units[meaning[0]] = meaning[1]
     found: dict[str, Candidate] = {}
     for row in sheet.rows:
         name = " ".join(row.cells[columns["name"]].split())
@@ -70,7 +69,7 @@ def read_candidates(path: Path) -> list[Candidate]:
             driver=row.cells[columns["driver"]] if "driver" in columns else "",
             figures={
                 m.name: exact(
-                    _value(sheet, row, columns[m.name], m, factors[m.name]), m.unit, CONFIGURED, basis
+                    _value(sheet, row, columns[m.name], m, units[m.name]), m.unit, CONFIGURED, basis
                 )
                 for m in METRICS
                 if m.name in columns and not is_blank(row.cells[columns[m.name]])
@@ -87,28 +86,33 @@ def words(text: str) -> str:
     return " ".join(re.findall(r"[^\W_]+", text.lower()))
 
 
-def _meaning(head: str) -> tuple[str, float] | None:
-    """Return what a column gives, and the factor of its unit."""
-    units = {metric.name: _UNITS[metric.unit] for metric in METRICS}
+def _meaning(head: str) -> tuple[str, Unit] | None:
+    """Return what a column gives, and its unit."""
     for name, pattern in _HEADS.items():
         if found := re.fullmatch(f"(?:{pattern})(?: in)? ?(?P<unit>.*)", words(head)):
-            factor = units.get(name, {}).get(found["unit"]) if found["unit"] else 1.0
-            return (name, factor) if factor else None
+            if not found["unit"] or (name == ENCRYPTION.name and found["unit"] in ("yes no", "boolean")):
+                return name, {}
+            with suppress(ValueError, KeyError):
+                unit = quantity.unit(re.sub(r" (?:per )?", "/", found["unit"]))  # `words` drops the slash
+                if unit.keys() == quantity.unit(_METRICS[name].unit).keys():
+                    return (name, unit) if unit.get("time", 0) <= _UNIT_MAX_S else None
+            return None
     return None
 
 
-def _value(sheet: Sheet, row: Row, column: int, metric: Metric, factor: float) -> float:
+def _value(sheet: Sheet, row: Row, column: int, metric: Metric, unit: Unit) -> float:
     cell = row.cells[column]
     where = f"{sheet.where(row)}, column {sheet.heads[column][:40]!r}"
     if metric is ENCRYPTION:
         if cell.lower() not in _ANSWERS:
             raise ConfigError(f"{where}: write yes or no, not {cell[:40]!r}")
         return _ANSWERS[cell.lower()]
-    digits = cell
-    if split := re.fullmatch(r"(.*[0-9])([^0-9]+)", cell):
-        digits, factor = split[1], _UNITS[metric.unit].get(words(split[2]), 0)
-    value = round((sheet.number(row, column, digits) or 0) * factor, 9)
-    if not 0 < value <= _VALUE_MAX:  # a 0 for "not offered" would meet every upper limit
+    value = 0.0
+    with suppress(ValueError):
+        digits, own = quantity.split(cell)
+        value = quantity.converted(sheet.number(row, column, digits) or 0, own or unit, metric.unit)
+    # A 0 for "not offered" would meet every upper limit.
+    if not 1e-9 <= value <= _VALUE_MAX or quantity.currency(cell):
         raise ConfigError(
             f"{where}: expected {metric.unit} above 0 and up to {_VALUE_MAX:,.0f}, not {cell[:40]!r};"
             " leave the cell empty if it is not known"

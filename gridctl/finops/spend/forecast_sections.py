@@ -11,7 +11,7 @@ from gridctl.finops.spend.forecast import Answer, Forecast
 from gridctl.finops.spend.hourly import LABELS
 from gridctl.history.report.charts import Swing, Tornado
 from gridctl.history.report.document import Block, Section, Table, Text
-from gridctl.model.price import ASSUMED
+from gridctl.model.price import AT_ASSUMED
 
 _SWINGS_MAX = 8
 #: If more of the futures cost more than the total, the reader is told.
@@ -39,7 +39,8 @@ def summary(result: Forecast) -> list[str]:
             " simulated cases cost more, so leave room in a budget."
         )
     price = result.inputs[USD_PER_GPU_H.name]
-    found.append(f"Lost time is valued {ASSUMED if price.source == PRIOR else f'at {price.text}'}.")
+    at = f"{AT_ASSUMED}; set yours with {USD_PER_GPU_H.flag}" if price.source == PRIOR else f"at {price.text}"
+    found.append(f"Lost time is valued {at}.")
     if result.inputs[JOB_NODES.name].source == PRIOR:
         found.append("All nodes are taken as one job; smaller jobs lose less to each fault.")
     if (billed := result.inputs[EGRESS_SHARE.name]).source == PRIOR:

@@ -373,7 +373,7 @@ def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
 def _losses(report: Report) -> Iterator[Block]:
     for cutover in report.cuts:
         durations = [
-            f"{name} {value:.4f} s"
+            f"{name} {units.step_time(value)}"
             for name, value in (("before", cutover.step_s_before), ("after", cutover.step_s_after))
             if value is not None
         ]
@@ -389,7 +389,7 @@ def _losses(report: Report) -> Iterator[Block]:
                 str(loss.step),
                 loss.side,
                 "unknown" if loss.loss is None else f"{loss.loss:.9g}",
-                "unknown" if loss.step_s is None else f"{loss.step_s:.4f} s",
+                units.step_time(loss.step_s, "unknown"),
             ]
             for loss in report.losses
         ),

@@ -2,8 +2,6 @@
 
 import time
 
-from gridctl.model import units
-
 _FOREVER = 253402300800.0  #: the year 10000; no real timestamp is this large
 
 
@@ -36,6 +34,3 @@ def clock(t_unix_s: float) -> str:
 
 def _is_valid(t_unix_s: float) -> bool:
     return 0 < t_unix_s < _FOREVER
-
-
-format_duration = units.elapsed

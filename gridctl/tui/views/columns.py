@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 from gridctl.model.fleet import NOT_FINITE, Spare, loss_text, user_of
 from gridctl.model.live import IncidentRow, JobRow, NodeRow
 from gridctl.model.runs import Run
+from gridctl.model.units import step_time
 from gridctl.tui.widgets.table import Column
 
 T = TypeVar("T")
@@ -26,7 +27,18 @@ TONES = {
         "stopped",
         "requeued",
     },
-    "bad": {"faulty", "unreachable", "lost", "died", "failed", "held", "open", "rolled-back", "interrupted"},
+    "bad": {
+        "faulty",
+        "unreachable",
+        "lost",
+        "died",
+        "stalled",
+        "failed",
+        "held",
+        "open",
+        "rolled-back",
+        "interrupted",
+    },
     "blind": {"blind", "unknown"},
 }
 _TONE_OF = {word: name for name, words in TONES.items() for word in words}
@@ -40,11 +52,6 @@ def tone(word: str) -> str:
 def share(value: Any) -> str:
     """Format a probability; "-" for None."""
     return "-" if value is None else f"{value:.1%}"
-
-
-def seconds(value: Any) -> str:
-    """Format a step time."""
-    return f"{value:.3f} s" if value else "-"
 
 
 def several(value: Sequence[str]) -> str:
@@ -75,7 +82,7 @@ NODES: tuple[Column[NodeRow], ...] = (
         "step_s",
         "STEP",
         lambda n: n.step_s or None,
-        seconds,
+        step_time,
         column_width=8,
         right=True,
         wide=True,
@@ -86,18 +93,12 @@ NODES: tuple[Column[NodeRow], ...] = (
 )
 JOBS: tuple[Column[JobRow], ...] = (
     Column("name", "NAME", lambda j: j.name, column_width=16, share=1, pinned=True),
-    Column(
-        "state",
-        "STATE",
-        lambda j: j.ended or j.state,
-        column_width=10,
-        tone=lambda j: tone(j.ended or j.state),
-    ),
+    Column("state", "STATE", lambda j: j.state, column_width=10, tone=lambda j: tone(j.state)),
     Column("ranks", "RANKS", lambda j: j.ranks, column_width=5, right=True),
     Column("world_size", "WORLD", lambda j: j.world_size, column_width=5, right=True),
     Column("epoch", "GEN", lambda j: j.epoch, column_width=5, right=True),
     Column("step", "STEP", lambda j: j.step, column_width=9, right=True),
-    Column("step_s", "STEP TIME", lambda j: j.step_s or None, seconds, column_width=9, right=True),
+    Column("step_s", "STEP TIME", lambda j: j.step_s or None, step_time, column_width=9, right=True),
     Column(
         "loss",
         "LOSS",

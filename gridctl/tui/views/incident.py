@@ -13,11 +13,12 @@ from textual.content import Content
 from textual.widgets import Static
 
 from gridagent.plural import plural
+from gridctl.model import units
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.hostlist import compress
 from gridctl.model.live import IncidentRow, Picture
 from gridctl.model.runs import Incident, Run
-from gridctl.tui.data.times import clock, day, format_duration, moment
+from gridctl.tui.data.times import clock, day, moment
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.decision import SENTENCE, WORD, ReportedFinding, choice_lines, finding_lines
@@ -258,7 +259,7 @@ def _severity(word: str) -> int:
 def _ago(t_unix_s: float, now_unix_s: float) -> str:
     """Format an age; from two minutes on in whole minutes, to avoid a repaint every second."""
     past_s = now_unix_s - t_unix_s
-    return f"{format_duration(past_s if past_s < 120 else past_s - past_s % 60)} ago"
+    return f"{units.elapsed(past_s if past_s < 120 else past_s - past_s % 60)} ago"
 
 
 def _decode_findings(incident: Incident) -> tuple[list[ReportedFinding], int]:

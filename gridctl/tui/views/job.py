@@ -15,11 +15,12 @@ from textual.content import Content
 
 from gridagent.wire import StepEntry
 from gridctl.client.protection import protection_of
+from gridctl.model import units
 from gridctl.model.fleet import Job, Rank, loss_text
 from gridctl.model.live import JobRow
 from gridctl.model.runs import Run
 from gridctl.tui.data.series import JobPoint, JobPoints
-from gridctl.tui.data.times import clock, format_duration, moment
+from gridctl.tui.data.times import clock, moment
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.decision import SENTENCE, WORD
@@ -149,7 +150,7 @@ class JobView(PageView):
         lines: list[str | Content] = [
             *([self.stale_reason(), ""] if self.stale_reason() else []),
             _since(points, details),
-            *_head(row),
+            *_head(row, self.picture.state_of(row)),
             *[f"tenant:      {row.tenant}"] * bool(row.tenant),
             f"protection:  {short(protection(row, self.picture), SENTENCE)}",
             *(
@@ -202,8 +203,8 @@ def _checkpoint(row: JobRow) -> str:
     return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, {state}: {row.saved.path}"
 
 
-def _head(row: JobRow) -> Iterator[str]:
-    state, missing = row.ended or row.state, "not reported" if row.no_loss == "none" else "unknown"
+def _head(row: JobRow, state: str) -> Iterator[str]:
+    missing = "not reported" if row.no_loss == "none" else "unknown"
     facts = (
         ("job", row.name),
         ("state", state if state in ("training", "finished") else state.upper()),
@@ -214,7 +215,7 @@ def _head(row: JobRow) -> Iterator[str]:
         ("without", ", ".join(row.adoptions[:RANKS_MAX])),
         ("generation", str(row.epoch)),
         ("step", str(row.step)),
-        ("step time", f"{row.step_s:.3f} s (slowest rank)" if row.step_s else "unknown"),
+        ("step time", f"{units.step_time(row.step_s)} (slowest rank)" if row.step_s else "unknown"),
         ("loss", loss_text(row.loss, row.no_loss, ".6g", missing)),
         ("nodes", f"{len(row.nodes)}: Enter lists them; {' '.join(row.nodes[:RANKS_MAX])}"),
         ("checkpoint", _checkpoint(row)),
@@ -260,9 +261,9 @@ def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
 
 def _rank(rank: Rank, now_unix_s: float) -> str:
     state = rank.state if rank.state in ("training", "finished") else rank.state.upper()
-    step_s = f"{rank.step_s_median:.3f} s" if rank.step_s_median else "-"
+    step_s = units.step_time(rank.step_s_median)
     loss = loss_text(rank.loss, rank.no_loss, ".5g")
-    ago = f"{format_duration(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
+    ago = f"{units.elapsed(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
     node = fitted(rank.node, _NODE_CELLS)
     return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}  {ago}"
 

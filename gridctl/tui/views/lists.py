@@ -4,12 +4,13 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, ClassVar
 
+from msgspec.structs import replace
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from gridctl.errors import UsageError
 from gridctl.model.filter.parser import Where, parse
-from gridctl.model.live import IncidentRow, NodeRow, Picture, steady, without_members
+from gridctl.model.live import IncidentRow, JobRow, NodeRow, Picture, steady, without_members
 from gridctl.model.runs import ENDS, Run
 from gridctl.tui.settings.preferences import ListLayout
 from gridctl.tui.views import columns
@@ -230,6 +231,14 @@ class JobsView(ListView):
     key = staticmethod(lambda job: job.name)
     hints = {**ListView.hints, "jobs.logs": "logs"}
     BINDINGS: ClassVar[list[BindingType]] = [Binding("L", "logs", "The job's output", id="jobs.logs")]
+
+    def _update_rows(self, change: Change) -> None:
+        now, before = change.now, change.before
+        if change.whole or now.jobs is not before.jobs or now.stalls is not before.stalls:
+            self.table.show(self._rows(now))
+
+    def _rows(self, picture: Picture) -> list[JobRow]:
+        return [replace(job, state=picture.state_of(job)) for job in picture.jobs]
 
     def action_logs(self) -> None:
         if self.table.cursor:

@@ -8,6 +8,7 @@ from textual.pilot import Pilot
 
 from gridagent.wire import StepEntry
 from gridctl.errors import Refused
+from gridctl.model.fixes import WAIT, Fix, Stall
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow, Live
 from gridctl.model.protection import JobProtection
@@ -53,7 +54,7 @@ def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) 
             "live data since 1970-01-12 13:46:40 UTC",
             "from the controller, from step 0",
             "4 s ago",
-            "0.250 s",
+            "250 ms",
             "generation 1 -> 2, at step 8",
             "r-1: DONE, from n2, by ann",
             "commit: generation 1 from step 60, pause 0.125 s",
@@ -96,6 +97,22 @@ def test_a_non_finite_loss_breaks_nothing(loss: float | None) -> None:
         await world.until(pilot, lambda: "lowest -1" in world.page("job"))
         if loss != 1e308:
             assert "points missing or not finite" in world.page("job")
+
+    play(world, test)
+
+
+def test_the_list_and_the_page_call_a_hung_job_stalled() -> None:
+    world = world_with()
+    stall = Stall(job="llm", cause="a hang", fix=Fix(action=WAIT, text="wait"))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3")
+        jobs = world.app.views["jobs"]
+        await world.until(pilot, lambda: jobs.row() and jobs.row().state == "training")
+        world.lines.put(Live(t_unix_s=T0 + 1, stalls=[stall]))
+        await world.until(pilot, lambda: jobs.row().state == "stalled")
+        await pilot.press("enter")
+        await world.until(pilot, lambda: "state:       STALLED" in world.page("job"))
 
     play(world, test)
 

@@ -9,7 +9,8 @@ from typer.testing import CliRunner
 from gridctl.cli.commands import swap
 from gridctl.cli.context import Console
 from gridctl.errors import Refused
-from gridctl.model.plans import Blocker, format_amount
+from gridctl.model.plans import Blocker
+from gridctl.model.units import amount
 from support.samples.runbook_world import fleet, plan_for
 
 
@@ -31,7 +32,7 @@ def test_yes_refuses_a_plan_that_is_not_bit_identical(monkeypatch: pytest.Monkey
 
 
 def test_costs_have_no_exponent() -> None:
-    assert [format_amount(value, 2) for value in (0, 1.23e-5, 134, 45678)] == [
+    assert [amount(value, 2) for value in (0, 1.23e-5, 134, 45678)] == [
         "0",
         "0.000012",
         "130",

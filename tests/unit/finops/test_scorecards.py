@@ -119,6 +119,8 @@ def test_the_manuals_candidates_however_they_are_saved(tmp_path: Path) -> None:
         "A;12;1,5;3 min/TB;0,7 kW;420ms;WAHR\nTotal;;1,5",
     )
     assert (saved.figures, saved.ignored) == (plain[0].figures, ["Firmware version"])
+    (other,) = offers(tmp_path, "name,firmware year,Checkpoint (ms/GB),checkpoint cost\nA,2024,180,5")
+    assert {name: one.value for name, one in other.figures.items()} == {"checkpoint_s_per_tb": 180}
 
 
 @pytest.mark.parametrize(
@@ -126,7 +128,7 @@ def test_the_manuals_candidates_however_they_are_saved(tmp_path: Path) -> None:
     [
         *(
             (f"name,firmware\nA,{cell}", "line 2, column")
-            for cell in ("0", "-1", "nan", "1e99", "5 W", ">2000")
+            for cell in ("0", "-1", "nan", "1e99", "5 W", ">2000", "$5", "5k")
         ),
         ("name,encryption\nA,planned", "yes or no"),
         ("name,power\nA,1\na,2", "twice"),

@@ -4,6 +4,7 @@ import sys
 
 from gridagent.train.code_digest import is_installed
 from gridagent.train.run_keys import is_another_run, key_of_call, nearest
+from gridagent.train.variables.process import is_script
 
 SCRIPT = """
 def stage(name):
@@ -41,6 +42,8 @@ def test_only_a_clear_difference_forbids_a_checkpoint():
 def test_packages_in_a_target_folder_are_not_the_scripts(tmp_path, monkeypatch):
     (tmp_path / "lib-1.dist-info").mkdir()
     (tmp_path / "lib-1.dist-info/RECORD").write_text("lib/__init__.py,sha256=x,1\nsingle.py,,\n")
-    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    monkeypatch.setattr(sys, "path", [f"{tmp_path}/", *sys.path])
     found = [is_installed(str(tmp_path / name)) for name in ("lib/deep/part.py", "single.py", "model.py")]
     assert found == [True, True, False]
+    modules = [{"__name__": name, "__file__": f"{tmp_path}/{name}.py"} for name in ("single", "model")]
+    assert list(map(is_script, modules)) == [False, True]

@@ -1,7 +1,6 @@
 """What belongs to a process or its node, and so never moves with a rank. Everything else does."""
 
 import functools
-import glob
 import io
 import logging
 import os
@@ -17,6 +16,7 @@ from typing import Any
 import msgspec
 
 from gridagent.redact import is_secret
+from gridagent.train.code_digest import is_installed
 
 #: Packages that write logs, or send them somewhere.
 TRACKERS = frozenset(
@@ -73,21 +73,8 @@ def is_script(namespace: Mapping[str, Any]) -> bool:
 
 @functools.cache
 def _is_script(name: str, file: str) -> bool:
-    if not file or package_of(name) in (*sys.stdlib_module_names, "gridagent", "torch"):
-        return name == "__main__"
-    path = PurePath(file)
-    if name == "__main__" or {"site-packages", "dist-packages"} & set(path.parts):
-        return name == "__main__"
-    depth = name.count(".") + (path.stem == "__init__")
-    return package_of(name) not in _FRAMEWORKS and not (
-        depth < len(path.parents) and _has_installs(path.parents[depth])
-    )
-
-
-@functools.cache
-def _has_installs(folder: PurePath) -> bool:
-    """Return whether pip has installed into it, as with `--target`."""
-    return bool(glob.glob("*.dist-info", root_dir=folder))
+    is_library = package_of(name) in (*sys.stdlib_module_names, "gridagent", "torch", *_FRAMEWORKS)
+    return name == "__main__" or not (is_library or not file or is_installed(file))
 
 
 def is_handle(kind: type) -> bool:

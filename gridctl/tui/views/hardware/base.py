@@ -9,12 +9,13 @@ import msgspec
 
 from gridagent.wire import XidCount
 from gridctl.errors import GridctlError
+from gridctl.model import units
 from gridctl.model.devices import NodeDevices
 from gridctl.model.live import NodeRow, Picture
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import XidRow, builtin, xid_row
 from gridctl.tui.data.feed import in_thread
-from gridctl.tui.data.times import clock, format_duration
+from gridctl.tui.data.times import clock
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.decision import SENTENCE, WORD, ReportedFinding, finding_lines
 from gridctl.tui.views.hardware.boxes import Box, BoxView, Line, Link, toned
@@ -127,7 +128,7 @@ class NodePartView(BoxView):
             return self.answer.stale_reason
         if self.row is not None and self.row.silent_since_unix_s:
             since = self.picture.t_unix_s - self.row.silent_since_unix_s
-            return f"STALE: node unreachable for {format_duration(since)}; showing its last known state"
+            return f"STALE: node unreachable for {units.elapsed(since)}; showing its last known state"
         return ""
 
     @property

@@ -5,8 +5,8 @@ from shlex import quote
 
 from textual.content import Content
 
+from gridctl.model import units
 from gridctl.model.live import NodeRow
-from gridctl.tui.data.times import format_duration
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import tone
 from gridctl.tui.views.decision import SENTENCE, WORD, choice_lines
@@ -116,7 +116,7 @@ def _head(row: NodeRow, now_unix_s: float, total_width: int) -> Iterator[str | C
 
 
 def _since(since_unix_s: float, now_unix_s: float) -> str:
-    return f", for {format_duration(now_unix_s - since_unix_s)}" if since_unix_s else ""
+    return f", for {units.elapsed(now_unix_s - since_unix_s)}" if since_unix_s else ""
 
 
 def _index(row: NodeRow) -> str:

@@ -6,7 +6,8 @@ from typing import Any
 
 from gridagent.plural import plural
 from gridctl.cells import flatten
-from gridctl.tui.data.times import format_duration, utc
+from gridctl.model import units
+from gridctl.tui.data.times import utc
 
 #: The most rows shown. An export has them all.
 ROWS_MAX = 10_000
@@ -49,7 +50,7 @@ def shown(name: str, value: Any) -> str:
     if name.endswith("_unix_s"):
         return utc(value)
     if name.endswith("_s") and "per_" not in name and abs(value) < 1e12:
-        return format_duration(value) if value >= 120 else f"{value:.3g} s"
+        return units.elapsed(value) if value >= 120 else f"{value:.3g} s"
     if isinstance(value, int):
         return str(value)
     if name == "usd" and (value == 0 or 0.005 <= abs(value) < 1e15):

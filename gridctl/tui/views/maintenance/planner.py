@@ -14,12 +14,13 @@ from textual.widgets import Input, Static
 from gridagent.plural import plural
 from gridctl.actions.maintenance import WORKS, maintain, propose
 from gridctl.errors import GridctlError
+from gridctl.model import units
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.live import NodeRow
 from gridctl.model.maintenance import Maintenance, Terms
 from gridctl.model.team import OPERATOR
 from gridctl.runbook.maintenance_window import window
-from gridctl.tui.data.times import format_duration, utc
+from gridctl.tui.data.times import utc
 from gridctl.tui.views import columns
 from gridctl.tui.views.base import Change, Host, View
 from gridctl.tui.views.maintenance import form
@@ -224,7 +225,7 @@ class PlannerView(View):
             )
         if terms.window:
             start, end = window(terms.window, self.picture.t_unix_s)
-            meanings["window"] = f"{utc(start)} for {format_duration(end - start)}"
+            meanings["window"] = f"{utc(start)} for {units.elapsed(end - start)}"
         for name, shown in self._meanings.items():
             meaning = (
                 line(f"! {problems[name]}", "bad")

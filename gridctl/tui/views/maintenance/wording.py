@@ -5,11 +5,12 @@ from collections.abc import Iterator
 from textual.content import Content
 
 from gridagent.plural import plural
+from gridctl.model import units
 from gridctl.model.fleet import join_names
 from gridctl.model.hostlist import compress
 from gridctl.model.live import Picture
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceSwap
-from gridctl.tui.data.times import clock, format_duration, utc
+from gridctl.tui.data.times import clock, utc
 from gridctl.tui.views.maintenance.guide import Advice
 from gridctl.tui.views.maintenance.schedule import STEPS, Lane
 from gridctl.tui.widgets.text import short
@@ -67,14 +68,14 @@ def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]
     keys = {"window.pause": "resume" if state == "paused" else "pause", **more, "window.cancel": "cancel"}
     keys = more if state == "ending" else keys
     if ready := join_names(visit.node for visit in visits if visit.awaits_person):
-        left = format_duration(maintenance.end_unix_s - now_unix_s)
+        left = units.elapsed(maintenance.end_unix_s - now_unix_s)
         text = f"Your turn: work on {ready} within {left}, or it is quarantined."
         return Advice(text, {"window.done": "work is done"} | keys, "follow", "warn")
     if state == "paused":
         return Advice(f"Paused ({maintenance.why}).", keys, "follow", "warn")
     keys = {"table.open": "details"} | keys
     if now_unix_s < maintenance.start_unix_s and state == "scheduled":
-        wait = format_duration(maintenance.start_unix_s - now_unix_s)
+        wait = units.elapsed(maintenance.start_unix_s - now_unix_s)
         return Advice(f"Starts in {wait}. You can leave; `gridctl watch` must run then.", keys, "follow")
     out = join_names(f"{visit.node} ({STEPS[visit.phase]})" for visit in visits if visit.phase in OUT)
     if state == "ending":
@@ -86,7 +87,7 @@ def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]
 
 def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
     """Yield the window with its limits, and the spares and jobs as they are now."""
-    terms, length = maintenance.terms, format_duration(maintenance.end_unix_s - maintenance.start_unix_s)
+    terms, length = maintenance.terms, units.elapsed(maintenance.end_unix_s - maintenance.start_unix_s)
     limits = f"{terms.max_parallel} at a time, {terms.per_rack} per rack"
     yield line(f"{utc(maintenance.start_unix_s)} for {length}   work: {terms.work}   {limits}")
     parked = [spare.node for spare in picture.spares if spare.state == "parked"]
@@ -94,7 +95,8 @@ def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
         parked
     )
     states = {
-        job.name: f"{job.state.replace('standing', 'STALLED')}, step {job.step}" for job in picture.jobs
+        job.name: f"{picture.state_of(job).replace('stalled', 'STALLED')}, step {job.step}"
+        for job in picture.jobs
     }
     names = sorted({job for visit in maintenance.visits for job in visit.jobs})
     jobs = ", ".join(f"{name} ({states.get(name, 'not seen now')})" for name in names)
@@ -128,10 +130,10 @@ def _steps(lane: Lane, tick: str) -> Iterator[Content]:
     for at, step in enumerate(STEPS[phase] for phase in order[:-1]):
         took_s = [s.end_unix_s - s.start_unix_s for s in lane.spans if s.step == step and not s.forecast]
         if STEPS.get(lane.visit.phase) == step:
-            yield line(f"[{step} {format_duration(sum(took_s))}]", "accent").stylize("bold")
+            yield line(f"[{step} {units.elapsed(sum(took_s))}]", "accent").stylize("bold")
         elif at < reached:
             yield (
-                line(f"{tick} {step} {format_duration(sum(took_s))}", "good")
+                line(f"{tick} {step} {units.elapsed(sum(took_s))}", "good")
                 if took_s
                 else line(f"no {step}", "dim")
             )

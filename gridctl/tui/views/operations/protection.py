@@ -11,7 +11,7 @@ from gridctl.model import units
 from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.live import Picture, Saved
-from gridctl.tui.data.times import format_duration, utc
+from gridctl.tui.data.times import utc
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import several, tone
 from gridctl.tui.views.operations.base import DetailedList, column
@@ -32,7 +32,7 @@ class _SavedJob(Job, frozen=True, kw_only=True):
 def _checkpoints(job: _SavedJob) -> str:
     schedule = job.checkpointing.schedule if job.checkpointing else None
     if schedule and schedule.every_s:
-        return f"every {format_duration(schedule.every_s)}"
+        return f"every {units.elapsed(schedule.every_s)}"
     if schedule and schedule.every_steps:
         return f"every {schedule.every_steps} steps"
     if job.saved is None:
@@ -71,7 +71,10 @@ class ProtectionView(DetailedList):
 
     def _rows(self, picture: Picture) -> list[_SavedJob]:
         saved = {job.name: job.saved for job in picture.jobs}
-        return [_SavedJob(**asdict(job), saved=saved.get(job.name)) for job in super()._rows(picture)]
+        return [
+            _SavedJob(**asdict(job) | {"state": picture.state_of(job)}, saved=saved.get(job.name))
+            for job in super()._rows(picture)
+        ]
 
     def opened(self, row: Job) -> None:
         self.console.go("checkpoints", row.name)

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from gridctl.model import units
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.fleet import loss_text
 from gridctl.model.live import IncidentRow, JobRow, Picture, without_members
 from gridctl.tui.data.series import JobPoint
-from gridctl.tui.data.times import format_duration
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.overview.fleet_map import MARKS
 from gridctl.tui.views.overview.safety import TONES, Safety, protection
@@ -38,7 +38,7 @@ def job_lines(
     cells = max(0, min(60, (width - 62) // 2))
     times_s = tuple(point.step_s for point in points)
     span_s = (0.0, 1.5 * max(filter(None, times_s), default=1.0))  # from zero, or jitter looks like trouble
-    loss, step = loss_text(job.loss, job.no_loss, ".4g"), f"{job.step_s:.3f} s" if job.step_s else "-"
+    loss, step = loss_text(job.loss, job.no_loss, ".4g"), units.step_time(job.step_s)
     return [
         [
             (fitted(job.name, 13), "bold"),
@@ -141,6 +141,6 @@ def maintenances(picture: Picture) -> Items:
     for row in picture.maintenances or ():
         wait_s = row.start_unix_s - picture.t_unix_s
         progress = f"{row.state} {row.phases.get('renewed', 0)}/{sum(row.phases.values())}"
-        when = f"in {format_duration(wait_s)}" if row.state == "scheduled" and wait_s > 0 else progress
+        when = f"in {units.elapsed(wait_s)}" if row.state == "scheduled" and wait_s > 0 else progress
         found[Subject("maintenance", row.id)] = [[(when, "accent")], [(f"{row.nodes} {row.work}", "")]]
     return found

@@ -5,9 +5,9 @@ from collections import Counter
 from typing import NamedTuple
 
 from gridagent.plural import plural
+from gridctl.model import units
 from gridctl.model.fleet import NOT_FINITE, loss_text
 from gridctl.model.live import LETTERS, JobRow, Picture
-from gridctl.tui.data.times import format_duration
 
 #: Each verdict's colour, worst first.
 TONES = {
@@ -63,7 +63,7 @@ def judge(job: JobRow, picture: Picture) -> Safety:
         return Safety("STOPPED", f"{job.ended} at step {job.step}; {job.ended_why}")
     if job.state != "training":
         unheard = job.state == "incomplete" and all(rank.endswith(":unknown") for rank in job.missing)
-        why = f"{job.state.replace('standing', 'stalled')}, {job.ranks} of {job.world_size} ranks active"
+        why = f"{picture.state_of(job)}, {job.ranks} of {job.world_size} ranks active"
         return Safety("UNKNOWN" if unheard else "STOPPED", why)
     if why := _threat(job, picture):
         return Safety("AT RISK", why)
@@ -125,7 +125,7 @@ def _doubt(job: JobRow, picture: Picture) -> str:
         return f"the controller is {picture.health.lag_s:.0f} s behind"
     quiet_s = picture.t_unix_s - job.t_step_unix_s
     if job.t_step_unix_s and quiet_s > max(QUIET_S, QUIET_STEPS * job.step_s):
-        return f"no step for {format_duration(quiet_s)}"
+        return f"no step for {units.elapsed(quiet_s)}"
     if job.loss is None and job.no_loss != "none":  # an older agent sends null for both
         return "its loss is unknown: missing or NaN"
     return "" if job.safeguards else "its protection is not reported"
@@ -180,7 +180,7 @@ def _standbys(job: JobRow, picture: Picture) -> int:
 def _checkpoint(job: JobRow, picture: Picture) -> str:
     if job.saved is None:
         return "no known checkpoint"
-    age = f"{format_duration(picture.t_unix_s - job.saved.t_unix_s)} old"
+    age = f"{units.elapsed(picture.t_unix_s - job.saved.t_unix_s)} old"
     return f"checkpoint {age if job.saved.state in _USABLE else job.saved.state.upper()}"
 
 
