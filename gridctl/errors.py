@@ -42,6 +42,8 @@ class Refused(GridctlError):
     the preflight found, not only the first.
     """
 
+    is_of_plan = False  #: the request was for a plan
+
     def __init__(self, code: str, text: str, blockers: tuple[Blocker, ...] = ()) -> None:
         super().__init__(text)
         self.code = code

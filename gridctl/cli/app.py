@@ -185,6 +185,8 @@ def run(words: list[str], shown: set[str] | None = None) -> NoReturn:
     try:
         root(args=words, prog_name="gridctl", obj=shown)
     except GridctlError as error:
+        if isinstance(error, Refused) and error.is_of_plan and code_for(error) != Exit.NOT_FOUND:
+            print_notice(f"verdict: NOT POSSIBLE ({error.code}); nothing was done")
         print_notice(f"gridctl: {error}")  # always one line, even if it quotes user input
         for note in getattr(error, "__notes__", ()):
             for line in note.splitlines():

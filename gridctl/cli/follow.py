@@ -1,8 +1,10 @@
 """Apply a plan and follow its run. Progress goes to stderr, the result to stdout and the exit code."""
 
+import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Annotated
 
 import typer
@@ -12,7 +14,7 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.output import Column, Format, display_width, escape, print_notice, wrap
 from gridctl.cli.page import Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import NoResponse, Refused
 from gridctl.model.plans import Plan
@@ -85,6 +87,7 @@ def confirm_and_apply(
     yes: bool,
     dry_run: bool,
     detach: bool,
+    brief: bool = False,
 ) -> Run | None:
     """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run.
 
@@ -104,7 +107,7 @@ def confirm_and_apply(
         print_preview(page(plan))
     confirmation = consent(plan.name, yes=yes, reason=reason)
     run = console.controller.apply(plan.id, to_gate(confirmation, plan.digest))
-    return follow(console, run, form, detach=detach)
+    return follow(console, run, form, detach=detach, brief=brief)
 
 
 def _report_news(run: Run, reported: dict[str, str]) -> None:
@@ -121,21 +124,45 @@ def _report_news(run: Run, reported: dict[str, str]) -> None:
         print_notice("Two processes contradict the third. Waiting for the controller's conclusion.")
 
 
-def follow(console: Console, run: Run, form: Format | None, *, detach: bool = False) -> Run:
-    """Wait until a run ends or needs an operator, and return it.
+def _brief_page(run: Run) -> Page:
+    """Return how a run has ended, without its steps."""
+    why = f"{run.code}: {run.text}" if run.code and not run.text.startswith(run.code) else run.text
+    facts = [
+        ("run", f"{run.state}; its steps: gridctl run show {run.id}"),
+        ("why", why * (run.state != "done")),
+        ("differs", _first_of(run.differs)),
+    ]
+    return Page(data=None, columns=(), items=(), verdict=facts)
 
-    Raises:
-        typer.Exit: the run did not complete, or the wait was interrupted.
-        NoResponse: the controller stopped responding.
-    """
-    if detach:
-        present(run_page(run), form or Format.table)
-        print_notice(f"The run continues. To follow it: gridctl run attach {run.id}")
-        return run
+
+def _first_of(texts: list[str]) -> str:
+    return "".join(texts[:1]) + f" (and {len(texts) - 1} more)" * (len(texts) > 1)
+
+
+@contextmanager
+def _showing_step(run: Run, *, wanted: bool) -> Iterator[None]:
+    """On a terminal, show the step under way in a line that is erased again."""
+    step = next((step for step in run.steps if step.state == "started"), None)
+    if not (wanted and step and sys.stderr.isatty()):
+        yield
+        return
+    text = escape(f"{step.name}: {step.progress or step.text}")
+    line = wrap(text, max(shutil.get_terminal_size().columns - 1, 1))[0]
+    with suppress(OSError):
+        print(line, end="\r", file=sys.stderr, flush=True)
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            sys.stderr.write(" " * display_width(line) + "\r")
+
+
+def _wait(console: Console, run: Run, *, brief: bool) -> Run:
     reported: dict[str, str] = {}
     try:
         while True:
-            _report_news(run, reported)
+            if not brief:
+                _report_news(run, reported)
             if run.next_run:
                 print_notice(f"Run {run.id} was rolled back. Run {run.next_run} tries the next spare.")
                 reported.clear()
@@ -143,20 +170,39 @@ def follow(console: Console, run: Run, form: Format | None, *, detach: bool = Fa
                 "held",
                 "interrupted",
             ):
-                break
-            time.sleep(POLL_S)
-            run = console.controller.driven_run(run.next_run or run.id)
+                return run
+            with _showing_step(run, wanted=brief):
+                time.sleep(POLL_S)
+                run = console.controller.driven_run(run.next_run or run.id)
     except KeyboardInterrupt:
         print_notice(f"The run continues. To follow it again: gridctl run attach {run.id}")
         raise typer.Exit(Exit.INTERRUPTED) from None
     except NoResponse:
         print_notice(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
         raise
+
+
+def follow(
+    console: Console, run: Run, form: Format | None, *, detach: bool = False, brief: bool = False
+) -> Run:
+    """Wait until a run ends or needs an operator, and return it. `brief` leaves out its steps.
+
+    Raises:
+        typer.Exit: the run did not complete, or the wait was interrupted.
+        NoResponse: the controller stopped responding.
+    """
+    page = _brief_page if brief and form in (None, Format.table) else run_page
+    if detach:
+        present(page(run), form or Format.table)
+        print_notice(f"The run continues. To follow it: gridctl run attach {run.id}")
+        return run
+    run = _wait(console, run, brief=brief)
     if form or run.state != "done":
-        present(run_page(run), form or Format.table)
+        present(page(run), form or Format.table)
     if run.state == "done":
         if run.targets and run.identity:
-            for line in (_result(run), *(f"Unverified: {text}" for text in run.unverified)):
+            unverified = [_first_of(run.unverified)] if brief and run.unverified else run.unverified
+            for line in (_result(run), *(f"Unverified: {text}" for text in unverified)):
                 print_notice(line)
         return run
     if run.state not in ENDS:

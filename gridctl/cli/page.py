@@ -206,9 +206,9 @@ def present(page: Page, form: Format, *, streaming: bool = False) -> None:
 
 
 def print_preview(page: Page) -> None:
-    """Print a page to stderr, ahead of a prompt. A terminal gets the verdict again at the end."""
+    """Print a page to stderr, ahead of a prompt. A terminal gets the verdict again after the facts."""
     width = shutil.get_terminal_size().columns if page.verdict and sys.stderr.isatty() else None
-    again = "" if width is None else f"\n{_facts(page.verdict, False, width)}"
+    again = "" if width is None or not page.facts else f"\n{_facts(page.verdict, False, width)}"
     for line in (page.text(width, False) + again).splitlines():
         print_notice(line)
 

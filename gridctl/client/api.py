@@ -143,11 +143,18 @@ class Client:
         return run
 
     def plan(self, request: Request) -> Plan:
-        return self.call("POST", "/v1/plan", Plan, request, PLAN_S)
+        return self._plan("/v1/plan", request)
 
     def preview(self, request: Request) -> Plan:
         """Return a plan that cannot be applied. It opens no incident and claims no spare."""
-        return self.call("POST", "/v1/preview", Plan, request, PLAN_S)
+        return self._plan("/v1/preview", request)
+
+    def _plan(self, path: str, request: Request) -> Plan:
+        try:
+            return self.call("POST", path, Plan, request, PLAN_S)
+        except Refused as error:
+            error.is_of_plan = True
+            raise
 
     def dry_run(self, plan: str) -> list[DryCall]:
         return self.call("POST", "/v1/apply", list[DryCall], {"plan": plan, "dry_run": True})

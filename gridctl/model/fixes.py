@@ -8,6 +8,8 @@ from gridctl.model.plans import Request
 NOTHING, PERSON, FOLLOW, WAIT = "nothing", "person", "follow", "wait"
 #: `Fix.command` where a spare is missing.
 PARK = "gridagent park"
+#: A process that still waits this long after its deadline has extended it, as for a cutover that has begun.
+OVERDUE_S = 5.0
 
 
 class Fix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -16,6 +18,7 @@ class Fix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     action: str  #: the runbook that `gridctl fix` plans; or nothing, person, follow (`run`), wait
     text: str
     command: str = ""  #: what to type, if anything
+    hint: str = ""  #: what a person could do instead
     incident: str = ""
     job: str = ""
     node: str = ""
@@ -56,7 +59,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def countdown(self, now_unix_s: float) -> str:
         """Return "exits in 9:41", or else for how long it has been stalled."""
-        if not self.exit_unix_s:
+        if not self.exit_unix_s or now_unix_s > self.exit_unix_s + OVERDUE_S:
             return f"no step for {_clock(now_unix_s - self.since_unix_s)}"
         if self.exit_unix_s <= now_unix_s:
             return "exits any moment"

@@ -21,9 +21,10 @@ def verdict(plan: Plan, now_unix_s: float, why_not: str = "") -> list[Fact]:
 
 def consequences(plan: Plan) -> list[Fact]:
     """Return what the plan does, what it costs, and what confirming it accepts."""
-    routes = routes_of(plan)
+    routes, stalled_s = routes_of(plan), plan.cost.stalled_s
     facts = [
         ("effect", f"{plan.purpose} ({routes})" if routes else plan.purpose),
+        ("stalled", f"for {elapsed(stalled_s)} when this was planned" if stalled_s >= 1 else ""),
         ("cost", _cost(plan)),
         ("bit-identical", _identity(plan)),
         ("undo", f"not possible: {plan.traits.irreversible}" if plan.traits.irreversible else ""),

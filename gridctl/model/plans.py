@@ -5,7 +5,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
-from gridctl.model import units
 from gridctl.model.runbooks import HOT_SWAP, Runbook, traits_of
 from gridctl.model.topology import Ranked
 from gridctl.model.transfers import Transfer
@@ -95,6 +94,7 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
     transfer: Transfer | None = None  #: None: no state travels from process to process
     slowed_s: float = 0.0  #: what hot standbys and shadow steps add to the job's steps, in all
     pause_gpu_h: float = 0.0  #: what `usd` prices
+    stalled_s: float = 0.0  #: from a stalled job's last step until the plan was made; 0: unknown
 
     @property
     def delay_s(self) -> float:
@@ -276,7 +276,3 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     reason: str = ""
     typed: str = ""
     yes: bool = False
-
-
-#: An earlier name.
-format_amount = units.amount

@@ -18,8 +18,8 @@ from gridctl.detect.job.troubles import Sight
 from gridctl.model import ladder
 from gridctl.model.actions import strength
 from gridctl.model.drains import NODE_DRAINED
-from gridctl.model.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix, Stall
-from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names
+from gridctl.model.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
+from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names, state_of
 from gridctl.model.hostlist import compress
 from gridctl.model.ladder import Trouble
 from gridctl.model.maintenance import TICKETS
@@ -72,6 +72,18 @@ class Scene:
         ordered = sorted(filter(None, found), key=lambda stall: stall.exit_unix_s or float("inf"))
         return {stall.job: stall for stall in ordered}
 
+    @cached_property
+    def idle(self) -> list[Node]:
+        """The nodes in service that have no process of ours and no known problem, by name."""
+        troubled = {incident.node for incident in self.incidents}
+        return [
+            node
+            for name, node in sorted(self.nodes.items())
+            if node.status and state_of(node) == "ready"
+            if not (active_ranks(node) or node.status.spares or node.status.runners)
+            if not (name in troubled or node.attestation_problem or self.is_faulty(name))
+        ]
+
     def may_see(self, job: str) -> bool:
         return self.owns is None or self.owns(job)
 
@@ -104,6 +116,8 @@ def _stall(scene: Scene, name: str, sight: Sight) -> Stall | None:
         return None
     node = trouble.node if trouble else ""
     fix = _obstacle(scene, name) or _of_stall(scene, name, sight, trouble)
+    if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
+        fix = replace(fix, hint=_to_continue(node, _stopped_pid(sight, trouble.rank)))
     exit_unix_s, estimated = _exit_of(sight, stepped_unix_s)
     unknown = "too few replicas are left" if sight.job and sight.job.quorum else "the cause is not known yet"
     return Stall(
@@ -115,6 +129,16 @@ def _stall(scene: Scene, name: str, sight: Sight) -> Stall | None:
         exit_unix_s=round(exit_unix_s),
         exit_estimated=estimated,
     )
+
+
+def _stopped_pid(sight: Sight, number: int) -> int:
+    """Return 0 if only a runner has seen it: any of the processes below that may be the stopped one."""
+    return next((rank.pid for rank in sight.ranks if rank.rank == number and rank.stopped_unix_s), 0)
+
+
+def _to_continue(node: str, pid: int) -> str:
+    which = "" if pid else "; `ps -eo pid,stat,args` shows it in state T"
+    return f"`kill -CONT {pid or 'PID'}` on {node} also resumes the stopped process{which}"
 
 
 def _exit_of(sight: Sight, stepped_unix_s: float) -> tuple[float, bool]:
@@ -129,7 +153,8 @@ def _exit_of(sight: Sight, stepped_unix_s: float) -> tuple[float, bool]:
         if runner.answers and runner.of.state in ("failed", "stopped"):
             hold_s = runner.of.hold_s
             ends.append((runner.local(runner.of.changed_unix_s) + (hold_s or _HOLD_S), not hold_s))
-    return min(ends, default=(0.0, False))
+    first = min(ends, default=(0.0, False))
+    return (0.0, False) if sight.now_unix_s > first[0] + OVERDUE_S else first
 
 
 def _obstacle(scene: Scene, job: str) -> Fix | None:
@@ -201,7 +226,7 @@ def _live(scene: Scene, job: Job, dead: list[Rank], leaves: str, *, is_lost: boo
         return Fix(action=RECOVER_NODE, text=text, job=job.name, node=leaves, assume_dead=is_lost)
     if not is_lost and _has_spares(scene, job, dead, same_node=True):
         return Fix(action=RECOVER_RANK, text=f"replace {_named(dead)} with a spare", job=job.name)
-    return _park(len(dead), "a free node" if leaves else f"{dead[0].node} or a free node")
+    return _park(scene, job, [len(r.gpus) for r in dead], also_on="" if leaves else dead[0].node)
 
 
 def _restart(scene: Scene, name: str, sight: Sight, leaves: str) -> Iterator[Fix]:
@@ -215,7 +240,7 @@ def _restart(scene: Scene, name: str, sight: Sight, leaves: str) -> Iterator[Fix
         for s in n.status.spares
     ]
     if len(parked) < len(here) and not sight.nodes[leaves].reachable:
-        yield _park(len(here), "a free node")
+        yield _park(scene, sight.job, [len(runner.gpus) for runner in here])
         return
     leaves = leaves * (0 < len(here) <= len(parked))  # a doubtful node is better than none
     text = f"restart {name} from its checkpoint" + f", without {leaves}" * bool(leaves)
@@ -231,9 +256,10 @@ def _of_replicas(scene: Scene, job: Job) -> Fix:
     first = [
         r for r in out if job.quorum and job.quorum.replica_of(r.rank) == job.quorum.replica_of(out[0].rank)
     ]
+    hint = next((_to_continue(r.node, r.pid) for r in first if r.stopped_unix_s and not silent), "")
     if not _has_spares(scene, job, first, same_node=not silent):
-        return _park(len(first), "a free node")
-    return Fix(action=RECOVER_RANK, text=f"replace {_named(first)} with a spare", job=job.name)
+        return replace(_park(scene, job, [len(r.gpus) for r in first]), hint=hint)
+    return Fix(action=RECOVER_RANK, text=f"replace {_named(first)} with a spare", job=job.name, hint=hint)
 
 
 def _has_spares(scene: Scene, job: Job, ranks: list[Rank], *, same_node: bool) -> bool:
@@ -242,10 +268,19 @@ def _has_spares(scene: Scene, job: Job, ranks: list[Rank], *, same_node: bool) -
     return len(chosen.spares) >= len(ranks)
 
 
-def _park(count: int, where: str) -> Fix:
-    return Fix(
-        action=PERSON, text=f"no spare is usable; park {plural(count, 'spare')} on {where}", command=PARK
+def _park(scene: Scene, job: Job | None, gpus: list[int], also_on: str = "") -> Fix:
+    """`gpus`: how many each missing spare needs. A tenant is told only of its own nodes."""
+    tenant = job.tenant if job else ""
+    tenants = {tenant} - {""} if scene.owns else {tenant, ""}
+    taken = {rank.node for rank in job.ranks} if job else set()
+    fitting = (
+        f"the idle node {node.name}"
+        for node in scene.idle
+        if node.tenant in tenants and node.name not in taken and node.status and node.status.gpus >= sum(gpus)
     )
+    where = " or ".join(filter(None, (also_on, next(fitting, "a free node"))))
+    text = f"no spare is usable; park {plural(len(gpus), 'spare')} on {where}"
+    return Fix(action=PERSON, text=text, command=PARK)
 
 
 def _named(ranks: list[Rank]) -> str:
@@ -333,7 +368,7 @@ def _move(scene: Scene, incident: Incident) -> Fix | None:
         or _has_spares(scene, job, ranks, same_node=False)
     ):
         return fix
-    return replace(_park(len(ranks), "a free node"), job=job.name)
+    return replace(_park(scene, job, [len(r.gpus) for r in ranks]), job=job.name)
 
 
 def _of_divergence(scene: Scene, incident: Incident) -> Fix:

@@ -1,11 +1,14 @@
 """`gridctl fix`: plan the recommended action, show it, ask, and follow it to the end."""
 
 import time
+from dataclasses import replace
+from functools import partial
 from shlex import quote
 from typing import Annotated
 
 import typer
 
+from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.actions.fixing import find_fixes, open_rung, the_one
 from gridctl.cli import complete, job_names
 from gridctl.cli.commands import swap
@@ -17,14 +20,23 @@ from gridctl.cli.output import STALLED, Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
-from gridctl.model.fixes import FOLLOW, PARK, PERSON, WAIT, Fix
+from gridctl.model.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix
 from gridctl.model.fleet import Job
-from gridctl.model.plans import NOT_PROVEN
-from gridctl.model.runbooks import FENCE
+from gridctl.model.plan_text import Fact
+from gridctl.model.plans import NOT_PROVEN, Plan
+from gridctl.model.runbooks import FENCE, RECOVER_RANK
 
 #: By then the cause of a stall is known, and the ranks have noticed a fence.
 _SETTLE_S, _POLL_S = 30.0, 0.5
 _EXITS = {PERSON: Exit.REFUSED, WAIT: Exit.UNKNOWN}
+_VERDICTS = {
+    NOTHING: "NOTHING to do",
+    PERSON: "NEEDS YOU: gridctl cannot do this itself",
+    WAIT: "UNKNOWN so far",
+    FOLLOW: "UNDER WAY",
+}
+_DRY_RUN = "this was a dry run; nothing has been done"
+_OTHERS_MAX = 2
 _COLUMNS = (
     Column("action", lambda fix: fix.action),
     Column("text", lambda fix: fix.text, label="what to do"),
@@ -57,55 +69,94 @@ def fix(
 
     It replaces a dead rank, leaves a lost or faulty node, ends a hang, restarts a job or resets an idle GPU.
     A run that is already under way is followed. If only a person can act, it says what to do and exits with
-    3. With --yes, a plan with known differences is refused.
+    3. With --yes, a plan with known differences is refused. `-o wide` shows the whole plan and every step.
     """
-    console = Console.of(context)
-    found = _settled(console, job_names.resolve(console, name, yes=yes))
+    console, brief = Console.of(context), output is not Format.wide
+    found, others = _settled(console, job_names.resolve(console, name, yes=yes))
     while found.plans:
-        found, why = open_rung(console.controller, found, who())
-        if why:
-            print_notice(f"No live recovery: {why}")
-        print_notice(f"Recommended: {found.text}.")
+        rung, why = open_rung(console.controller, found, who())
+        more = [("recommended", rung.text), ("not live", why), ("or", found.hint), *_also_open(others)]
+        page = partial(_plan_page, name=name, more=more, output=output)
         if dry_run:
-            swap.propose(context, found.request(), output, dry_run=True)
+            plan = console.controller.preview(rung.request(who()))
+            whole = swap.plan_page(plan, _DRY_RUN)
+            present(page(plan, _DRY_RUN) if output.is_table else whole, output)
             return
         console.require_writable(f"fix {name}")
         check_can_confirm(yes=yes, reason=reason)
-        plan = console.controller.plan(found.request(who()))
-        if yes:  # nobody has read this plan
-            print_preview(swap.plan_page(plan))
-            if differences := [blocker.text for blocker in plan.blockers if blocker.code != NOT_PROVEN]:
-                raise Refused("not-confirmed", f"{differences[0]}; to accept that: {plan.apply_command}")
-        goes_on = found.action == FENCE and not detach  # a fence only turns a hang into a stall
+        plan = console.controller.plan(rung.request(who()))
+        if yes:
+            print_preview(page(plan))
+            _check_unread(plan, rung)
+        goes_on = rung.action == FENCE and not detach  # a fence only turns a hang into a stall
         form = None if goes_on else output
         confirm_and_apply(
             console,
             plan.id,
             plan.runbook,
-            swap.plan_page,
+            page,
             reason,
             form,
             yes=yes,
             dry_run=False,
             detach=detach,
+            brief=brief,
         )
         if not goes_on:
-            if found.job and not detach:
-                print_notice(_job_now(console, found.job))
+            if rung.job and not detach:
+                print_notice(_job_now(console, rung.job))
             return
-        found = _settled(console, f"job/{found.job}", after_fence=True)
+        found, others = _settled(console, f"job/{rung.job}", after_fence=True)
     if found.action == FOLLOW and not dry_run:
         print_notice(f"Run {found.run} is already under way.")
-        follow(console, console.controller.driven_run(found.run), output, detach=detach)
+        follow(console, console.controller.driven_run(found.run), output, detach=detach, brief=brief)
         return
-    shown = [column for column in _COLUMNS if column.value(found)]
-    stalls = [stall for stall in stalls_of(console.controller) if stall.fix == found]
-    facts: list[tuple[str, object]] = [(STALLED, stall.headline(time.time())) for stall in stalls]
-    present(Page(to_full_builtins(found), _COLUMNS, [found], vertical=True, shown=shown, facts=facts), output)
-    if stalls and found.action == PERSON and found.command == PARK:
-        print_notice(f"Once `gridctl spares` lists it, run `gridctl fix {quote(stalls[0].job)}` again.")
+    present(_advice_page(console, found, others, output), output)
     if found.action in _EXITS:
         raise typer.Exit(_EXITS[found.action])
+
+
+def _check_unread(plan: Plan, found: Fix) -> None:
+    """Refuse a plan that nobody has read if it has known differences."""
+    # A quorum job is not bit-identical whether or not its replica comes back.
+    harmless = (NOT_PROVEN, QUORUM_STEPS) if found.action == RECOVER_RANK else (NOT_PROVEN,)
+    if differences := [blocker.text for blocker in plan.blockers if blocker.code not in harmless]:
+        raise Refused("not-confirmed", f"{differences[0]}; to accept that: {plan.apply_command}")
+
+
+def _plan_page(plan: Plan, why_not: str = "", *, name: str, more: list[Fact], output: Format) -> Page:
+    """Return the plan's verdict with `more`; its evidence only for `-o wide`."""
+    whole = swap.plan_page(plan, why_not)
+    verdict = [whole.verdict[0], *more, *whole.verdict[1:]]
+    if output is Format.wide:
+        return replace(whole, verdict=verdict)
+    details = ("whole plan", f"gridctl fix {quote(name)} --dry-run -o wide")
+    return Page(data=None, columns=(), items=(), verdict=[*verdict, details])
+
+
+def _advice_page(console: Console, found: Fix, others: list[Fix], output: Format) -> Page:
+    """Return the page of a fix that has no plan."""
+    if not output.is_table:
+        return Page(to_full_builtins(found), _COLUMNS, [found])
+    stalls = [stall for stall in stalls_of(console.controller) if stall.fix == found]
+    parks = stalls and found.command == PARK
+    facts = [
+        ("verdict", _VERDICTS.get(found.action, found.action)),
+        *((STALLED, stall.headline(time.time())) for stall in stalls),
+        ("what to do", found.text),
+        ("command", found.command),
+        ("then", f"once `gridctl spares` lists it: gridctl fix {quote(stalls[0].job)}" if parks else ""),
+        ("or", found.hint),
+        ("incident", found.incident),
+        *_also_open(others),
+    ]
+    return Page(data=None, columns=(), items=(), verdict=facts)
+
+
+def _also_open(others: list[Fix]) -> list[Fact]:
+    if len(others) > _OTHERS_MAX:
+        return [("also open", f"{len(others)} more: gridctl incidents")]
+    return [("also open", f"{other.incident}: {other.line}") for other in others]
 
 
 def _job_now(console: Console, name: str) -> str:
@@ -116,8 +167,8 @@ def _job_now(console: Console, name: str) -> str:
     return f"{name} is not seen training yet: gridctl jobs {quote(name)}"
 
 
-def _settled(console: Console, name: str, *, after_fence: bool = False) -> Fix:
-    """Return the fix once the cause is known, and name the subject's other fixes."""
+def _settled(console: Console, name: str, *, after_fence: bool = False) -> tuple[Fix, list[Fix]]:
+    """Return the fix once the cause is known, and the subject's other fixes."""
     until_s = time.monotonic() + _SETTLE_S
     while True:
         fixes = find_fixes(console.controller, name)
@@ -127,8 +178,5 @@ def _settled(console: Console, name: str, *, after_fence: bool = False) -> Fix:
                 action=WAIT, text="the other ranks have not noticed the fence yet", command=found.command
             )
         if found.action != WAIT or time.monotonic() > until_s:
-            break
+            return found, fixes[1:]
         time.sleep(_POLL_S)
-    for other in fixes[1:]:
-        print_notice(f"Also open, {other.incident}: {other.line}")
-    return found

@@ -1,6 +1,6 @@
 """Make plans: query the sessions that would move, then have the runbook build the plan."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -135,8 +135,8 @@ class Planner:
         inputs = Inputs(self._fleet, self._monitor, self._assessor, self._candidates, nodes, preview)
         try:
             if job := rejoin.quorum_job(request, nodes):
-                return await handover_plans.plan_rejoin(inputs, request, job)
-            return await _build_or_restart(inputs, request)
+                return _with_stall(await handover_plans.plan_rejoin(inputs, request, job), nodes)
+            return _with_stall(await _build_or_restart(inputs, request), nodes)
         except AgentUnreachable as error:
             raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
         except AgentRefused as error:
@@ -160,6 +160,16 @@ async def _build_or_restart(inputs: Inputs, request: Request) -> Plan:
     plan = await restart_plans.plan_restart(inputs, restart_plans.in_place_of(request, launch))
     notes = [f"{launch.job} cannot move live: {why}", *plan.notes]
     return gates.with_digest(msgspec.structs.replace(plan, notes=notes))
+
+
+def _with_stall(plan: Plan, nodes: Mapping[str, Node]) -> Plan:
+    """Count from the last step: a frozen rank stalls its job long before it is killed."""
+    job = JobIndex(nodes.values()).get(plan.job) if plan.standing else None
+    steps = [r.t_step_unix_s - nodes[r.node].skew_s for r in (job.ranks if job else ()) if r.t_step_unix_s]
+    if not steps:
+        return plan
+    cost = msgspec.structs.replace(plan.cost, stalled_s=max(0.0, plan.created_unix_s - max(steps)))
+    return msgspec.structs.replace(plan, cost=cost)
 
 
 def _without_spares(node: Node) -> Node:

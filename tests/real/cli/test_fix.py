@@ -9,16 +9,22 @@ from contextlib import contextmanager
 
 import pytest
 
-from gridctl.demo.night.fleet import JOB
+from gridctl.demo.night.fleet import JOB, NightFleet
+from gridctl.detect.job.troubles import STOPPED_S
 from gridctl.model.fixes import Stall
+from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident
 from support.fleets.command_line import data, gridctl
 from support.fleets.fleet import Job, assert_same
-from support.fleets.restarting import restart_fleet
+from support.fleets.restarting import RestartFleet, restart_fleet
 from support.fleets.swap_fleet import controller_of, parked, wait_for
 
 YES = ("--yes", "--reason", "a test")
 SMALL = Job("ddp", steps=40)
+
+
+class Ranks(RestartFleet):
+    exit_statuses = NightFleet.exit_statuses
 
 
 @contextmanager
@@ -100,8 +106,19 @@ def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
         recommended(client, "fence")
         done = gridctl(home, "fix", run.name, *YES, "-o", "json")
         assert json.loads(done.stdout)["state"] == "done"
+        assert f"`kill -CONT {run.ranks[1].process.pid}` on n2" in done.stderr
+        plan = client.get("plan", json.loads(done.stdout)["plan"], Plan)
+        assert plan.cost.stalled_s > STOPPED_S, "it counts from the last step, not from the fence"
+        assert len(done.stderr.splitlines()) < 24
         assert done.stderr.splitlines()[-1] == f"{run.name} is training."
-        wait_for("both incidents to close", lambda: not client.view("open-incidents", Incident))
+        wait_for("the incident to close", lambda: not client.view("open-incidents", Incident))
+        incident, *more = client.view("incidents", Incident)
+        assert not more, [
+            (i.kind, i.node, [entry.what for entry in i.timeline[:9]]) for i in (incident, *more)
+        ]
+        report = gridctl(home, "incident", "report", incident.id).stdout
+        assert "is stopped by a signal" in report.partition("What failed")[2].partition("Effect")[0]
+        assert "of waiting" in report.partition("Cost:")[2].partition("Left:")[0]
         assert "1 job, recovered by a person" in gridctl(home, "digest").stdout
         run.ranks[1], run.left = spare, []
         run.pace(0)
@@ -109,16 +126,26 @@ def test_a_frozen_rank_is_fenced_and_replaced_in_one_command(crashing):
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("fault", ["dead rank", "lost node"])
+@pytest.mark.parametrize("fault", ["dead rank", "lost node", "lost shard"])
 def test_a_job_that_can_only_restart_is_restarted(fault):
-    with restart_fleet("", spares=1) as fleet:
-        fleet.run_one_by_one("--max-restarts=3")
+    """That a shard has no copy is known only to the planner, so there the restart is the fallback."""
+    is_sharded = fault == "lost shard"
+    with restart_fleet(
+        "", spares=1, script="fsdp" if is_sharded else "plain", kind=Ranks if is_sharded else RestartFleet
+    ) as fleet:
+        if is_sharded:
+            fleet.launch()
+        else:
+            fleet.run_one_by_one("--max-restarts=3")
         fleet.until(fleet.parked, "the spare")
-        if fault == "dead rank":
+        before = fleet.nodes_of_ranks()[2]
+        if fault != "lost node":
             os.kill(fleet.pid_of(2), signal.SIGKILL)
         else:
             fleet.signal_node("n3", signal.SIGKILL)
-        assert not recommended(fleet.client, "restart").exit_estimated
-        fleet.do("fix", JOB)
+        assert not recommended(fleet.client, "recover-rank" if is_sharded else "restart").exit_estimated
+        shown = fleet.do("fix", JOB)
+        assert re.search(f"recommended: +restart {JOB} from its checkpoint", shown), shown
+        assert ("not live:" in shown) == is_sharded, shown
         fleet.trains_on()
-        assert fleet.nodes_of_ranks()[2] == ("n3" if fault == "dead rank" else "n4")
+        assert fleet.nodes_of_ranks()[2] == ("n4" if fault == "lost node" else before)

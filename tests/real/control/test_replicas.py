@@ -14,7 +14,6 @@ from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Job
-from gridctl.model.plans import Request
 from gridctl.model.runs import Incident, Run
 from support.fleets.agents import free_port
 from support.fleets.command_line import data, gridctl
@@ -146,7 +145,7 @@ def test_failed_tries_end_at_the_cap_also_after_a_restart(site: Site):
     assert (site.job.state, site.incidents()) == ("training", [("replica_left_out", "open")])
     (site.fleet.out / "broken").unlink()
     parked(site.client)
-    gridctl(site.home, "recover", "apply", data(site.home, "recover", "rank", JOB)["id"], *YES)
+    assert "rejoined on n0" in gridctl(site.home, "fix", JOB, *YES).stderr
     assert site.whole() == ["n1", "n0", "n3"]
     site.finish(0, 1, 2)
 
@@ -173,8 +172,8 @@ def test_only_a_person_has_a_frozen_replica_killed(site: Site):
     site.kill(2, signal.SIGSTOP)
     site.noted("its process on n3 is alive")
     assert not site.client.view("runs", Run)
-    plan = site.client.plan(Request(runbook="recover-rank", job=JOB, who="ann"))
-    gridctl(site.home, "recover", "apply", plan.id, *YES)
+    pid = site.job.ranks[2].pid
+    assert f"`kill -CONT {pid}` on n3" in gridctl(site.home, "fix", JOB, *YES).stderr
     assert site.whole() == ["n1", "n2", "n0"]
 
 

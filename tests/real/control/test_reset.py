@@ -112,7 +112,7 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
         ("undo", "run.end"),
     ]
     assert site.calls == []
-    run = data(root, "reset", "apply", plan["id"], "--yes", "--reason", "the driver asks for it")
+    run = data(root, "fix", incident.id, "--yes", "--reason", "the driver asks for it")
     assert run["state"] == "done"
     assert site.calls == ["-i GPU-00000000-0000-4000-8000-000000000001"]
     assert (site.folder / "children").read_text().split() == [(site.folder / "own").read_text().strip()]

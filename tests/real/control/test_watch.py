@@ -57,9 +57,10 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         seen = fleet.agents["n2"].client().status().stream_seq
         wait_for("the stream was read again", lambda: client.health()["followed"].get("n2", 0) >= seen)
         assert journal_kinds(fleet) == before, "nothing is found twice after a restart"
-        run = client.apply(plan.id, gate(plan, "memory errors"))
-        found = ended(client, run.id)
-        assert found.state == "done", found
+        fixed = data(fleet.root, "fix", plan.incident, "--yes", "--reason", "memory errors")
+        run = client.get("run", fixed["id"], Run)
+        assert (run.state, run.node, run.targets) == ("done", "n2", ["n4"]), run
+        assert fleet.agents["n2"].client().status().cordoned
         wait_for("the incident is closed", lambda: closed(client, plan.incident))
         reported = [m.kind for m in client.get("incident", plan.incident, Incident).timeline]
         order = [reported.index(k) for k in ("incident", "finding", "decision", "plan", "gate", "run")]
@@ -72,7 +73,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert all(
             option.rejected or option.action == made.choices[-1].action for option in made.choices[-1].options
         )
-        assert [(g.who, g.reason, g.run) for g in made.gates] == [("ann", "memory errors", run.id)]
+        assert [(g.who, g.reason, g.run) for g in made.gates] == [(run.who, "memory errors", run.id)]
         (cutover,) = made.cuts
         assert (cutover.outcome, cutover.ranks, set(cutover.digests)) == ("commit", 3, {"1"})
         assert made.cost is not None

@@ -1,29 +1,20 @@
 """Every kind of incident has one recommended action, which the planner or the command line accepts."""
 
-import ast
-import csv
-import importlib
 import shlex
-from pathlib import Path
 
 import pytest
 import typer
 from msgspec.structs import replace
 
-import gridctl
 from gridagent.wire import Protection
 from gridctl.actions.fixing import _resolve, _without_incident, fixes_for, the_one
 from gridctl.cli.app import root
-from gridctl.cli.commands.fleet import shown_state
 from gridctl.cli.stalls import risk_facts
-from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import Refused, UsageError
-from gridctl.model import ladder
 from gridctl.model.actions import ACTIONS
 from gridctl.model.fleet import jobs
-from gridctl.model.live import NodeRow, Picture
-from gridctl.model.maintenance import TICKETS
+from gridctl.model.live import NodeRow, Picture, shown_state
 from gridctl.model.plan_text import consequences
 from gridctl.model.policy import Policy
 from gridctl.model.rows import incident_row
@@ -34,9 +25,9 @@ from gridctl.runbook import advice, fence, reset
 from gridctl.runbook.fixes import Scene
 from gridctl.runbook.swap.selection import select
 from gridctl.tui.frame.header import fleet_summary, stall_line
+from support.samples.incident_kinds import incident_kinds
 from support.samples.runbook_world import JOB, NOW, fleet, node, plan_for, rank, status
 
-SOURCE = Path(gridctl.__file__).parent
 CLI = typer.main.get_command(root)
 
 
@@ -92,7 +83,7 @@ def fix_of(nodes, incident, **more):
     return scene_of(nodes, incident, **more).fix_of(incident)
 
 
-def carry_out(fix, nodes):
+def check_accepted(fix, nodes):
     """Have the planner accept the fix, or the command line parse what a person is told to type."""
     assert fix.text
     assert "{" not in fix.line
@@ -110,35 +101,6 @@ def carry_out(fix, nodes):
         command.make_context("gridctl", words)
 
 
-def source_kinds():
-    """Yield (kind, action) of the rules, and of each finding and incident in the source."""
-    for table in (SOURCE / "rules").glob("*.tsv"):
-        for row in csv.DictReader(table.read_text().splitlines(), delimiter="\t", quoting=csv.QUOTE_NONE):
-            if row.get("kind") and row.get("action"):
-                yield row["kind"], row["action"]
-    for path in [*(SOURCE / "control").rglob("*.py"), *(SOURCE / "detect").rglob("*.py")]:
-        names = (
-            vars(importlib.import_module(".".join(path.relative_to(SOURCE.parent).with_suffix("").parts)))
-            if path.stem[:2] != "__"
-            else {}
-        )
-
-        def value(found, names=names):
-            text = found.value if isinstance(found, ast.Constant) else names.get(getattr(found, "id", ""))
-            return text if isinstance(text, str) else ""
-
-        for part in ast.walk(ast.parse(path.read_text())):
-            if isinstance(part, ast.Dict):
-                fields = {value(key): item for key, item in zip(part.keys, part.values, strict=True)}
-                if "title" in fields or value(fields.get("state")) == "open" or "job" in fields:
-                    yield value(fields.get("kind")), ""
-            elif isinstance(part, ast.Call) and getattr(part.func, "id", "") in ("Finding", "Decision"):
-                fields = {keyword.arg: keyword.value for keyword in part.keywords}
-                yield value(fields.get("kind")), value(fields.get("action")) or "manual_review"
-            elif isinstance(part, ast.Call) and getattr(part.func, "attr", "") == "ticket":
-                yield value(part.args[0]), ""
-
-
 #: The state of the fleet in which these kinds open, and what must then be recommended.
 STALLS = {
     "rank_died": (dead, "recover-rank"),
@@ -151,9 +113,8 @@ STALLS = {
 }
 
 
-def test_every_kind_of_incident_has_a_recommendation_that_can_be_carried_out():
-    listed = (*TICKETS, *ladder.KINDS, *dead_ranks.KINDS, *STALLS, "loss_spike")
-    kinds = {pair for pair in source_kinds() if pair[0]} | {(kind, "") for kind in listed}
+def test_every_kind_of_incident_has_a_recommendation_that_is_accepted():
+    kinds = incident_kinds() | {(kind, "") for kind in (*STALLS, "loss_spike")}
     assert {"manual", "job_died", "straggler", "disk_full", "row_remap_pending"} <= {
         kind for kind, _ in kinds
     }
@@ -164,14 +125,14 @@ def test_every_kind_of_incident_has_a_recommendation_that_can_be_carried_out():
             make, wanted = STALLS[kind]
             fix = fix_of(nodes := make(), opened(kind, action, job=JOB), down={"n2"})
             assert fix.action == wanted, (kind, fix)
-            carry_out(fix, nodes)
+            check_accepted(fix, nodes)
             continue
         assert not action or action in ACTIONS, (kind, action)
         for nodes, wanted in ((busy, ""), (idle, ""), *[(busy, "swap_now")] * action.startswith("evacuate")):
             fix = fix_of(nodes, opened(kind, action, wanted))
             assert action or fix.text != advice.READ_FINDINGS[0], f"{kind} has no recommendation"
             assert not wanted or fix.action == "hot-swap" or kind in advice.BY_KIND, (kind, fix)
-            carry_out(fix, nodes)
+            check_accepted(fix, nodes)
 
 
 def test_a_degraded_node_is_swapped_if_there_is_a_spare_and_reset_once_idle():
@@ -202,6 +163,20 @@ def test_what_stands_in_the_way_of_a_recovery_is_the_recommendation():
     assert fix_of(dead(**lacking), incident).command == "gridagent park"
     assert fix_of(silent(**lacking), incident).shrink
     assert not scene_of(dead(), incident, owns=lambda _: False).stalls
+
+
+def test_a_missing_spare_is_to_be_parked_on_an_idle_node_that_may_take_it():
+    incident = opened("rank_died", job=JOB)
+    nodes = dead(n4={"spares": []})
+    assert fix_of(nodes, incident).line.endswith("on n2 or the idle node n4: gridagent park")
+    unfit = (
+        fix_of(dead(n4={"spares": [], "cordoned": True}), incident),
+        fix_of(nodes | {"n4": replace(nodes["n4"], tenant="other")}, incident),
+        fix_of(nodes | {"n4": replace(nodes["n4"], reachable=False, error="timeout")}, incident),
+        fix_of(nodes, incident, is_faulty="n4".__eq__),
+        fix_of(nodes, incident, owns=lambda _: True),
+    )
+    assert all(fix.text.endswith("on n2 or a free node") for fix in unfit), unfit
 
 
 def test_a_diverged_job_is_not_rolled_back_blindly():
@@ -259,6 +234,14 @@ def test_lists_lead_with_a_job_at_risk_and_do_not_say_that_a_hung_job_trains():
     assert shown_state(jobs(frozen().values())[0], set(scene_of(frozen()).stalls)) == "stalled"
 
 
+def test_a_wait_that_outlasts_its_deadline_has_no_countdown():
+    (due,) = scene_of(dead(protection={"waits_until_unix_s": NOW - 1})).stalls.values()
+    assert due.countdown(NOW) == "exits any moment"
+    assert due.countdown(NOW + 30) == "no step for 1:00"
+    (extended,) = scene_of(dead(protection={"waits_until_unix_s": NOW - 20})).stalls.values()
+    assert (extended.exit_unix_s, extended.countdown(NOW)) == (0, "no step for 0:30")
+
+
 def test_a_broken_node_needs_a_person_after_its_incident_has_closed():
     well = fleet()["n2"]
     broken = replace(
@@ -268,7 +251,7 @@ def test_a_broken_node_needs_a_person_after_its_incident_has_closed():
     assert [fix.action for fix in fixes] == ["nothing", "person", "person"]
     assert fixes[1].command == "gridctl uncordon n2"
     for fix in fixes:
-        carry_out(fix, fleet())
+        check_accepted(fix, fleet())
 
 
 def test_a_verdict_says_to_make_sure_that_a_node_assumed_dead_is_off():
