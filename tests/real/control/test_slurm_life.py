@@ -1,6 +1,7 @@
 """An ordinary user's job under a real Slurm: cancel, preemption, time limits, and the pool of spares."""
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -8,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from gridctl.model.runs import Incident, Run
+from support.fleets.command_line import gridctl
 from support.fleets.fleet import Job
+from support.fleets.followed_logs import followed_logs
 from support.fleets.slurm_site import EXPORTS, BatchJob, SlurmSite, slurm_site
 from support.fleets.swap_fleet import wait_for
 from support.marks import in_full
@@ -61,13 +64,18 @@ def test_a_rank_borrows_from_the_pool_loses_no_step_to_a_preemption_and_ends_wit
         steps = [line.split()[0] for line in job.run.trace().losses[1][:-1]]
         assert steps == list(map(str, range(len(steps))))
 
-        site.home.policy_file.write_text(UNATTENDED)
-        swap(site, job, "n2")
-        site.do("uncordon", "n2")
-        job.slurm("scancel", job.id)
-        site.is_tidy()
+        with followed_logs(site.home.state, job.name, 1):
+            site.home.policy_file.write_text(UNATTENDED)
+            swap(site, job, "n2")
+            site.do("uncordon", "n2")
+            job.slurm("scancel", job.id)
+            site.is_tidy()
         wait_for("it has ended", lambda: (job.field("State"), site.spares()) == ("CANCELLED", ["n3"]))
         assert {incident.kind for incident in site.client.view("incidents", Incident)} == {"manual"}
+        output = gridctl(site.home.state, "logs", f"llm-{job.id}", "--rank=1").stdout
+        moved = r"--- rank 1 moved from n2 to n3: .*\(run .*\n.*has taken over rank 1.*\n(?:.*\n)*"
+        again = r"--- rank 1 started again on n2, was on n3 ---\n(?:.*\n)+"
+        assert re.fullmatch(rf"--- rank 1 started on n2 ---\n(?:.*\n)*{moved}{again}{moved}", output), output
         loans = wait_for("the loans' ends", lambda: (found := site.audit("spare-loan"))[3:] and found)
         assert [loan["state"] for loan in loans] == ["lent", "returned"] * 2
         assert f"user alice (uid {ALICE.uid}), Slurm job {job.id}" in loans[0]["text"]

@@ -13,6 +13,8 @@ from gridagent.wire import Cadence
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Request
+from support.fleets.command_line import gridctl
+from support.fleets.followed_logs import followed_logs
 from support.fleets.swap_fleet import wait_for
 from support.kubernetes.cluster import Cluster
 from support.kubernetes.node_agents import apply, in_state, node_agents, plan_when_possible, ready, spare_pod
@@ -54,15 +56,25 @@ def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster,
             client, client.plan(Request(runbook="replicate", job=job.name, cadence=Cadence(memory_steps=10)))
         )
         wait_for("a snapshot has left its pod", lambda: any(memory.rglob("0-*.snapshot")))
-        cluster.kubectl("delete", "pod", job.place(0)[0])
+        (pod, node), spare = job.place(0), job.place(2)[1]
+        cluster.kubectl("delete", "pod", pod)
         in_state(client, "standing")
-        recovery = Request(runbook="recover-rank", job=job.name, to=job.place(2)[1])
+        recovery = Request(runbook="recover-rank", job=job.name, to=spare)
         apply(client, plan_when_possible(client, recovery))
         job.trains()
         to = spare_pod(client, job, 0)
         assert "starts its ranks" not in cluster.kubectl("logs", job.place(0)[0])
-        apply(client, client.plan(Request(node=job.place(1)[1], to=to)))
-        job.finish(lines_lost_max=1)
+        with followed_logs(client.home.state, job.name, 1) as read:
+            apply(client, client.plan(Request(node=(left := job.place(1)[1]), to=to)))
+            wait_for("the move is followed", lambda: f"--- rank 1 moved from {left} to {to}: " in read())
+            job.finish(lines_lost_max=1)
+        output = gridctl(client.home.state, "logs", job.name).stdout
+        assert re.match(
+            rf"--- rank 0 started on {node} ---\n.*^builds its model in pod {pod}$"
+            rf".*^--- rank 0 moved from {node} to {spare}\b.*has taken over rank 0",
+            output,
+            re.DOTALL | re.MULTILINE,
+        ), output
 
 
 def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, client, tmp_path):

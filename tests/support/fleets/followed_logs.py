@@ -24,5 +24,5 @@ def followed_logs(home: Path, job: str, rank: int) -> Iterator[Callable[[], str]
                 assert follower.wait(DEADLINE_S) == 0
             finally:
                 follower.kill()
-        print(read())
+                print(read())
         assert sorted(read().splitlines()) == sorted(gridctl(home, *words).stdout.splitlines())

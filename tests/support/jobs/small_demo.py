@@ -10,6 +10,7 @@ from gridctl.demo.model import ByteModel
 def small() -> ByteModel:
     model = ByteModel(width=32, layers=2)
     if "POD_NAME" in os.environ:
+        print("builds its model in pod", os.environ["POD_NAME"])
         model.register_forward_hook(lambda *_: time.sleep(0.3))
     return model
 
