@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from swap_pause import PEERS, span
 
-from gridctl.model.attestation import Attestations, Selection
+from gridctl.model.security.attestation import Attestations, Selection
 from support.fleets.attested import AttestedFleet, attested_fleet
 from support.fleets.command_line import gridctl
 from support.fleets.drill import Drill, drill

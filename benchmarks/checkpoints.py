@@ -18,8 +18,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import Schedule
-from gridctl.model.checkpoints import Checkpoint, CheckpointRequest
 from gridctl.model.plans import Gate, Request
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import controller_of, ended

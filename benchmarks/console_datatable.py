@@ -16,7 +16,7 @@ from textual.widgets import DataTable, Static
 
 from gridctl.control import connect
 from gridctl.home import Home
-from gridctl.model.live import Live, Picture
+from gridctl.model.display.live import Live, Picture
 from gridctl.tui.views.columns import NODES
 
 FILTER = "r003"

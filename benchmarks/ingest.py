@@ -30,7 +30,7 @@ from gridagent.identity import client_context
 from gridagent.journal import read
 from gridagent.wire.batches import CONTENT_TYPE
 from gridctl.client.api import Client
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.history.storage.spool import spooled
 from gridctl.home import Home
 

@@ -17,12 +17,12 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import NodeStatus, Seat
+from gridctl.model.cluster.slurm import SlurmJob, SlurmNode
+from gridctl.model.cluster.slurm_states import State
 from gridctl.model.fleet import Node
 from gridctl.model.maintenance import Maintenance, Terms
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
-from gridctl.model.slurm import SlurmJob, SlurmNode
-from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import FleetView, plan
 from gridctl.runbook.slurm.allocations import workload
 from gridctl.runbook.slurm.drains import SlurmView

@@ -15,8 +15,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.signals.nvidia import KernelParser
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import InputText
 from gridctl.model.filter.parser import WhereError, parse
+from gridctl.model.health.diagnosis import InputText
 from support.samples.hardware_lines import FORMS, PCI, TEXTS
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from gridctl.model.transfers import Outcome
+from gridctl.model.recovery.transfers import Outcome
 from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, drill

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from gridagent.journal import Journal
 from gridagent.wire import Member
-from gridctl.model.findings import Decision, Finding, Suppressed
+from gridctl.model.health.findings import Decision, Finding, Suppressed
+from gridctl.model.health.truth import Fault, Noise
 from gridctl.model.plans import Cost, Move, Plan, Step
-from gridctl.model.truth import Fault, Noise
 from gridctl.simulate.layout import Fleet, fleet
 from gridctl.simulate.plan import life
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import gridctl
-from gridctl import contexts
+from gridctl.common import contexts
 from gridctl.errors import ConfigError, Refused
 
 #: Of the configuration's files, and of those that a user may take for one.

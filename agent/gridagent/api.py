@@ -13,15 +13,16 @@ from aiohttp.typedefs import Handler
 
 from gridagent import identity
 from gridagent.checkpoint.stores import FILE_BYTES_MAX
+from gridagent.common.nesting import shallow
 from gridagent.errors import OpFailed, Refused
 from gridagent.fabric.prober import Prober
 from gridagent.fabric.setup import HostSetup
 from gridagent.fabric.sink import absorb
 from gridagent.home import Home
+from gridagent.host.probe import round_trip_us
 from gridagent.lanes.marks import LANE_HEADER, end_on_silence, mark
 from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.names import job_name_error
-from gridagent.nesting import shallow
+from gridagent.local.names import job_name_error
 from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.dispatcher import Dispatcher
 from gridagent.ops.evidence import CollectEvidence
@@ -32,9 +33,8 @@ from gridagent.ops.oplog import OpLog
 from gridagent.ops.purge import Remains
 from gridagent.ops.snapshots import Snapshots
 from gridagent.output.store import OutputStore
-from gridagent.peers import Meetings
-from gridagent.probe import round_trip_us
-from gridagent.sessions import Sessions
+from gridagent.sessions.peers import Meetings
+from gridagent.sessions.server import Sessions
 from gridagent.telemetry.batching import batches
 from gridagent.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
 from gridagent.telemetry.spool import Spool

@@ -151,11 +151,11 @@ def _apply_options(arguments: argparse.Namespace) -> restart_options.Options | N
 
 def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
     """Return whether this rank begins from a checkpoint. With --auto-resume, wait until that is known."""
-    from gridagent.environment import resumes_by_itself
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.requeue import requeue_if_due
     from gridagent.launcher.resuming import NoAnswer, Terminated, has_checkpoint
     from gridagent.launcher.spec import LaunchError, place_in_job, session_environment
+    from gridagent.local.environment import resumes_by_itself
 
     if arguments.resume or not resumes_by_itself():
         return bool(arguments.resume)
@@ -176,11 +176,11 @@ def _resumes(arguments: argparse.Namespace, home: Home, job: str) -> bool:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.environment import resumes_by_itself
     from gridagent.exits.starts import announce_start
     from gridagent.launcher.command import default_job, starts_launcher
     from gridagent.launcher.detect import SUPERVISED, launcher_name
     from gridagent.launcher.spec import LaunchError, check_job, command_to_run, place_in_job, register
+    from gridagent.local.environment import resumes_by_itself
     from gridagent.output.capture import capture, label
     from gridagent.users.guest_home import guest_of, home_of_caller
     from gridagent.users.names import job_of
@@ -309,8 +309,8 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
 
 def _park(arguments: argparse.Namespace) -> int:
-    from gridagent.environment import POOL
     from gridagent.launcher.spec import session_environment
+    from gridagent.local.environment import POOL
     from gridagent.output.capture import capture
     from gridagent.users.guest_home import home_of_caller
 
@@ -407,7 +407,7 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 
 def _give_notice(home: Home, left: str) -> int:
-    from gridagent import duration
+    from gridagent.common import duration
     from gridagent.identity import write_file
 
     try:

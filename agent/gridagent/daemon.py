@@ -17,18 +17,17 @@ from aiohttp import web
 from gridagent import __version__, identity
 from gridagent.api import BODY_BYTES_MAX, Service
 from gridagent.checkpoint.orders import Orders
-from gridagent.disk import DiskWatch
+from gridagent.common.http_log import server_log
 from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.exits.holders import Holders
 from gridagent.fabric.prober import Prober
 from gridagent.fabric.setup import HostSetup
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
-from gridagent.http_log import server_log
+from gridagent.host.disk import DiskWatch
+from gridagent.host.open_files import BACKLOG, make_room
 from gridagent.journal import JournalError
 from gridagent.launcher.spec import Launches
 from gridagent.network.paths import address_warnings, new_socket
-from gridagent.node_notice import read_notice
-from gridagent.open_files import BACKLOG, make_room
 from gridagent.ops import (
     Effect,
     checkpoints,
@@ -58,9 +57,10 @@ from gridagent.ops.starts import StartQuestions
 from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.ops.traffic import TrafficWatch
 from gridagent.output.store import OutputStore
-from gridagent.peers import Meetings
-from gridagent.session_state import Session
-from gridagent.sessions import Sessions
+from gridagent.sessions.node_notice import read_notice
+from gridagent.sessions.peers import Meetings
+from gridagent.sessions.server import Sessions
+from gridagent.sessions.state import Session
 from gridagent.signals.recent import RecentDevices
 from gridagent.telemetry import Source
 from gridagent.telemetry.coverage import Coverage

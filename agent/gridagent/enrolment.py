@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from gridagent import identity
-from gridagent.fsync import sync_folder
+from gridagent.host.fsync import sync_folder
 from gridagent.identity import IdentityError, Peer, write_file
 
 T = TypeVar("T")

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import msgspec
 
-from gridagent import toml_file
+from gridagent.common import toml_file
+from gridagent.common.toml_hints import usable
 from gridagent.errors import ConfigError
 from gridagent.network.paths import spelled, why_unusable
-from gridagent.toml_hints import usable
 
 DEFAULT_HOME = "/var/lib/gridagent"
 PODS_FOLDER = "pods"

@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from gridagent.errors import AgentError
-from gridagent.fsync import sync_folder
+from gridagent.host.fsync import sync_folder
 
 #: A person who is limited to a tenant. No route of an agent serves them, and older versions reject the role.
 LIMITED = "limited"

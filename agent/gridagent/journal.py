@@ -27,9 +27,9 @@ from typing import Any, Protocol
 
 import msgspec
 
+from gridagent.common.repeats import decode_shared
 from gridagent.errors import GridagentError
-from gridagent.fsync import make_folder, sync_folder
-from gridagent.repeats import decode_shared
+from gridagent.host.fsync import make_folder, sync_folder
 
 GENESIS = "0" * 64
 SEGMENT_BYTES = 16 << 20

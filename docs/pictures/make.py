@@ -22,7 +22,7 @@ from gridctl.demo import Options, in_temporary_folder, run
 from gridctl.demo.night.fleet import JOB, NightFleet
 from gridctl.demo.simulation import Simulation, world
 from gridctl.home import Home
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run
 from gridctl.tui.actions.confirm import Confirm

@@ -6,8 +6,15 @@ from urllib.parse import quote
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Verb
 from gridctl.errors import Refused
-from gridctl.model.attestation import BASELINE, Attestations, Baseline, BaselineApproval, Reference, Selection
 from gridctl.model.plans import Gate
+from gridctl.model.security.attestation import (
+    BASELINE,
+    Attestations,
+    Baseline,
+    BaselineApproval,
+    Reference,
+    Selection,
+)
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

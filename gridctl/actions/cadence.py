@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from gridagent import duration
+from gridagent.common import duration
 from gridagent.wire import Schedule
 from gridctl.actions.planning import of_job, planned
 from gridctl.actions.values import optional, whole

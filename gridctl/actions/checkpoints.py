@@ -3,12 +3,12 @@
 from functools import partial
 from typing import TYPE_CHECKING
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions.values import optional, whole
 from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Param, Verb
-from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Difference, Removal, Trial
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, Difference, Removal, Trial
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -5,12 +5,12 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire.fabric import PROBE_S_MAX, RATE_MBIT_MAX, Setup, SetupRequest
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.verb import DISRUPTIVE, FLEET, REVERSIBLE, Param, Verb
 from gridctl.errors import Refused
-from gridctl.model.fabric import CHECK_S, LOAD, Fabric, FabricQuery, SetupOrder
+from gridctl.model.cluster.fabric import CHECK_S, LOAD, Fabric, FabricQuery, SetupOrder
 from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:

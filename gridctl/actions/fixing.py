@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from gridctl.actions.planning import planned
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused, UsageError
-from gridctl.model.fixes import FOLLOW, NOTHING, PERSON, WAIT, Fix, Stall
+from gridctl.model.display.live import IncidentRow, Picture
+from gridctl.model.display.rows import incident_row
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, join_names, state_of
-from gridctl.model.live import IncidentRow, Picture
 from gridctl.model.plans import Gate, Request
-from gridctl.model.rows import incident_row
+from gridctl.model.recovery.fixes import FOLLOW, NOTHING, PERSON, WAIT, Fix, Stall
 from gridctl.model.runs import Incident
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import REVERSIBLE, Param, Verb
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Incident, IncidentAction
 

@@ -4,8 +4,8 @@ from collections import Counter
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from gridagent import duration
-from gridagent.plural import plural
+from gridagent.common import duration
+from gridagent.common.plural import plural
 from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Answers, Param, Verb
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names

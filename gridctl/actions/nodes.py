@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Param, Verb
-from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.cluster.hostlist import expand
+from gridctl.model.display.live import Picture
 from gridctl.model.fleet import Node
-from gridctl.model.hostlist import expand
-from gridctl.model.live import Picture
+from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.plans import Gate
-from gridctl.model.rehearsals import CONFIRMATION, Rehearsal, RehearsalRequest
+from gridctl.model.recovery.rehearsals import CONFIRMATION, Rehearsal, RehearsalRequest
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

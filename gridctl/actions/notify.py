@@ -6,12 +6,12 @@ from datetime import datetime
 from shlex import quote
 from typing import TYPE_CHECKING
 
-from gridagent import duration
+from gridagent.common import duration
 from gridctl.actions.verb import FLEET, REVERSIBLE, Param, Verb
 from gridctl.errors import UsageError
-from gridctl.model import hostlist, name_patterns
+from gridctl.model.cluster import hostlist, name_patterns
+from gridctl.model.display.notices import Silence, SilenceRequest, format_matchers
 from gridctl.model.fleet import Job, Node, join_names
-from gridctl.model.notices import Silence, SilenceRequest, format_matchers
 from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:

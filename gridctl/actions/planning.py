@@ -9,7 +9,7 @@ from gridagent.wire import Cadence
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.values import optional, whole
 from gridctl.actions.verb import READ_ONLY, Param, Verb
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runbooks import GROW, PROVE, ROLLBACK
 from gridctl.model.runs import ENDS

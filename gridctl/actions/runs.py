@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import DISRUPTIVE, Verb
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.runs import Run
 
 if TYPE_CHECKING:

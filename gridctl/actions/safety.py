@@ -3,10 +3,10 @@
 from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import BLAST, DISRUPTIVE, FLEET, REVERSIBLE, Verb
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate
-from gridctl.model.rollout import RolloutStatus
-from gridctl.model.team import Approval
+from gridctl.model.recovery.rollout import RolloutStatus
+from gridctl.model.security.team import Approval
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

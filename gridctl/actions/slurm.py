@@ -4,11 +4,11 @@ import math
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from gridagent import duration
+from gridagent.common import duration
 from gridctl.actions.values import whole
 from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
+from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.plans import Gate
-from gridctl.model.slurm import SlurmRequest
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
 from gridctl.model.plans import Gate
-from gridctl.model.tenants import TenantRequest, TenantRow
+from gridctl.model.security.tenants import TenantRequest, TenantRow
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -10,7 +10,7 @@ from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.model.live import Picture
+    from gridctl.model.display.live import Picture
 
 T = TypeVar("T")
 

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import LoadReport
 
 #: Each load is one agent operation, and those may last at most an hour.

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 
 #: One-sided 95 %: the gain must be this many standard errors above zero.
 _Z95 = 1.6449

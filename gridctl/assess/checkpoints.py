@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
 from gridagent.wire.preemption import StartAnswer
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.fleet import join_names
+from gridctl.model.recovery.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.runbooks import CHECKPOINT_NOW
 
 #: Rules whose findings suggest that a job's state is corrupt. Each message begins "the loss of JOB".

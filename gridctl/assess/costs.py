@@ -10,9 +10,9 @@ import math
 
 import msgspec
 
-from gridagent.plural import plural
-from gridctl.model.units import duration
-from gridctl.package_data import package_toml
+from gridagent.common.plural import plural
+from gridctl.common.package_data import package_toml
+from gridctl.model.display.units import duration
 
 HOURS_PER_DAY = 24.0
 BASE_RATE = "base rate"

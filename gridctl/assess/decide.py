@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.costs import BASE_RATE, Cost, Part, cost_item, stall_cost, total
 from gridctl.assess.forecast import DAY_H, NOT_THE_NODE, Forecast
-from gridctl.model import units
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import SEVERITIES, Finding
+from gridctl.model.display import units
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import SEVERITIES, Finding
 
 #: The actions, totally ordered from the least to the most disruptive for job and node.
 LADDER = (

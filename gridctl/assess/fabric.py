@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire.fabric import PathReading
 from gridagent.wire.lanes import LANES
-from gridctl.model.fabric import PROBE_BYTES_PER_S, STATES, FabricNode, FabricPath
+from gridctl.model.cluster.fabric import PROBE_BYTES_PER_S, STATES, FabricNode, FabricPath
 
 #: A round trip that is this much longer than the path's shortest has waited in a queue.
 QUEUED_US = 1000.0

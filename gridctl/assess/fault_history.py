@@ -25,9 +25,9 @@ from gridctl.assess.rates import (
     Tables,
     base_of,
 )
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Finding
-from gridctl.model.pool import REPEATED_CRASHES
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.pool import REPEATED_CRASHES
 
 HOUR_S = 3600.0
 DAY_S = 86400.0

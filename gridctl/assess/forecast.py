@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.costs import BASE_RATE
 from gridctl.assess.rates import Base, FaultClass, Signal, signal_p_24h
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 
 HORIZONS_H = (1.0, 6.0, 24.0)
 DAY_H = 24.0

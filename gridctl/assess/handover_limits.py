@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.model.policy import Caps
 
 HOUR_S = 3600.0

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.fabric import PathReading
 from gridctl.assess.fabric import BANDWIDTH_FRESH_S, FRESH_S, judge
-from gridctl.model.fabric import FabricPath
+from gridctl.model.cluster.fabric import FabricPath
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 

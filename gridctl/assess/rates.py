@@ -11,8 +11,8 @@ from collections.abc import Mapping
 import msgspec
 
 from gridctl.assess.costs import After, Priors, Repeat, priors
+from gridctl.common.package_data import package_text
 from gridctl.errors import ConfigError
-from gridctl.package_data import package_text
 from gridctl.rules.tables import parse_table
 
 HOURS_PER_YEAR = 8766.0

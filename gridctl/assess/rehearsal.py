@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.rehearsal import Trace
 from gridctl.model.fleet import join_names
-from gridctl.model.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
 
 #: Every process has these, seeded from the system, whether or not the script draws from them.
 _SEEDS = {"rng/python": "random.seed(N)", "rng/numpy": "numpy.random.seed(N)"}

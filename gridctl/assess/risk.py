@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.forecast import NOT_THE_NODE
-from gridctl.model.findings import Finding
-from gridctl.package_data import package_toml
+from gridctl.common.package_data import package_toml
+from gridctl.model.health.findings import Finding
 
 NODE = "node"
 _WEEK_H = 168.0

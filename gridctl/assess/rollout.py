@@ -3,10 +3,10 @@
 import hashlib
 from collections.abc import Collection, Sequence
 
-from gridctl.model.hostlist import compress
-from gridctl.model.name_patterns import matches, split
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.name_patterns import matches, split
 from gridctl.model.policy import Rollout
-from gridctl.model.rollout import Criterion, Swap
+from gridctl.model.recovery.rollout import Criterion, Swap
 
 
 def in_share(node: str, share: float) -> bool:

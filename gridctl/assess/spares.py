@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.fabric import Reach, reach
-from gridctl.model.fabric import FabricPath, bandwidth_text
-from gridctl.model.topology import Place, Ranked
+from gridctl.model.cluster.fabric import FabricPath, bandwidth_text
+from gridctl.model.cluster.topology import Place, Ranked
 
 #: A node repaired this recently fails again about ten times as often (`priors.toml`).
 REPAIR_DAYS = 7.0

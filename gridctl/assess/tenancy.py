@@ -7,11 +7,11 @@ the scheduler.
 from typing import NamedTuple
 
 from gridagent.wire import DEFAULT_TENANT, PodRef
-from gridctl.model.attestation import MinVersions
-from gridctl.model.kubernetes import KubePod
+from gridctl.model.cluster.kubernetes import KubePod
+from gridctl.model.cluster.slurm import SlurmJob
 from gridctl.model.policy import Policy
-from gridctl.model.slurm import SlurmJob
-from gridctl.model.tenants import UNKNOWN, Tenants
+from gridctl.model.security.attestation import MinVersions
+from gridctl.model.security.tenants import UNKNOWN, Tenants
 
 
 class Attribution(NamedTuple):

@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gridagent.signals.values import number
+from gridctl.model.cluster.topology import Place, Switch, Zone
 from gridctl.model.fleet import Node, Sample
-from gridctl.model.topology import Place, Switch, Zone
 
 
 def places(

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
-from gridctl.model.checkpoints import Checkpoint
 from gridctl.model.fleet import Node
+from gridctl.model.recovery.checkpoints import Checkpoint
 
 
 def slowest_writers(checkpoint: Checkpoint, nodes: Iterable[Node]) -> list[dict[str, Any]]:

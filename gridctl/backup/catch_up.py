@@ -6,12 +6,12 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from gridagent.common.plural import plural
 from gridagent.identity import Peer
 from gridagent.journal import JournalError
-from gridagent.plural import plural
 from gridagent.wire import NodeStatus
 from gridctl.backup.status import Summary
-from gridctl.config import load_fleet, load_policy
+from gridctl.config.files import load_fleet, load_policy
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.journal.state import JournalState

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import journal
-from gridagent.fsync import make_folder
+from gridagent.host.fsync import make_folder
 from gridctl.backup.envelope import BackupError, reading
 from gridctl.backup.status import Summary
 from gridctl.home import Home

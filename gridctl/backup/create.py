@@ -19,15 +19,15 @@ import msgspec
 from msgspec.structs import replace
 
 import gridctl
-from gridagent.fsync import sync_folder
+from gridagent.host.fsync import sync_folder
 from gridagent.wire import DEFAULT_TENANT
 from gridctl.backup import keyring_keys, status
 from gridctl.backup.contents import MANIFEST, Manifest, read_manifest, unpack
 from gridctl.backup.envelope import BackupError, writing
 from gridctl.backup.status import Summary
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
+from gridctl.config.ha_settings import load_settings
 from gridctl.errors import UsageError
-from gridctl.ha_settings import load_settings
 from gridctl.history.storage import catalog
 from gridctl.home import Home
 from gridctl.trust import rootkey

@@ -13,11 +13,11 @@ import msgspec
 from gridagent.checkpoint.keys import Offers
 from gridagent.checkpoint.reader import Reader
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.fsync import sync_folder
+from gridagent.host.fsync import sync_folder
 from gridagent.wire import Holder
 from gridctl.client.api import Client
 from gridctl.errors import GridctlError, Refused, UsageError
-from gridctl.model.checkpoints import EXPORTER, Checkpoint, CheckpointRequest, Exported, ExportGrant
+from gridctl.model.recovery.checkpoints import EXPORTER, Checkpoint, CheckpointRequest, Exported, ExportGrant
 
 #: (tier, holder, path) -> the encrypted file. Raises `OSError`.
 Fetch = Callable[[str, Holder, str], bytes]

@@ -17,7 +17,7 @@ from gridctl.assess.checkpoints import Marks, assemble, to_export
 from gridctl.backup.contents import unpack
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, ExportGrant
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest, ExportGrant
 from gridctl.trust import shares
 from gridctl.trust.escrow import Escrow, grant_export
 

@@ -11,13 +11,13 @@ import typer
 from typer.core import TyperGroup
 
 import gridctl
-from gridctl import contexts
 from gridctl.cli import pager
 from gridctl.cli.commands.registry import FIRST, TASKS
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
 from gridctl.cli.numbers import bounded
 from gridctl.cli.output import on_terminal, open_streams, print_notice
+from gridctl.common import contexts
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from gridctl import contexts
+from gridctl.common import contexts
 from gridctl.home import Home
 
 #: Timeout for the controller's reply; the shell blocks meanwhile.

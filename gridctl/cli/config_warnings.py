@@ -19,7 +19,7 @@ def warn(home: Home, shown: set[str]) -> Callable[[], None]:
     """
     if not os.path.isdir(home.config) or _checked(home):
         return lambda: None
-    from gridctl.config_check import config_problems
+    from gridctl.control.config_check import config_problems
 
     problems = config_problems(home)
     new = [text for text in problems.warnings if text not in shown]

@@ -4,11 +4,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gridagent import duration
+from gridagent.common import duration
 from gridctl.cli.confirm import Consent
 from gridctl.errors import Refused, UsageError
 from gridctl.home import Home
-from gridctl.model import hostlist
+from gridctl.model.cluster import hostlist
 from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Console:
 
     def read_only_reason(self) -> str:
         """Return why changes are forbidden, or "" if they are not. Raises `ConfigError` for a bad file."""
-        from gridctl.config import load_fleet
+        from gridctl.config.files import load_fleet
 
         if self.read_only_flag:
             return f"read-only mode is set by --read-only or {READ_ONLY}"

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from gridctl.cells import flatten
 from gridctl.cli.output import Column
 from gridctl.cli.page import Page, to_full_builtins
+from gridctl.common.cells import flatten
 from gridctl.model.plans import DryCall
 
 CALLS = (

@@ -17,10 +17,10 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, display_width, escape, print_notice, wrap
 from gridctl.cli.page import Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import NoResponse, Refused
+from gridctl.model.display.units import duration
 from gridctl.model.plans import Plan
 from gridctl.model.runbooks import REJOIN, RESET
 from gridctl.model.runs import ENDS, Run, StepRun
-from gridctl.model.units import duration
 
 #: A step's progress is printed once in this time.
 _PROGRESS_S = 10.0

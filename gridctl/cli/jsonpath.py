@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import jsonpath
 
+from gridctl.common.visible import visible
 from gridctl.errors import UsageError
-from gridctl.visible import visible
 
 CHARS_MAX = 2000
 _PIECE = re.compile(r"""\{((?:"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^{}"'])*)\}|[^{]+""")

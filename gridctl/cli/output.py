@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TextIO
 
-from gridctl.cells import csv_cell, flatten
 from gridctl.cli.exits import Exit
-from gridctl.visible import visible
+from gridctl.common.cells import csv_cell, flatten
+from gridctl.common.visible import visible
 
 CELL_MIN = 6
 GAP = "  "

@@ -12,11 +12,11 @@ def kinds() -> dict[str, Any]:
     """Return the type of each described command's output."""
     from gridctl.control.hosted.checks import Check
     from gridctl.control.hosted.settings import Setting
-    from gridctl.model.attestation import Attestation
-    from gridctl.model.fabric import Fabric
+    from gridctl.model.cluster.fabric import Fabric
     from gridctl.model.fleet import Job, Node, Spare
     from gridctl.model.plans import Plan
     from gridctl.model.runs import Incident, Run
+    from gridctl.model.security.attestation import Attestation
 
     return {
         **dict.fromkeys(("nodes", "cordon", "uncordon"), list[Node]),

@@ -11,7 +11,7 @@ import msgspec
 import typer
 from typer._types import TyperChoice
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import pager
 from gridctl.cli.output import (
     GAP,
@@ -31,7 +31,7 @@ from gridctl.cli.output import (
     use_colour,
     wrap,
 )
-from gridctl.model import units
+from gridctl.model.display import units
 
 T = TypeVar("T")
 

@@ -51,7 +51,7 @@ def _incident_player(home: Home, incident: str) -> "Player":
 
 
 def _story(home: Home, path: Path) -> "SeekableReplay":
-    from gridctl.config import detect_policy
+    from gridctl.config.files import detect_policy
     from gridctl.control.hosted import config
     from gridctl.replay.player import SeekableReplay
 

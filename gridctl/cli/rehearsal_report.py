@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 import gridctl
-from gridagent.redact import redacted
-from gridctl.model.rehearsals import Rehearsal
+from gridagent.common.redact import redacted
+from gridctl.model.recovery.rehearsals import Rehearsal
 
 _PERSONAL = ("who", "reason", "local", "script")
 #: The folders of a path, and an IPv4 address that is no part of a version.

@@ -7,7 +7,7 @@ from gridctl.cli.confirm import Consent
 from gridctl.cli.context import Console
 from gridctl.cli.output import print_notice
 from gridctl.errors import Refused
-from gridctl.model.team import ApprovalRequest
+from gridctl.model.security.team import ApprovalRequest
 
 T = TypeVar("T")
 

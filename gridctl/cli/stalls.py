@@ -4,8 +4,8 @@ import time
 from collections.abc import Collection, Iterable
 
 from gridctl.cli.output import STALLED
-from gridctl.model.fixes import NOTHING, Stall
 from gridctl.model.fleet import Job
+from gridctl.model.recovery.fixes import NOTHING, Stall
 from gridctl.model.runs import Incident
 
 _LISTED_MAX = 3

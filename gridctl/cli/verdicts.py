@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from gridctl.cli.output import escape, wrap
-from gridctl.model.diagnosis import Diagnosis, FirstFailure
+from gridctl.model.health.diagnosis import Diagnosis, FirstFailure
 
 #: Action -> what to do. The others read well without their underscores.
 _PLAIN = {

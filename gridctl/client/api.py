@@ -16,19 +16,19 @@ from gridagent.wire import Blocker
 from gridctl.client.transport import CONNECT_S, SOCKET, Controllers
 from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse, Refused
 from gridctl.home import Home
-from gridctl.model.checkpoints import CheckpointRequest
-from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
+from gridctl.model.cluster.slurm import SlurmRequest
+from gridctl.model.cluster.topology import Latency
+from gridctl.model.display.live import Live
+from gridctl.model.display.notices import NotifyStatus, Silence, SilenceRequest
 from gridctl.model.fleet import Node
-from gridctl.model.keys import KeyRequest, KeyStatus
-from gridctl.model.kubernetes import KubeJobRow, KubeNodeRow
-from gridctl.model.live import Live
+from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.maintenance import MaintenanceRequest
-from gridctl.model.notices import NotifyStatus, Silence, SilenceRequest
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.recovery.checkpoints import CheckpointRequest
+from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident, IncidentAction, Run
-from gridctl.model.slurm import SlurmRequest
-from gridctl.model.topology import Latency
+from gridctl.model.security.keys import KeyRequest, KeyStatus
 from gridctl.ports.lines import Lines
 
 T = TypeVar("T")

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from gridctl.client.api import Client, _path
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
-from gridctl.model.team import APPROVAL_HEADER, Approval, ApprovalRequest
+from gridctl.model.security.team import APPROVAL_HEADER, Approval, ApprovalRequest
 
 POLL_S = 0.5
 

@@ -4,7 +4,7 @@ from math import ceil
 from urllib.parse import urlencode
 
 from gridctl.client.api import Client
-from gridctl.model.digest import Digest
+from gridctl.model.display.digest import Digest
 
 NIGHT_S = 12 * 3600.0
 

@@ -12,7 +12,7 @@ import msgspec
 
 from gridctl.client import frames
 from gridctl.errors import Refused, UsageError
-from gridctl.model.evidence import CollectedEvidence
+from gridctl.model.health.evidence import CollectedEvidence
 from gridctl.ports.lines import Lines
 
 #: `Client.send`

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from gridctl.errors import Refused
-from gridctl.model.logs import LogQuery, Logs
+from gridctl.model.display.logs import LogQuery, Logs
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

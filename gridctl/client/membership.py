@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import structs
 
-from gridctl import contexts
 from gridctl.client.api import Client
 from gridctl.client.transport import locked
+from gridctl.common import contexts
 from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
 

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 from gridctl.errors import Refused
-from gridctl.model.protection import JobProtection
+from gridctl.model.recovery.protection import JobProtection
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -2,7 +2,7 @@
 
 from gridctl.client.api import PLAN_S, Client, _path
 from gridctl.model.plans import Gate
-from gridctl.model.rehearsals import Preview, Rehearsal, RehearsalRequest
+from gridctl.model.recovery.rehearsals import Preview, Rehearsal, RehearsalRequest
 
 
 class Rehearsals:

@@ -13,7 +13,7 @@ from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoRespo
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.model.team import StopRequest
+    from gridctl.model.security.team import StopRequest
 
 #: Time to import, read the journal and poll every node once, on a loaded machine.
 START_S = 60.0
@@ -37,7 +37,7 @@ def ensure_running(home: Home) -> Client:
     if running := _running(home):
         return running
     check_not_stopped(home)
-    from gridctl.config import load_fleet  # a 30 ms import that only this path needs
+    from gridctl.config.files import load_fleet  # a 30 ms import that only this path needs
 
     load_fleet(home)  # report a config error here, not in a detached process
     home.make_state()

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from gridctl.errors import Refused
-from gridctl.model.fixes import Stall
+from gridctl.model.recovery.fixes import Stall
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -10,7 +10,7 @@ from dataclasses import replace
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
-from gridctl import contexts
+from gridctl.common import contexts
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.home import Home
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 import gridctl
-from gridagent.redact import REDACTED, redacted
+from gridagent.common.redact import REDACTED, redacted
 from gridctl.control import connect
 from gridctl.control.hosted.checks import Check
 from gridctl.control.hosted.settings import KINDS, settings, without_secrets

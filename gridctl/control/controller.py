@@ -7,7 +7,7 @@ from functools import partial
 from gridagent.journal import Writer
 from gridagent.wire import StreamRecord
 from gridagent.wire.rehearsal import is_rehearsal
-from gridctl.config import detect_policy
+from gridctl.config.files import detect_policy
 from gridctl.control.archive.signer import JournalSigner
 from gridctl.control.archive.taps import Taps
 from gridctl.control.archive.telemetry import TelemetryArchiver
@@ -15,17 +15,17 @@ from gridctl.control.checkpoints.manager import CheckpointManager
 from gridctl.control.drains.manager import DrainManager
 from gridctl.control.drains.notices import Notices
 from gridctl.control.drains.situations import is_vacated
-from gridctl.control.fleet.cursors import CursorFile, load_cursors
-from gridctl.control.fleet.exposures import ExposureWatch
 from gridctl.control.fleet.freezes import relay_missed
-from gridctl.control.fleet.inventory import journal_facts
-from gridctl.control.fleet.peer_probes import PeerProbes
-from gridctl.control.fleet.poller import POLL_S, PollTimer
+from gridctl.control.fleet.polling.cursors import CursorFile, load_cursors
+from gridctl.control.fleet.polling.inventory import journal_facts
+from gridctl.control.fleet.polling.peer_probes import PeerProbes
+from gridctl.control.fleet.polling.poller import POLL_S, PollTimer
+from gridctl.control.fleet.polling.streams import NodeStreams
 from gridctl.control.fleet.preconnect import Preconnector
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.streams import NodeStreams
 from gridctl.control.fleet.switches import leaf_switches
+from gridctl.control.fleet.trust.exposures import ExposureWatch
 from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.notifier import Notifier
@@ -57,8 +57,8 @@ from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
-from gridctl.model.findings import Decision
-from gridctl.model.rehearsals import without_rehearsals
+from gridctl.model.health.findings import Decision
+from gridctl.model.recovery.rehearsals import without_rehearsals
 from gridctl.model.runs import Incident
 
 

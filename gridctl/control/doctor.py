@@ -5,19 +5,19 @@ import time
 from collections.abc import Iterator
 
 import gridctl
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import NodeStatus
 from gridctl.client.protection import protection_of
 from gridctl.control import connect
 from gridctl.control.hosted.checks import Check, check_files, guarded
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.home import Home
-from gridctl.model import hostlist
-from gridctl.model.attestation import Attestations, Selection, by_text
+from gridctl.model.cluster import hostlist
+from gridctl.model.display.lag import lag_warning
 from gridctl.model.fleet import Node, unmonitored
-from gridctl.model.lag import lag_warning
-from gridctl.model.protection import SPARE, JobProtection
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.recovery.protection import SPARE, JobProtection
+from gridctl.model.recovery.rollout import RolloutStatus
+from gridctl.model.security.attestation import Attestations, Selection, by_text
 
 #: An agent renews with ten days left; until then nothing is wrong.
 EXPIRY_WARN_S = 9 * 86400.0

@@ -9,8 +9,8 @@ import signal
 import sys
 
 from gridctl.client.spawn import take_lock
+from gridctl.config.ha_settings import ha_folder, load_settings
 from gridctl.errors import ConfigError
-from gridctl.ha_settings import ha_folder, load_settings
 from gridctl.home import Home
 
 POLL_S = 2.0

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from gridagent.wire.rehearsal import ASSUMPTIONS
 from gridctl.demo.fleet import free_port
-from gridctl.model.rehearsals import AssumptionResult
+from gridctl.model.recovery.rehearsals import AssumptionResult
 
 #: For two processes to import torch and connect NCCL, and for the check.
 DEADLINE_S = 120.0

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from gridagent.wire import Owner
 from gridctl.errors import Refused, UsageError
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import Node
-from gridctl.model.hostlist import compress
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 #: torchrun's rendezvous, the port below MASTER_PORT for pods, MASTER_PORT, and Linux's ephemeral range.

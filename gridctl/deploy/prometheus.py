@@ -9,8 +9,8 @@ from typing import Any
 
 import yaml
 
+from gridctl.common.package_data import package_text
 from gridctl.deploy.grafana import DASHBOARD_FILE, dashboard
-from gridctl.package_data import package_text
 
 RULES_FILE = "gridctl.rules.yml"
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import PurePath
 
+from gridctl.common.package_data import package_text
 from gridctl.errors import UsageError
 from gridctl.home import Home
-from gridctl.package_data import package_text
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: The kernel's limit for a Unix socket's path, less the name of the agent's.

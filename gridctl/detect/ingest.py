@@ -9,7 +9,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.detect.unchanged import Shape
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Output
+from gridctl.model.health.findings import Output
 from gridctl.rules.tables import DetectPolicy
 
 

@@ -27,8 +27,8 @@ from gridctl.detect.liveness.sources import Sources
 from gridctl.detect.standing import Standing
 from gridctl.detect.unchanged import Shape, UnchangedSamples, Value, comparable
 from gridctl.detect.verdict import grounds, weight
-from gridctl.model.actions import stronger
-from gridctl.model.findings import (
+from gridctl.model.health.actions import stronger
+from gridctl.model.health.findings import (
     SEVERITIES,
     Decision,
     Finding,

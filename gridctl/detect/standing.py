@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

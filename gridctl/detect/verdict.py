@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import combinations
 
-from gridctl.model.findings import SEVERITIES, Finding
+from gridctl.model.health.findings import SEVERITIES, Finding
 
 _CRITICAL = SEVERITIES.index("critical")
 #: Faults that are not defects of the node: two of these are no reason to evacuate it.

@@ -21,7 +21,7 @@ from gridctl.detect.job.hangs import Jobs
 from gridctl.detect.job.numerics import Numerics
 from gridctl.detect.job.stragglers import Steps
 from gridctl.detect.node import NodeWatch
-from gridctl.model.findings import Finding, Output, Suppressed, WatchedNode
+from gridctl.model.health.findings import Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import DetectPolicy
 
 _OPERATOR = "operator"

@@ -35,8 +35,8 @@ from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm, unexplained_nodes
 from gridctl.diagnose.slurm.stepd import slurmstepd
 from gridctl.diagnose.unread import UNREAD_RULES, stands_alone, unread_inputs
-from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.diagnosis import Diagnosis, InputText
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 from gridctl.rules.tables import DetectPolicy
 

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import Row, rows_of
 from gridctl.diagnose.input.text import understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 from gridctl.rules.tables import builtin, xid_row

@@ -12,7 +12,7 @@ from itertools import chain, islice
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.host import HostEvent
 from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridagent.signals.nvidia import Xid
@@ -38,7 +38,7 @@ from gridctl.diagnose.input.pieces import Line, Piece
 from gridctl.diagnose.input.prefilter import Test, containing, like
 from gridctl.diagnose.input.text import Scan, Sifted, all_lines, pieces_of, understood
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.classify import classify_event
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware

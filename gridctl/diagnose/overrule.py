@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gridagent.signals.lines import unwrap
 from gridctl.diagnose.job.unknown import origin_of_exception
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import clean, with_remarks
 
 _OF_JOB = ("cuda.", "job.", "nccl.", "torch.", "recorder.", "reading.")

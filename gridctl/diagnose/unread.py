@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Sequence
 from itertools import filterfalse, islice
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridctl.diagnose.gpu.errors import error_of
 from gridctl.diagnose.gpu.lspci import Lspci
@@ -25,7 +25,7 @@ from gridctl.diagnose.job.decorations import undecorated
 from gridctl.diagnose.job.messages import message_in
 from gridctl.diagnose.job.nccl import PEER_WORDS
 from gridctl.diagnose.job.torch_log import WATCHDOG_WORDS
-from gridctl.model.diagnosis import DamagedInput, Diagnosis
+from gridctl.model.health.diagnosis import DamagedInput, Diagnosis
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 UNREAD_RULES = (

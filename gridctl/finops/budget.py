@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops.figure import FRACTION, amount
 from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, NODES
 from gridctl.finops.inputs.spend import MONTHS

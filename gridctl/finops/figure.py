@@ -5,7 +5,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from gridctl.model import units
+from gridctl.model.display import units
 
 Source = Literal["measured", "configured", "prior"]
 MEASURED: Final = "measured"

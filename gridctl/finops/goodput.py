@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.errors import UsageError
 from gridctl.finops.enough import KNOWN_SHARE_MIN, TOO_LITTLE, too_little
 from gridctl.finops.figure import CONFIGURED, FRACTION, MEASURED, PRIOR, Figure, amount, derived, exact
@@ -31,9 +31,9 @@ from gridctl.finops.spend.values import Values, completed, sampled
 from gridctl.history.report import charts
 from gridctl.history.report.document import Block, Section, Table, Text
 from gridctl.history.review.facts import Cost
+from gridctl.model.display.units import money
 from gridctl.model.fleet import join_names
 from gridctl.model.price import ASSUMED
-from gridctl.model.units import money
 
 _PRICING = (USD_PER_GPU_H, GPUS_PER_NODE, NODE_KW, IDLE_NODE_KW, RESTART_H)
 #: Used only without a record.

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.rates import Gamma, prior_of, tables
 from gridctl.finops.enough import EVENTS_MIN, NODE_DAYS_MIN, too_little
 from gridctl.finops.figure import MEASURED, PRIOR, Figure, Source, amount

@@ -4,7 +4,7 @@ import contextlib
 
 from msgspec.structs import replace
 
-from gridctl.config import load_policy
+from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.policy import Policy

@@ -7,9 +7,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from gridagent import quantity
-from gridagent.quantity import Unit, currency, merged
-from gridagent.toml_file import WARNINGS_MAX, did_you_mean
+from gridagent.common import quantity
+from gridagent.common.quantity import Unit, currency, merged
+from gridagent.common.toml_file import WARNINGS_MAX, did_you_mean
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import PRIOR, Figure
 from gridctl.finops.inputs import Input, catalogue

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops import studies
 from gridctl.finops.figure import CONFIGURED, MEASURED, PRIOR, Figure, amount
 from gridctl.finops.goodput import Goodput

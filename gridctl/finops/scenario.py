@@ -5,15 +5,15 @@ from functools import partial
 
 import msgspec
 
-from gridagent import quantity
-from gridagent.toml_file import did_you_mean
+from gridagent.common import quantity
+from gridagent.common.toml_file import did_you_mean
 from gridctl.errors import UsageError
 from gridctl.finops.figure import CONFIGURED, FRACTION, Figure
 from gridctl.finops.inputs import Input, catalogue
 from gridctl.finops.inputs.common import CHECKPOINT_TB, GPUS_PER_NODE, NODES, SPARES
 from gridctl.finops.plausible import CONFIRMED, likely_mark
 from gridctl.history.report.document import Section, Table
-from gridctl.model import units
+from gridctl.model.display import units
 
 GPUS_A_NODE = "GPUs a node"
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from gridctl import toml_file
+from gridctl.common import toml_file
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import Figure
 from gridctl.finops.inputs import catalogue

@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from gridagent import quantity
+from gridagent.common import quantity
 from gridctl.errors import ConfigError
 
 _BYTES_MAX = 4 << 20

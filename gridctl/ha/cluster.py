@@ -7,10 +7,10 @@ from typing import NamedTuple, Self
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from gridctl.config.ha_settings import ha_folder
 from gridctl.errors import ConfigError
 from gridctl.ha.database import Database, NoDatabase
 from gridctl.ha.member import Member
-from gridctl.ha_settings import ha_folder
 from gridctl.home import Home
 
 URL_FILE, KEY_FILE = "database.url", "sealing.key"

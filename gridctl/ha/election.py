@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import msgspec
 
+from gridctl.config.ha_settings import Settings
 from gridctl.errors import GridctlError
 from gridctl.ha.cluster import Cluster
 from gridctl.ha.elector import FIT, UNFIT, Candidate
-from gridctl.ha_settings import Settings
 
 
 class Election:

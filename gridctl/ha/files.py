@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridctl.ha_settings import ha_folder
+from gridctl.config.ha_settings import ha_folder
 from gridctl.home import Home
 from gridctl.trust import write_file
 

@@ -15,13 +15,13 @@ from pathlib import Path
 import msgspec
 
 from gridagent.journal import GENESIS, Journal, read, read_verified
-from gridctl.config import check_policy, holder_name, load_fleet
+from gridctl.config.files import check_policy, holder_name, load_fleet
+from gridctl.config.ha_settings import Settings, ha_folder, load_settings
 from gridctl.errors import ConfigError, Refused, UsageError
 from gridctl.ha.cluster import KEY_BYTES, KEY_FILE, URL_FILE, Cluster
 from gridctl.ha.files import SYNCED_FILE, SharedFiles
 from gridctl.ha.history import copy_history, prune_spool
 from gridctl.ha.journal import BATCH_RECORDS, BATCH_S, PostgresJournal, load
-from gridctl.ha_settings import Settings, ha_folder, load_settings
 from gridctl.history.storage.base import Store
 from gridctl.history.storage.compact import HistoryPaths
 from gridctl.history.storage.locate import store_at

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
+from gridctl.config.ha_settings import load_settings
 from gridctl.errors import GridctlError, Refused
 from gridctl.ha.files import SharedFiles
-from gridctl.ha_settings import load_settings
 from gridctl.home import Home
 from gridctl.trust import TrustError
 from gridctl.trust.checkpoints import AuditKey, account

@@ -4,9 +4,9 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.attestation import REFUSAL, Binding
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Run
+from gridctl.model.security.attestation import REFUSAL, Binding
 
 BOUND, FORGOTTEN, CHANGED = "tpm-bound", "tpm-forgotten", "attestation-changed"
 #: The verdict for one transfer, and what followed a run's refusal.

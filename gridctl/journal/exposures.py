@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.exposure import STORED, Exposure
+from gridctl.model.security.exposure import STORED, Exposure
 
 
 class OpenExposures:

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from gridctl.model.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
-from gridctl.model.drains import DRAIN_WAIT
-from gridctl.model.ladder import LadderEvent, Trouble
+from gridctl.model.cluster.drains import DRAIN_WAIT
+from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
 from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.journal import Record
-from gridagent.plural import plural
 from gridctl.detect.fleet.grouping import Index
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL
 from gridctl.journal.handling import Handling
-from gridctl.model.actions import RECOVER
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.health.actions import RECOVER
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, TimelineEntry

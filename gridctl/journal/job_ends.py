@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
-from gridctl.model.scheduler import JOB_END
+from gridctl.model.cluster.scheduler import JOB_END
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0

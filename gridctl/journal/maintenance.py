@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase
 from gridctl.model.plans import Gate
-from gridctl.model.pool import Slot
+from gridctl.model.recovery.pool import Slot
 
 
 class MaintenanceRecords:

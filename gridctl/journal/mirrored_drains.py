@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from gridctl.model.scheduler import ACTIONS
+from gridctl.model.cluster.scheduler import ACTIONS
 
 _SCHEDULERS = {what: scheduler for scheduler, actions in ACTIONS.items() for what in actions}
 

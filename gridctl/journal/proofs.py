@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from gridagent.wire.proof import IDENTICAL, NOT_CHECKED
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job
-from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
-from gridctl.model.proofs import VERDICTS, Proved, RankProof
+from gridctl.model.recovery.proofs import VERDICTS, Proved, RankProof
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.proofs import run_proofs

@@ -1,7 +1,7 @@
 """Fold the journal into the snapshots and checkpoints that were last set for each job's name."""
 
 from gridctl.model.plans import Plan
-from gridctl.model.protection import RUNBOOK_OF, SNAPSHOTS, Wanted
+from gridctl.model.recovery.protection import RUNBOOK_OF, SNAPSHOTS, Wanted
 
 _WHAT = {runbook: what for what, runbook in RUNBOOK_OF.items()}
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
 _EARLIER_MAX = 32
 

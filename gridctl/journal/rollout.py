@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gridctl.assess.rollout import criteria, scope, why_not_covered, why_tripped
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
-from gridctl.model.rollout import RolloutStatus, Swap
+from gridctl.model.recovery.rollout import RolloutStatus, Swap
 
 #: A loss spike that is found this soon after a cutover counts against the swap.
 SPIKE_WITHIN_S = 1800.0

@@ -39,12 +39,12 @@ from gridctl.journal.recoveries import Recoveries
 from gridctl.journal.rollout import RolloutRecords
 from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.waiting_drains import WaitingDrains
-from gridctl.model.live import Saved
+from gridctl.model.display.live import Saved
 from gridctl.model.plans import Plan
-from gridctl.model.protection import RUNBOOK_OF
-from gridctl.model.rehearsals import Rehearsal
+from gridctl.model.recovery.protection import RUNBOOK_OF
+from gridctl.model.recovery.rehearsals import Rehearsal
+from gridctl.model.recovery.transfers import Outcome
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.model.transfers import Outcome
 from gridctl.notify.schedule import NoticeHistory
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.claims import Claims

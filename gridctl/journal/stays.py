@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import inf
 
 from gridagent.journal import Record
-from gridctl.model.tenants import UNKNOWN
+from gridctl.model.security.tenants import UNKNOWN
 
 
 @dataclass

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from gridagent.journal import Record
 from gridctl.journal.incidents import ACTION_TEXTS
-from gridctl.model.masking import GROUNDS_HIDDEN, masked
-from gridctl.model.tenants import UNKNOWN, Tenants
+from gridctl.model.security.masking import GROUNDS_HIDDEN, masked
+from gridctl.model.security.tenants import UNKNOWN, Tenants
 
 #: How much an incident is the tenant's: of a node that it may see; of one that ran only its jobs; its own.
 SEEN, AFFECTED, OWN = 1, 2, 3

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridctl.model.drains import DRAIN_WAIT, Drain
+from gridctl.model.cluster.drains import DRAIN_WAIT, Drain
 
 
 class WaitingDrains:

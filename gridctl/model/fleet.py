@@ -18,8 +18,8 @@ from gridagent.wire import (
     Seat,
     SpareStatus,
 )
-from gridctl.model.quorum import Quorum, Voice, job_state, quorum_of
-from gridctl.model.tenants import UNKNOWN
+from gridctl.model.recovery.quorum import Quorum, Voice, job_state, quorum_of
+from gridctl.model.security.tenants import UNKNOWN
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):

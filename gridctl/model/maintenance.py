@@ -5,12 +5,12 @@ from typing import Annotated, Literal
 import msgspec
 
 from gridagent.wire import Owner
-from gridctl.model.attestation import ATTESTATION_FAILED
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.plans import Gate
-from gridctl.model.protection import PROTECTION_LOST
-from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
-from gridctl.model.rollout import AUTO_DISARMED
+from gridctl.model.recovery.protection import PROTECTION_LOST
+from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.recovery.rollout import AUTO_DISARMED
+from gridctl.model.security.attestation import ATTESTATION_FAILED
 
 #: The work on a node. command: `renew` from its agent.toml; repair, replace: done by a person, who reports
 #: completion (a replacement must show in the serials); none: only the test; evict: quarantine.

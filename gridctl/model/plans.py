@@ -5,9 +5,9 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
+from gridctl.model.cluster.topology import Ranked
+from gridctl.model.recovery.transfers import Transfer
 from gridctl.model.runbooks import HOT_SWAP, Runbook, traits_of
-from gridctl.model.topology import Ranked
-from gridctl.model.transfers import Transfer
 
 #: An agent's refusal to end a spare that is parked or belongs to another run: this run never held it.
 NOT_TAKEN = "not-taken"
@@ -170,7 +170,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     standing: bool = False  #: the job is stalled in an aborted step, and this plan recovers it
     assume_dead: bool = False  #: `node` is unreachable, and an operator declares its processes dead
     # for a reset
-    action: str = ""  #: its name in `gridctl.model.actions`
+    action: str = ""  #: its name in `gridctl.model.health.actions`
     waiver: str = ""  #: why it proceeds without evidence; "": no waiver
     blockers: list[Blocker] = []  #: none is fatal: a plan with a fatal one is never made
     notes: list[str] = []

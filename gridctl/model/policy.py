@@ -5,14 +5,14 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from gridagent.toml_hints import OR_LIST, usable
-from gridctl.model.attestation import AttestationPolicy
-from gridctl.model.digest import DigestPolicy
-from gridctl.model.name_patterns import split
-from gridctl.model.pool import PoolPolicy
-from gridctl.model.proofs import ProofPolicy
-from gridctl.model.protection import Protect
-from gridctl.model.quorum import QuorumPolicy
+from gridagent.common.toml_hints import OR_LIST, usable
+from gridctl.model.cluster.name_patterns import split
+from gridctl.model.display.digest import DigestPolicy
+from gridctl.model.recovery.pool import PoolPolicy
+from gridctl.model.recovery.proofs import ProofPolicy
+from gridctl.model.recovery.protection import Protect
+from gridctl.model.recovery.quorum import QuorumPolicy
+from gridctl.model.security.attestation import AttestationPolicy
 
 _DAY_S = 86_400
 _Cap = Annotated[int, Meta(ge=0), usable(0, 1_000_000)]

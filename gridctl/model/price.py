@@ -1,6 +1,6 @@
 """The price of a GPU-hour where none is set, and the words that say so."""
 
-from gridctl.model.units import money
+from gridctl.model.display.units import money
 
 ASSUMED_USD_PER_GPU_H = 2.5
 AT_ASSUMED = f"at an assumed {money(ASSUMED_USD_PER_GPU_H)}/GPU-h"

@@ -36,12 +36,12 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire.proof import IDENTICAL
-from gridctl.model.actions import RECOVER
-from gridctl.model.fixes import Fix
-from gridctl.model.proofs import RankProof
-from gridctl.model.transfers import Outcome
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.recovery.fixes import Fix
+from gridctl.model.recovery.proofs import RankProof
+from gridctl.model.recovery.transfers import Outcome
 
 ENDS = ("done", "aborted", "rolled-back", "failed")
 

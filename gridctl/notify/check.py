@@ -3,9 +3,9 @@
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 
-from gridagent.toml_file import did_you_mean
-from gridctl.model import hostlist, name_patterns
-from gridctl.model.findings import SEVERITIES
+from gridagent.common.toml_file import did_you_mean
+from gridctl.model.cluster import hostlist, name_patterns
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.notify.config import Config, Route
 
 #: In the hostlists of all routes. Checking them expands them; matching does not.

@@ -7,12 +7,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from gridagent.toml_file import did_you_mean
-from gridagent.toml_hints import OR_COMMAS, OR_LIST, usable
-from gridctl import toml_file
-from gridctl.config import PLACES
-from gridctl.model import name_patterns
-from gridctl.model.findings import SEVERITIES
+from gridagent.common.toml_file import did_you_mean
+from gridagent.common.toml_hints import OR_COMMAS, OR_LIST, usable
+from gridctl.common import toml_file
+from gridctl.config.files import PLACES
+from gridctl.model.cluster import name_patterns
+from gridctl.model.health.findings import SEVERITIES
 
 #: The labels that routes, groups and silences may use.
 LABELS = ("incident", "kind", "severity", "node", "rack", "job", "owner", "tenant")

@@ -3,9 +3,18 @@
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 
-from gridagent.plural import plural
-from gridctl.model import units
-from gridctl.model.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Digest, Entry, Waiting
+from gridagent.common.plural import plural
+from gridctl.model.display import units
+from gridctl.model.display.digest import (
+    ENDED,
+    FAILED_AGAIN,
+    GAVE_UP,
+    RECOVERED,
+    RUNNING,
+    Digest,
+    Entry,
+    Waiting,
+)
 from gridctl.model.runbooks import RESTART
 from gridctl.notify.config import Config
 from gridctl.notify.messages import Message, one_line

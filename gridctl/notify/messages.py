@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.notify.schedule import STALLED, Notice, Subject
 
 LINE_CHARS_MAX = 300

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.notices import Silence
+from gridctl.model.display.notices import Silence
 from gridctl.notify.config import NOTICES, Config, Labels, Route, matches
 
 #: The event of a morning digest. It has no incidents; its `thread` ends in the Unix time of its period's end.

@@ -19,7 +19,7 @@ from typing import BinaryIO, cast
 
 from gridagent.signals.lines import strip_colours
 from gridctl.errors import ConfigError
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, DamagedInput, InputText
+from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, DamagedInput, InputText
 from gridctl.ports.bundles import archive_kind, members
 from gridctl.ports.compressed import UnreadableArchive, open_decompressed
 

@@ -10,8 +10,8 @@ from gridagent.wire import StreamRecord
 from gridctl.assess.brier_score import Outcome
 from gridctl.assess.fault_history import DAY_S, Entry, hindcast
 from gridctl.assess.rates import Tables
-from gridctl.model.findings import WatchedNode
-from gridctl.model.truth import Truth
+from gridctl.model.health.findings import WatchedNode
+from gridctl.model.health.truth import Truth
 
 #: Note actions that a journal would record as an operator's uncordon.
 _UNCORDON_ACTIONS = ("undrain", "maintenance_end")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gridctl.detect.fleet.families import family
 from gridctl.detect.fleet.grouping import Grouper, Index, Kinship, new_incident, opens_incident
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import Grouping
 

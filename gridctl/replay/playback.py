@@ -9,7 +9,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Output, WatchedNode
+from gridctl.model.health.findings import Output, WatchedNode
 from gridctl.replay.incidents import Opened, ReplayIncidents
 from gridctl.rules.tables import DetectPolicy
 

@@ -21,13 +21,13 @@ from gridctl.assess.forecast import Forecast, forecast
 from gridctl.assess.rates import FleetHistory, base_of, tables
 from gridctl.assess.risk import Index, Known, indices, weights
 from gridctl.errors import ConfigError
-from gridctl.model.actions import RECOVER
-from gridctl.model.device_cache import DeviceLog
-from gridctl.model.devices import NodeDevices
-from gridctl.model.findings import SEVERITIES, Finding, WatchedNode
+from gridctl.model.display.live import Health, IncidentRow, Picture
+from gridctl.model.display.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.fleet import Node, jobs, spares
-from gridctl.model.live import Health, IncidentRow, Picture
-from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.device_cache import DeviceLog
+from gridctl.model.health.devices import NodeDevices
+from gridctl.model.health.findings import SEVERITIES, Finding, WatchedNode
 from gridctl.ports.recording.reader import Header, Recording, job_members
 from gridctl.replay.playback import JUMP_S, Playback
 from gridctl.rules.tables import DetectPolicy

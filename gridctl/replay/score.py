@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.truth import Fault, Truth
+from gridctl.model.health.truth import Fault, Truth
 
 MONTH_S = 30 * 86400.0
 _EARLY_S = 0.001

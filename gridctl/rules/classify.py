@@ -7,7 +7,7 @@ import msgspec
 from gridagent.signals import nvlink
 from gridagent.signals.amd import AmdEvent
 from gridagent.signals.nvidia import Event, GpuLost, InitFailed, Silenced, Unreadable, Xid
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, RecoveryRow, Rule, override_fields, site_source, xid_row
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridctl.model.diagnosis import Diagnosis, Why
+from gridctl.model.health.diagnosis import Diagnosis, Why
 from gridctl.rules.classify import Meaning, by_rule
 from gridctl.rules.cluster import rules
 from gridctl.rules.hardware import hardware

@@ -4,7 +4,7 @@ from functools import cache
 
 import msgspec
 
-from gridctl.package_data import package_text, package_toml
+from gridctl.common.package_data import package_text, package_toml
 from gridctl.rules.tables import Rule, parse_table
 
 TABLES = ("hardware.tsv", "host.tsv")

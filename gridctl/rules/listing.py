@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from gridagent.plural import plural
-from gridctl.package_data import package_text
+from gridagent.common.plural import plural
+from gridctl.common.package_data import package_text
 from gridctl.rules.classify import EVENT_NUMBERS, NVLINK5
 from gridctl.rules.cluster import TABLES as CLUSTER_TABLES
 from gridctl.rules.hardware import TABLES as HARDWARE_TABLES

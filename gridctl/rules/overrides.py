@@ -11,7 +11,7 @@ from functools import cache
 import msgspec
 
 from gridctl.errors import GridctlError
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.model.policy import Caps, XidOverride
 from gridctl.rules.listing import all_rows
 from gridctl.rules.tables import WHEN, DetectPolicy, XidRow, override_fields, site_source, xid_row

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridctl.common.package_data import package_text, package_toml
 from gridctl.errors import ConfigError
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.model.policy import XidOverride
-from gridctl.package_data import package_text, package_toml
 
 PREEMPT = ("yes", "no", "if-fatal")
 TESTS = ("at_least", "at_most", "mask", "below_max", "rises", "rate")

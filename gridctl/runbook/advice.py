@@ -2,7 +2,7 @@
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL
-from gridctl.model.ladder import SCRIPT_FAILED
+from gridctl.model.recovery.ladder import SCRIPT_FAILED
 
 Advice = tuple[str, str]
 

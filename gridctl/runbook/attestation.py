@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from gridagent.wire import Blocker, Member
 from gridctl.errors import Refused
-from gridctl.model.attestation import ATTEST, ATTESTED, REFUSAL
 from gridctl.model.fleet import WAITING, Node, join_names, spares
 from gridctl.model.plans import Move, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import CHECKPOINT_NOW
+from gridctl.model.security.attestation import ATTEST, ATTESTED, REFUSAL
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.references import result_reference
 

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import OPERATION_S_MAX, Checkpointing, Holder, Member, Schedule, SessionReport, plain
 from gridagent.wire.preemption import Preempt
 from gridctl.errors import Refused
-from gridctl.model import units
+from gridctl.model.display import units
 from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
 from gridctl.runbook import protection, tenant_domain

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
 from gridctl.errors import Refused

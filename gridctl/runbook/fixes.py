@@ -11,20 +11,20 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.decide import LEAVING
 from gridctl.detect.job import dead_ranks, troubles
 from gridctl.detect.job.troubles import Sight
-from gridctl.model import ladder
-from gridctl.model.actions import strength
-from gridctl.model.drains import NODE_DRAINED
-from gridctl.model.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names, state_of
-from gridctl.model.hostlist import compress
-from gridctl.model.ladder import Trouble
+from gridctl.model.health.actions import strength
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.policy import Policy
-from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.recovery import ladder
+from gridctl.model.recovery.fixes import FOLLOW, NOTHING, OVERDUE_S, PARK, PERSON, WAIT, Fix, Stall
+from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runbooks import (
     EVACUATE_DEVICE,
     FENCE,
@@ -377,7 +377,9 @@ def _of_divergence(scene: Scene, incident: Incident) -> Fix:
     names = [incident.job] if incident.job else [rank.job for rank in active_ranks(node)] if node else []
     if (job := next(filter(None, map(scene.jobs.get, filter(scene.may_see, names))), None)) is None:
         return Fix(
-            action=PERSON, text="start the job again from a checkpoint from before its loss went wrong"
+            action=PERSON,
+            text="start the job again from before its loss went wrong; if it never was finite,"
+            " fix the script or its data",
         )
     text = f"unless the loss of {job.name} comes back, return to a"
     if job.replication:

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
+from gridctl.model.cluster.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
+from gridctl.model.cluster.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
 from gridctl.model.fleet import ACTIVE_STATES, Node, active_ranks, jobs
-from gridctl.model.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
-from gridctl.model.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
 from gridctl.ports.kubernetes.cordons import objection
 from gridctl.runbook.scheduling import SchedulerView, is_signed
 from gridctl.runbook.swap.pods import eviction_failure

@@ -1,7 +1,7 @@
 """Name the command that moves ranks off a node, in agreement with the node's incident. Pure."""
 
 from gridctl.assess.decide import LEAVING
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.runs import Incident
 
 

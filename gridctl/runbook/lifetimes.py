@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from gridagent.wire import Seat
+from gridctl.model.cluster.scheduler import Allocation
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank
-from gridctl.model.scheduler import Allocation
 
 #: The other ranks of a job get the same signal within this time.
 SETTLE_S = 2.0

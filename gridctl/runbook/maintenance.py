@@ -13,17 +13,17 @@ from functools import cached_property
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.timetable import DueNode, rounds
 from gridctl.errors import Refused
-from gridctl.model import units
+from gridctl.model.cluster.hostlist import compress, expand
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM, Workload
+from gridctl.model.display import units
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Node, active_ranks, join_names, spares
-from gridctl.model.hostlist import compress, expand
-from gridctl.model.live import Saved
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, Terms, Work
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.model.scheduler import KUBERNETES, SLURM, Workload
 from gridctl.runbook.kubernetes_nodes import pods_of
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.reset import GPU_RESET_ACTIONS, REBOOT

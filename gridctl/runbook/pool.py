@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import NodeStatus, Owner, RankStatus, SpareStatus
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node
-from gridctl.model.pool import Slot
+from gridctl.model.recovery.pool import Slot
 
 TRIES_MAX = 6
 #: A spare that has lived this long was parked successfully.

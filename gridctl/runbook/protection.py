@@ -7,15 +7,23 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Cadence, LaunchSpec, Schedule, SessionReport
 from gridctl.assess.cadence import daly_s
 from gridctl.errors import Refused
-from gridctl.model import units
+from gridctl.model.display import units
 from gridctl.model.fleet import Job, Node, Spare, spares
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Policy
-from gridctl.model.protection import ADVISED, RUNBOOK_OF, SNAPSHOTS, Interval, Setting, Wanted, table_for
+from gridctl.model.recovery.protection import (
+    ADVISED,
+    RUNBOOK_OF,
+    SNAPSHOTS,
+    Interval,
+    Setting,
+    Wanted,
+    table_for,
+)
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.spares import choose

@@ -2,17 +2,17 @@
 
 from collections.abc import Iterator, Mapping
 
-from gridagent.plural import plural
-from gridagent.script import script_args
+from gridagent.common.plural import plural
+from gridagent.common.script import script_args
 from gridagent.signals.values import number
 from gridagent.wire import plain
 from gridagent.wire.quorum import QUORUM, QUORUM_STEPS, is_wanted
 from gridagent.wire.rehearsal import Order, Start
 from gridctl.errors import Refused
+from gridctl.model.display.rows import STALE_S
 from gridctl.model.fleet import Node, Sample, join_names
 from gridctl.model.plans import Call, DryCall
-from gridctl.model.rehearsals import TRIALS, Rehearsal, RehearsalRequest, TrialResult
-from gridctl.model.rows import STALE_S
+from gridctl.model.recovery.rehearsals import TRIALS, Rehearsal, RehearsalRequest, TrialResult
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.scheduling import SchedulerView
 from gridctl.runbook.swap.selection import status_of

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Blocker, NodeStatus, ResetReport
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, jobs

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from gridagent.wire import OPERATION_S_MAX, Copy, Release, Terms
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Checkpoint
 from gridctl.model.fleet import Node
+from gridctl.model.recovery.checkpoints import Checkpoint
 from gridctl.runbook.swap.selection import status_of
 
 #: Read timeout: a base time plus one second per `_READ_BYTES`, capped. Released keys are valid as long.

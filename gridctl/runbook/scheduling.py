@@ -5,8 +5,8 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from gridctl.model.scheduler import NOTICE, SchedulerNode
-from gridctl.model.slurm import Reservation
+from gridctl.model.cluster.scheduler import NOTICE, SchedulerNode
+from gridctl.model.cluster.slurm import Reservation
 
 _SIGNED = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
 _CORDON_PREFIX = "gridctl: cordoned"

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gridagent.wire import Blocker
 from gridctl.model.fleet import WAITING, Job, Node, Rank, Spare, join_names, spares
-from gridctl.model.tenants import REHEARSAL, UNKNOWN, Tenants
+from gridctl.model.security.tenants import REHEARSAL, UNKNOWN, Tenants
 
 
 def is_foreign(tenant: str, node: Node) -> bool:

@@ -2,7 +2,7 @@
 
 import random
 
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.simulate.layout import uptime_s
 from gridctl.simulate.story import Patch, Silence
 from gridctl.simulate.values import Sound

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import StreamRecord
-from gridctl.model.truth import Truth
+from gridctl.model.health.truth import Truth
 from gridctl.ports.recording.reader import compressing_writer, truth_path
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.simulate.settings import settings
 
 START = "2026-11-01T00:00:00Z"

@@ -6,7 +6,7 @@ from importlib.resources import files
 
 import msgspec
 
-from gridctl.package_data import package_toml
+from gridctl.common.package_data import package_toml
 
 GPU_YEAR_H = 365.25 * 24
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.truth import Counts, Fault, Noise, Truth
+from gridctl.model.health.truth import Counts, Fault, Noise, Truth
 from gridctl.simulate.layout import Fleet, pci
 from gridctl.simulate.settings import settings
 

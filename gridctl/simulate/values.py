@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 
 Values = dict[str, Any]
 

@@ -1,7 +1,7 @@
 """The log of operators' trust actions, one per line: `trust/acts.jsonl`.
 
 The commands that create, grant and revoke certificates work without a controller, but only the controller
-writes the journal; it imports these lines (`gridctl.control.fleet.tls`). They contain no secrets.
+writes the journal; it imports these lines (`gridctl.control.fleet.trust.tls`). They contain no secrets.
 """
 
 import fcntl

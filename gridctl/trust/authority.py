@@ -29,7 +29,7 @@ from cryptography.x509.oid import NameOID
 from gridagent import identity
 from gridagent.enrolment import JoinToken
 from gridagent.identity import Peer, write_file
-from gridctl.model import team
+from gridctl.model.security import team
 from gridctl.trust import certificates, list_tokens, people, revocations, rootkey, tokens
 from gridctl.trust.errors import NotIssued, NotUsable, TrustError
 

@@ -15,12 +15,12 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent.checkpoint import keys
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.fsync import make_folder
+from gridagent.host.fsync import make_folder
 from gridagent.identity import NAME, write_file
 from gridagent.wire import Release, Shard, SnapshotKey, Terms
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import EXPORTER, Checkpoint, ExportGrant
-from gridctl.model.keys import Split
+from gridctl.model.recovery.checkpoints import EXPORTER, Checkpoint, ExportGrant
+from gridctl.model.security.keys import Split
 from gridctl.trust.revocations import locked
 
 #: Long enough for a large checkpoint over a slow link.

@@ -24,9 +24,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from gridagent import identity
-from gridagent.http_log import server_log
+from gridagent.common.http_log import server_log
+from gridagent.common.nesting import shallow
 from gridagent.identity import IdentityError, write_file
-from gridagent.nesting import shallow
 from gridagent.wire import Refusal
 from gridctl.errors import GridctlError
 from gridctl.trust import certificates, people, refusals, tokens

@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 from gridagent import identity
 from gridagent.identity import IdentityError, Peer
 from gridctl.errors import UsageError
-from gridctl.model.team import ADMIN, ROLES, VIEWER, Caller, Member
+from gridctl.model.security.team import ADMIN, ROLES, VIEWER, Caller, Member
 from gridctl.trust.action_log import read_acts
 
 #: The journal's names for what gridctl does by itself.

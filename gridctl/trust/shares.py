@@ -14,10 +14,10 @@ import shamir_mnemonic
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from shamir_mnemonic.wordlist import WORD_INDEX_MAP
 
-from gridagent.fsync import make_folder
+from gridagent.host.fsync import make_folder
 from gridagent.identity import NAME, write_file
 from gridctl.errors import Refused
-from gridctl.model.keys import HOLDERS_MAX, Split
+from gridctl.model.security.keys import HOLDERS_MAX, Split
 
 #: For a secret of 256 bits.
 WORDS = 33

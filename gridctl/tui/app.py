@@ -16,9 +16,9 @@ from textual.filter import LineFilter
 from textual.screen import ModalScreen
 from textual.theme import Theme
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.errors import UsageError
-from gridctl.model.live import Live, Picture
+from gridctl.model.display.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.local import LOCAL

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from gridctl.errors import GridctlError, Refused, UsageError
-from gridctl.model.live import Live, Picture
+from gridctl.model.display.live import Live, Picture
 from gridctl.tui.data.feed import Feed, KeyPriority, Lost, Told, in_thread
 from gridctl.tui.data.replay import Player
 from gridctl.tui.frame.header import Header

@@ -10,7 +10,7 @@ from gridagent.signals.lines import unwrap
 from gridagent.signals.nvidia import KernelParser, recovery_value
 from gridagent.signals.nvlink import link_fault, registers, switch_error
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 from support.fuzzing import fuzz, mutations
 from support.samples import gpu_tools, hardware_lines, log_lines
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import strategies as st
 
-from gridagent.toml_file import Document, TomlError, convert
+from gridagent.common.toml_file import Document, TomlError, convert
 from gridctl.errors import ConfigError
 from gridctl.finops.inputs import catalogue
 from gridctl.finops.plausible import doubts

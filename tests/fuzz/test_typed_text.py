@@ -4,8 +4,8 @@ from contextlib import suppress
 
 from hypothesis import strategies as st
 
-from gridagent import duration
-from gridctl.model import hostlist
+from gridagent.common import duration
+from gridctl.model.cluster import hostlist
 from gridctl.model.filter import parser
 from support.fuzzing import fuzz, mutations
 

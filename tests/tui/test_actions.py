@@ -5,7 +5,7 @@ from textual.pilot import Pilot
 from textual.widgets import Button, Input
 
 from gridctl.actions.verb import BLAST_FROM, BULK_MAX
-from gridctl.model.live import Health, IncidentRow, Live, NodeRow
+from gridctl.model.display.live import Health, IncidentRow, Live, NodeRow
 from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.actions.confirm import Confirm

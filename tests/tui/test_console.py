@@ -8,7 +8,7 @@ from textual.pilot import Pilot
 from textual.widgets import Input
 
 from gridctl.errors import ConfigError
-from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
+from gridctl.model.display.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.tui.settings.themes import themes
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, ConsoleHarness, play
 

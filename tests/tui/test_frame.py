@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from textual.events import Key
 from textual.pilot import Pilot
 
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.tui.app import known_keys
 from gridctl.tui.bindings import BINDINGS
 from gridctl.tui.frame.footer import Status, footer_lines

@@ -5,7 +5,7 @@ from textual.events import Key
 from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
-from gridctl.model.live import IncidentRow, JobRow, Live, NodeRow, Picture
+from gridctl.model.display.live import IncidentRow, JobRow, Live, NodeRow, Picture
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Run
 from gridctl.tui.actions.confirm import Confirm

@@ -8,7 +8,7 @@ from textual.pilot import Pilot
 from textual.widgets import Input
 
 from gridctl.errors import ConfigError
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.tui.actions.confirm import Field
 from gridctl.tui.app import known_keys
 from gridctl.tui.settings.keys import keymap

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from gridctl.model.live import JobRow
+from gridctl.model.display.live import JobRow
 from gridctl.tui.data.series import POINTS_MAX, JobPoints
 
 JOB = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=0, loss=1.0, step_s=0.5)

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridctl.config import load_fleet, load_policy
-from gridctl.config_check import config_problems, config_warnings, incident_kinds
+from gridctl.config.files import load_fleet, load_policy
+from gridctl.control.config_check import config_problems, config_warnings, incident_kinds
 from gridctl.home import Home
-from gridctl.model import ladder
 from gridctl.model.policy import Policy
+from gridctl.model.recovery import ladder
 from gridctl.notify.config import load
 
 HEAD = '[fleet]\nname = "f"\n'

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridctl import contexts
+from gridctl.common import contexts
 from gridctl.errors import ConfigError, UsageError
 from gridctl.trust.people import Invitation
 

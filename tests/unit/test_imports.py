@@ -105,29 +105,21 @@ def test_asking_the_controller_imports_nothing_heavy() -> None:
 def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     new = json.loads(fresh(IMPORT_THE_TRAINING_SIDE))
     foreign = {name for name in new if name.split(".")[0] not in sys.stdlib_module_names}
-    allowed = (
-        "gridagent.train", "gridagent.wire", "gridagent.framing", "gridagent.names", "gridagent.environment",
-        "gridagent.errors", "gridagent.plural", "gridagent.fsync", "gridagent.redact",
-        "gridagent.script", "gridagent.reserve", "gridagent.exits", "torch", "msgspec", "cryptography",
-        "gridagent.launcher.detect", "gridagent.launcher.notices", "gridagent.open_files",
-        "gridagent.users", "gridagent.checkpoint.keys", "gridagent.checkpoint.snapshot_file",
-        "gridagent.network", "gridagent.surroundings", "gridagent.lanes.marks",
-        "gridagent.agent_link", "gridagent.duration", "gridagent.launcher.exit_barrier",
-        "gridagent.launcher.runner.options", "gridagent.launcher.runner.borrowed",
-        "gridagent.output", "gridagent.command_progress", "gridagent.host_memory",
-    )  # fmt: skip
+    packages = (
+        "torch msgspec cryptography gridagent.train gridagent.wire gridagent.local gridagent.exits"
+        " gridagent.users gridagent.network gridagent.output"
+    ).split()
+    modules = (
+        "errors common.plural common.redact common.script common.duration host.fsync host.reserve"
+        " host.open_files host.memory host.memfd lanes.marks checkpoint.keys checkpoint.snapshot_file"
+        " checkpoint.rpc launcher.detect launcher.notices launcher.exit_barrier launcher.pod.reports"
+        " launcher.runner.options launcher.runner.borrowed"
+    ).split()
     unexpected = {
-        n
-        for n in foreign
-        - {
-            "gridagent.lanes",
-            "gridagent.launcher",
-            "gridagent.launcher.pod",
-            "gridagent.launcher.runner",
-            "gridagent.launcher.pod.reports",
-        }
-        - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.rpc", "gridagent.memfd"}
-        if not any(n == a or n.startswith(a + ".") for a in allowed)
+        name
+        for name in foreign
+        if not any(f"{name}.".startswith(f"{package}.") for package in packages)
+        if not any(f"gridagent.{module}.".startswith(f"{name}.") for module in modules)
     }
     assert unexpected == set()
 

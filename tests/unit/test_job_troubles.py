@@ -9,10 +9,10 @@ from gridagent.wire import NodeStatus
 from gridagent.wire.runner import Activity, Failure, Peer, RunnerStatus
 from gridctl.detect.job import repeats, troubles
 from gridctl.model.fleet import Node
-from gridctl.model.ladder import Trouble
-from gridctl.model.launches import Runner, launches
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy
+from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.launches import Runner, launches
 from gridctl.runbook.restart.placement import Fleet, place
 from gridctl.runbook.restart.rosters import Ring
 

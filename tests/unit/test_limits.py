@@ -17,7 +17,7 @@ ROWS = {
     "diagnose: files": "gridctl.ports.inputs FILES_MAX",
     "Pipes and": "gridctl.ports.inputs SPOOL_BYTES_MAX",
     "A line of a log": "gridagent.signals.lines LINE_CHARS_MAX",
-    "A JSON value": "gridctl.model.diagnosis WHOLE_CHARS_MAX",
+    "A JSON value": "gridctl.model.health.diagnosis WHOLE_CHARS_MAX",
     "Recording: its header": f"{READER} DOCUMENT_BYTES_MAX",
     "Nodes of a recording": f"{READER} NODES_MAX GPUS_MAX NAME_CHARS_MAX",
     "A record": f"{READER} LINE_BYTES_MAX TIME_MAX_S",
@@ -26,9 +26,9 @@ ROWS = {
     "Forecasts": "gridctl.replay.forecast_score NODE_DAYS_MAX DAYS_MAX",
     "simulate:": "gridctl.cli.commands.simulate NODE_HOURS_MAX",
     "Nodes x nodes": "gridctl.cli.commands.simulate PLAN_SIZE_MAX",
-    "TOML file": "gridagent.toml_text FILE_BYTES_MAX LINES_MAX ITEMS_MAX DEPTH_MAX WORD_CHARS_MAX",
-    "Hostlist": "gridctl.model.hostlist NAMES_MAX NAME_CHARS_MAX TEXT_CHARS_MAX",
-    "Hostlists of one reply": "gridctl.model.hostlist MENTIONS_MAX",
+    "TOML file": "gridagent.common.toml_text FILE_BYTES_MAX LINES_MAX ITEMS_MAX DEPTH_MAX WORD_CHARS_MAX",
+    "Hostlist": "gridctl.model.cluster.hostlist NAMES_MAX NAME_CHARS_MAX TEXT_CHARS_MAX",
+    "Hostlists of one reply": "gridctl.model.cluster.hostlist MENTIONS_MAX",
     "Number": "gridctl.cli.numbers NUMBER_MAX",
     "Filter": "gridctl.model.filter.parser TEXT_MAX DEPTH_MAX gridctl.model.filter.terms REGEX_MAX",
     "SQL": "gridctl.history.query.nesting DEPTH_MAX gridctl.history.query.reader MEMORY_MAX",
@@ -39,7 +39,7 @@ ROWS = {
     "One answer": "gridagent.wire.output LINES_MAX gridagent.output.store _ANSWER_BYTES_MAX LINE_BYTES_MAX",
     "A note": "gridctl.control.incidents.actions REASON_BYTES_MAX VALUE_CHARS_MAX",
     "A silence": "gridctl.control.incidents.notifier SILENCE_MAX_S",
-    "JSON in": "gridagent.nesting DEPTH_MAX CONTAINERS_MAX",
+    "JSON in": "gridagent.common.nesting DEPTH_MAX CONTAINERS_MAX",
     "Request to the controller": "gridctl.control.api.server BODY_BYTES_MAX",
     "Request to an agent": "gridagent.api BODY_BYTES_MAX FILE_BYTES_MAX",
     "Request to join": "gridctl.trust.join_server BODY_BYTES_MAX",
@@ -47,7 +47,7 @@ ROWS = {
     "Refusals of one address": "gridctl.trust.refusals PROMPT_MAX WINDOW_S",
     "Agent: a line": "gridagent.telemetry.logs.cursor LINE_BYTES_MAX",
     "The agent's spool": "gridagent.home SPOOL_BYTES_MAX",
-    "A message": "gridagent.framing FRAME_BYTES_MAX",
+    "A message": "gridagent.local.framing FRAME_BYTES_MAX",
     "One [guest]": "gridagent.users.allowance CONNECTIONS_MAX REQUESTS_MAX FRAME_BYTES_MAX"
     " gridagent.users.claims MESSAGE_BYTES_MAX",
     "All guests": "gridagent.users.allowance ALL_CONNECTIONS_MAX",
@@ -96,4 +96,4 @@ def test_every_row_states_its_constants() -> None:
     ],
 )
 def test_the_agent_reads_recordings_within_the_same_limits(agent: str, gridctl: str) -> None:
-    assert constants(f"gridagent.recorded {agent}") == constants(gridctl)
+    assert constants(f"gridagent.telemetry.recorded {agent}") == constants(gridctl)

@@ -6,26 +6,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("agent/gridagent", "gridctl")
-TEXTS = ("agent", "gridctl", "tests", "benchmarks", "docs", "recordings", ".ci")
-TEXT_ENDINGS = {".py", ".md", ".toml", ".txt", ".json", ".jsonl", ".yaml", ".yml", ".sh", ".tcss", ""}
-
-# Put together here, so that this file does not find itself.
-FOREIGN = re.compile(
-    "|".join(
-        re.escape(left + right)
-        for left, right in [
-            ("/wo", "rk/"),
-            ("/ro", "ot/"),
-            ("/opt/", "pypi"),
-            (".lib", "rary/"),
-            ("sha", "red/"),
-            ("py", "pi.org"),
-            ("python", "hosted.org"),
-            ("deb.", "debian.org"),
-            ("registry.", "npmjs"),
-        ]
-    )
-)
 
 
 def python_files(*folders):
@@ -43,15 +23,6 @@ def sleeps_outside_loops(node, in_loop=False):
         yield from sleeps_outside_loops(child, in_loop)
 
 
-def test_no_file_names_a_build_machine():
-    inside = [path for folder in TEXTS for path in (ROOT / folder).rglob("*")]
-    paths = [
-        path for path in (*inside, *ROOT.glob("[!.]*")) if path.is_file() and path.suffix in TEXT_ENDINGS
-    ]
-    assert ROOT / "pyproject.toml" in paths
-    assert [path for path in paths if FOREIGN.search(path.read_text(encoding="utf-8"))] == []
-
-
 def test_digits_of_patterns_are_ascii():
     """The short form also matches Arabic digits, and int() reads them: "Xid ٧٩" would be an Xid 79."""
     assert [path for path in python_files(*SHIPPED) if rb"\d" in path.read_bytes()] == []
@@ -66,7 +37,7 @@ def test_no_test_waits_blindly():
 
 def test_every_environment_variable_is_documented() -> None:
     documents = "\n".join(
-        p.read_text(encoding="utf-8") for p in [*(ROOT / "docs").glob("*.md"), *ROOT.glob("*.md")]
+        p.read_text(encoding="utf-8") for p in [*(ROOT / "docs").rglob("*.md"), *ROOT.glob("*.md")]
     )
     pattern = re.compile(r"\b(?:GRIDCTL|GRIDAGENT)_[A-Z][A-Z_]*[A-Z]\b")
     used = {

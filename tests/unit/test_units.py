@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from gridctl.model import units
+from gridctl.model.display import units
 
 SCALES = {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 SCALES |= {"d": 86400, "GPU-s": 1 / 3600, "GPU-min": 1 / 60, "GPU-h": 1, "%": 0.01, "": 1}

@@ -21,8 +21,8 @@ import msgspec
 
 from gridagent.checkpoint.keys import Bytes
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
-from gridagent.fsync import sync_folder
-from gridagent.host_memory import MemoryClaim
+from gridagent.host.fsync import sync_folder
+from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import RESPONSE_BYTES_MAX, PeerClient, Request
 
 _NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.redact import redacted, redacted_argv, redacted_text
 from gridagent.evidence import Order, Outcome, RankProcess, files, stacks, tools
-from gridagent.redact import redacted, redacted_argv, redacted_text
 from gridagent.users.rights import guest_uid
 from gridagent.users.untrusted import runs_as
 from gridagent.wire import EvidenceItem

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.redact import SplitSecrets, redacted, redacted_text
 from gridagent.evidence import SPOOL_S, Order, RankProcess
-from gridagent.redact import SplitSecrets, redacted, redacted_text
 from gridagent.signals.lines import unwrap
 from gridagent.users.rights import as_owner, guest_uid
 from gridagent.users.untrusted import open_file

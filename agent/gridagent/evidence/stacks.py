@@ -4,8 +4,8 @@ import contextlib
 import os
 from pathlib import Path
 
+from gridagent.common.redact import redacted_argv, redacted_text
 from gridagent.evidence.tools import find, run
-from gridagent.redact import redacted_argv, redacted_text
 
 THREADS_MAX = 512
 FILE_BYTES_MAX = 16 << 10

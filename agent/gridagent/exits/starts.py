@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.environment import seat_from_environment
 from gridagent.exits import notes, process
 from gridagent.exits.notes import Note
 from gridagent.exits.verdict import judge
+from gridagent.local.environment import seat_from_environment
 from gridagent.users.claims import flaw_in
 from gridagent.users.untrusted import files_in, runs_as
 from gridagent.wire import RankStatus

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gridagent.environment import EXIT_REQUEUE
 from gridagent.exits.notes import DETAIL_CHARS_MAX, STOP_SIGNALS, Note
+from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.wire.exits import RankExit
 
 #: A script may save its state after a stop signal. One that runs for longer has not ended because of it.

@@ -19,10 +19,10 @@ from gridagent import identity
 from gridagent.errors import OpFailed, Refused
 from gridagent.fabric.host import device_of, link_is_down, resolved
 from gridagent.home import AgentConfig
+from gridagent.host.probe import TIMEOUT_S
 from gridagent.lanes.congestion import CounterSigns
 from gridagent.lanes.marks import mark
 from gridagent.network.paths import NetworkPath, connect, new_socket, paths_between
-from gridagent.probe import TIMEOUT_S
 from gridagent.telemetry.host.infiniband import InfiniBand
 from gridagent.telemetry.host.sysfs import Tree
 from gridagent.wire.fabric import LOAD_BYTES_MAX, LOAD_S, PROBE_S_MAX, Arrival, PathProbe, PathReading

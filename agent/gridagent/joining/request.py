@@ -13,10 +13,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from gridagent import enrolment, identity
-from gridagent.fsync import sync_folder
+from gridagent.common.toml_file import Document
 from gridagent.home import Home
+from gridagent.host.fsync import sync_folder
 from gridagent.identity import IdentityError, Peer, write_file
-from gridagent.toml_file import Document
 
 #: Joins take turns. In a large fleet, a node that gave up early would only queue again at the end.
 QUEUE_S = 300.0

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from gridagent.errors import OpFailed, Refused
-from gridagent.host_memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import PeerClient, Request
 from gridagent.wire import Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 
+from gridagent.common.script import is_python, script_args
 from gridagent.launcher.spec import LaunchError
-from gridagent.names import FLEET
-from gridagent.script import is_python, script_args
+from gridagent.local.names import FLEET
 from gridagent.wire.preemption import AUTO_RESUME
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

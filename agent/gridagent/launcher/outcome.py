@@ -1,7 +1,7 @@
 """Decide when a supervisor exits, and with which status. Pure: the caller passes the time."""
 
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.launcher.notices import Ended, Holding, Notice
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE
 
 #: A process that has just taken the rank reports well within this time.
 GRACE_S = 2.0

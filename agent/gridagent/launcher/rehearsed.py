@@ -11,11 +11,11 @@ from fnmatch import fnmatchcase
 from importlib.util import find_spec
 from pathlib import Path
 
-from gridagent.environment import JOB_VARIABLES
+from gridagent.common.redact import is_secret, redacted_text
+from gridagent.common.script import is_python, script_args
 from gridagent.errors import Refused
 from gridagent.home import AgentConfig, Home
-from gridagent.redact import is_secret, redacted_text
-from gridagent.script import is_python, script_args
+from gridagent.local.environment import JOB_VARIABLES
 from gridagent.wire.rehearsal import FOLDER_VARIABLE, SETTINGS, Program, Start
 
 _BUILT_IN = ["-m", "gridagent.train.rehearsal.job"]

@@ -12,9 +12,9 @@ import sys
 import time
 from collections.abc import Callable
 
-from gridagent import squeue
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, resumes_by_itself
+from gridagent.common import squeue
 from gridagent.exits.notes import Note
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, resumes_by_itself
 
 #: For any other reason than preemption or the time limit. Without --auto-resume each start may be the same.
 REQUEUES_MAX, REQUEUES_MAX_RESUMING = 5, 100

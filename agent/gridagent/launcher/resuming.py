@@ -7,11 +7,11 @@ import time
 
 import msgspec
 
-from gridagent.environment import hold_s
 from gridagent.errors import AgentError
-from gridagent.framing import WireError
 from gridagent.home import Home
 from gridagent.launcher.spec import LaunchError
+from gridagent.local.environment import hold_s
+from gridagent.local.framing import WireError
 from gridagent.users.guest_home import ask_agent
 from gridagent.wire.preemption import StartAnswer
 

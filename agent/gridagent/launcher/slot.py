@@ -20,14 +20,14 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.common.plural import plural
 from gridagent.errors import AgentError
 from gridagent.exits import notes
 from gridagent.home import Home
 from gridagent.launcher.agent_client import query_agent
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
-from gridagent.plural import plural
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.users.untrusted import read_start
 
 POLL_S, BEAT_S = 1.0, 10.0

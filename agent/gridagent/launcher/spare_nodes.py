@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 
+from gridagent.common.plural import plural
 from gridagent.launcher.command import (
     default_job,
     launcher_options,
@@ -13,7 +14,6 @@ from gridagent.launcher.command import (
     worker_command,
 )
 from gridagent.launcher.spec import LaunchError
-from gridagent.plural import plural
 
 #: A command, and the variables that it gets besides this process's.
 Line = tuple[list[str], dict[str, str]]

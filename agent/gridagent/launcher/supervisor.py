@@ -22,7 +22,6 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.launcher.detect import SUPERVISED, find_store
@@ -31,6 +30,7 @@ from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
 from gridagent.launcher.requeue import is_preempted, requeue_if_due, status_after
 from gridagent.launcher.spec import LaunchError
+from gridagent.local.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.output.capture import drain
 
 _POLL_S, _PROBE_S = 0.05, 1.0

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
-from gridagent.open_files import BACKLOG
+from gridagent.host.open_files import BACKLOG
 
 PATHS_MAX = 8
 IPPROTO_MPTCP = 262

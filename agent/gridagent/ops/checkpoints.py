@@ -20,12 +20,12 @@ from gridagent.checkpoint.orders import Orders
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.checkpoint.stores import FILE, FOLDER
 from gridagent.checkpoint.tiers import TierStores
+from gridagent.common.redact import redacted_text
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
 from gridagent.ops import arguments
-from gridagent.redact import redacted_text
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.users.rights import child_environment, child_options, is_guest
 from gridagent.wire import (
     Holdings,

@@ -8,9 +8,9 @@ import msgspec
 
 from gridagent.errors import ConfigError, Refused
 from gridagent.home import Home
+from gridagent.host.reserve import with_reserve
 from gridagent.identity import write_file
 from gridagent.ops import arguments
-from gridagent.reserve import with_reserve
 from gridagent.wire import OpRequest
 
 GRIDCTL = "gridctl"

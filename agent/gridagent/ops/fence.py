@@ -10,7 +10,7 @@ from gridagent.errors import Refused
 from gridagent.exits.notes import Note
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.users.untrusted import send_signal
 from gridagent.wire import OpRequest
 

@@ -12,17 +12,17 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from gridagent.common.redact import is_secret
 from gridagent.errors import OpFailed, Refused, SessionLost
+from gridagent.host.open_files import make_room
 from gridagent.identity import Peer
 from gridagent.launcher.spec import Launches
-from gridagent.open_files import make_room
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.progress import EXTENDING
-from gridagent.redact import is_secret
-from gridagent.session_state import Session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
+from gridagent.sessions.state import Session
 from gridagent.wire import (
     Checkpointing,
     HandoverCut,

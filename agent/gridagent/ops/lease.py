@@ -14,8 +14,8 @@ from typing import Annotated
 import msgspec
 
 from gridagent.errors import ConfigError, Refused
+from gridagent.host.reserve import with_reserve
 from gridagent.identity import write_file
-from gridagent.reserve import with_reserve
 from gridagent.wire import LeaseReply, LeaseRequest
 
 TTL_S_MAX = 120.0

@@ -16,18 +16,18 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
-from gridagent import surroundings
 from gridagent.checkpoint import keys
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.errors import OpFailed, Refused
 from gridagent.exits import process
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
+from gridagent.local import surroundings
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
 from gridagent.ops.spares import SparePark
-from gridagent.session_state import Session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
+from gridagent.sessions.state import Session
 from gridagent.users.rights import guest_uid, is_guest
 from gridagent.users.start_as import Start
 from gridagent.users.untrusted import send_signal

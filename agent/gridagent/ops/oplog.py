@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from gridagent.errors import ConfigError, Refused
+from gridagent.host.reserve import with_reserve
 from gridagent.journal import Journal, JournalError, JournalFull, read, verify
-from gridagent.reserve import with_reserve
 from gridagent.wire import OpRequest, OpStatus, plain
 
 #: Operations that no recovery needs. On a full disk they are refused, and leave the reserve alone.

@@ -12,7 +12,7 @@ from gridagent.ops.oplog import OpLog
 from gridagent.ops.snapshot_keys import SnapshotKeys
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.output.store import OutputStore
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.wire import OpRequest, plain
 from gridagent.wire.exposure import Gone, Inquiry, PurgeReport
 

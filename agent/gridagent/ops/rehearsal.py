@@ -21,7 +21,7 @@ from gridagent.launcher.rehearsed import RehearsedProcesses, check_program
 from gridagent.ops import arguments
 from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.cordon import GRIDCTL, Cordons, CordonState
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.telemetry.coverage import Coverage
 from gridagent.wire import OpRequest, plain
 from gridagent.wire.rehearsal import (

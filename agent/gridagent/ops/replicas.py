@@ -10,7 +10,7 @@ from gridagent.errors import OpFailed, Refused, SessionLost
 from gridagent.ops import arguments
 from gridagent.ops.fence import KillRank
 from gridagent.ops.handover import Handovers, SpecialiseSpare, target_session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.wire import OpRequest
 from gridagent.wire.quorum import PublicKey
 

@@ -21,15 +21,15 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.redact import redacted_text
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig
-from gridagent.memfd import memfd_create
+from gridagent.host.memfd import memfd_create
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.oplog import OpLog
-from gridagent.redact import redacted_text
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.telemetry.gpu.source import Gpus
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool

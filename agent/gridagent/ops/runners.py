@@ -10,7 +10,7 @@ from gridagent.errors import Refused, SessionLost
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
 from gridagent.ops.handover import check_may_take, target_session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.wire import LaunchSpec, OpRequest
 from gridagent.wire.runner import AwaitCheckpoint, End, Park, Roster, Start, Stop, runner_of
 

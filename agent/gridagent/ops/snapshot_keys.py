@@ -11,7 +11,7 @@ from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.errors import OpFailed
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import SnapshotStore
-from gridagent.session_state import Session
+from gridagent.sessions.state import Session
 from gridagent.wire import OpRequest, Release, Snapshot, Terms, plain
 from gridagent.wire.protection import SnapshotOffer
 

@@ -21,8 +21,8 @@ from typing import BinaryIO
 
 from gridagent.checkpoint.shared_parent import is_safe, reclaim
 from gridagent.errors import OpFailed
-from gridagent.fsync import sync_folder
 from gridagent.home import AgentConfig, Home
+from gridagent.host.fsync import sync_folder
 from gridagent.identity import write_file
 from gridagent.users.rights import is_guest
 from gridagent.wire import Snapshot

@@ -14,15 +14,15 @@ import msgspec
 from gridagent import identity
 from gridagent.checkpoint.orders import Orders
 from gridagent.errors import OpFailed, Refused
-from gridagent.host_memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim
 from gridagent.lanes.client import PeerClient
 from gridagent.lanes.pacing import Flow
 from gridagent.lanes.routes import Routes
 from gridagent.lanes.uploads import Assembly, upload
 from gridagent.ops import arguments
 from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
-from gridagent.session_state import Session
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
+from gridagent.sessions.state import Session
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, Holder, OpRequest, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt

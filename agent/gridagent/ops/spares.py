@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
 from gridagent.ops.handover import target_session
-from gridagent.plural import plural
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.users.folders import guest_folder
 from gridagent.users.rights import child_environment, child_options, guest_uid
 from gridagent.users.untrusted import open_file, send_signal

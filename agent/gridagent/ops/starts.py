@@ -5,8 +5,8 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from gridagent.framing import WireError
-from gridagent.names import job_name_error
+from gridagent.local.framing import WireError
+from gridagent.local.names import job_name_error
 from gridagent.ops import arguments
 from gridagent.users.names import job_of
 from gridagent.wire import OpRequest, plain

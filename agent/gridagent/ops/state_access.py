@@ -6,7 +6,7 @@ from gridagent.checkpoint.orders import Orders
 from gridagent.ops import Effect, arguments
 from gridagent.ops.snapshot_keys import SnapshotKeys
 from gridagent.ops.snapshot_store import SnapshotStore
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.wire import Checkpointing, HandoverJoin, OpRequest, Replication, Resume
 
 KINDS = ("job.replicate", "job.checkpoint", "job.resume", "handover.join")

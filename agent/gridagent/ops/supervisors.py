@@ -9,7 +9,7 @@ import msgspec
 
 from gridagent.errors import Refused
 from gridagent.ops import arguments
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.users.untrusted import send_signal
 from gridagent.wire import OpRequest, SupervisorStatus
 

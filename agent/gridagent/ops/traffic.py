@@ -9,7 +9,7 @@ from gridagent.lanes.congestion import CounterSigns, steps_have_slowed
 from gridagent.lanes.routes import Routes
 from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.cordon import Cordons
-from gridagent.sessions import Sessions
+from gridagent.sessions.server import Sessions
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import plain

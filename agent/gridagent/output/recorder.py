@@ -22,7 +22,7 @@ from math import inf
 if __name__ == "__main__":
     sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
 
-from gridagent.redact import SplitSecrets, redacted_text
+from gridagent.common.redact import SplitSecrets, redacted_text
 
 PART_BYTES, PARTS_MAX = 1 << 20, 4
 #: Of one user on one node.

@@ -9,9 +9,9 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from gridagent.common.redact import SplitSecrets, redacted_text
 from gridagent.output.capture import FOLDER
 from gridagent.output.recorder import LINE_BYTES_MAX, files_of, last_drawn, open_folder, prune
-from gridagent.redact import SplitSecrets, redacted_text
 from gridagent.users.folders import guest_folder
 from gridagent.users.names import USERS_FOLDER, uid_in
 from gridagent.users.untrusted import files_in

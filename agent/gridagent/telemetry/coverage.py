@@ -6,9 +6,9 @@ from typing import Annotated
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
-from gridagent.plural import plural
 from gridagent.telemetry import MonitoredSource, discovery
 from gridagent.telemetry.gpu.amdsmi import AmdSmi
 from gridagent.telemetry.gpu.nvml import Nvml, is_kernel_log

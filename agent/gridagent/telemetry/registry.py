@@ -5,7 +5,7 @@ import math
 from pathlib import Path
 from urllib.parse import parse_qsl
 
-from gridagent import duration
+from gridagent.common import duration
 from gridagent.errors import ConfigError
 from gridagent.home import Home
 from gridagent.telemetry import MonitoredSource

@@ -11,8 +11,8 @@ from urllib.parse import parse_qsl
 
 from gridagent.errors import ConfigError
 from gridagent.home import Home
-from gridagent.recorded import records_of
 from gridagent.telemetry import WORKING, Condition, Reading
+from gridagent.telemetry.recorded import records_of
 
 KINDS = frozenset({"sample", "log", "probe", "note"})
 TRIGGER_POLL_S = 0.2

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.reserve import with_reserve
+from gridagent.host.reserve import with_reserve
 from gridagent.wire import StreamRecord
 
 SYNC_S = 0.2

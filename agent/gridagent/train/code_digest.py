@@ -36,7 +36,7 @@ def _content(path: Path) -> bytes:
 
 def _agent_code() -> str:
     here = Path(__file__).parent
-    paths = [*here.rglob("*.py"), *here.parent.glob("wire/*.py"), here.parent / "framing.py"]
+    paths = [*here.rglob("*.py"), *here.parent.glob("wire/*.py"), here.parent / "local/framing.py"]
     return _digest((path.relative_to(here.parent).as_posix(), _content(path)) for path in paths)
 
 

@@ -10,8 +10,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.agent_link import Link
-from gridagent.environment import initial_environment, seat_from_environment, variable_digests
+from gridagent.local.agent_link import Link
+from gridagent.local.environment import initial_environment, seat_from_environment, variable_digests
 from gridagent.train import gpu_choice
 from gridagent.train.code_digest import AGENT_CODE, script_digest
 from gridagent.train.collectives.group import GroupRegistry
@@ -36,7 +36,7 @@ class Context:
     parked_s: float = 0.0  #: the age of a spare's process when it got its rank's command
     startup_s: float = 0.0  #: from the start of the script to the end of its first step
     script: str = ""  #: digest of the script; "" before there is a session
-    #: Digests of the script's environment variables, see `gridagent.environment`.
+    #: Digests of the script's environment variables, see `gridagent.local.environment`.
     environment: dict[str, str] | None = field(
         default_factory=lambda: variable_digests(initial_environment())
     )

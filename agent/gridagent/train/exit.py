@@ -11,11 +11,11 @@ import time
 from typing import Any
 
 from gridagent import wire
-from gridagent.environment import EXIT_REQUEUE, hold_s, release_exit_status
+from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
+from gridagent.local.environment import EXIT_REQUEUE, hold_s, release_exit_status
 from gridagent.network.bundle import finish_sending
-from gridagent.redact import redacted_text
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER

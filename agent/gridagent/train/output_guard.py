@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-from gridagent.memfd import memfd_create
+from gridagent.host.memfd import memfd_create
 
 #: These write on behalf of their caller. Other libraries write caches, which they read back.
 _PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}

@@ -20,14 +20,15 @@ from typing import Any
 import msgspec
 import torch
 
-from gridagent import command_progress, wire
-from gridagent.agent_link import LinkError
-from gridagent.environment import become_rank_of, release_exit_status
+from gridagent import wire
+from gridagent.common.plural import plural
+from gridagent.common.script import script_args
 from gridagent.launcher.pod.reports import RUNNER_SOCKET
 from gridagent.launcher.runner.borrowed import Loan, become_runner, start_runner
-from gridagent.plural import plural
-from gridagent.script import script_args
-from gridagent.surroundings import describe_pool
+from gridagent.local import command_progress
+from gridagent.local.agent_link import LinkError
+from gridagent.local.environment import become_rank_of, release_exit_status
+from gridagent.local.surroundings import describe_pool
 from gridagent.train import CONTEXT, allocator, gpu_choice
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp

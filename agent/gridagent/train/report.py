@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
-from gridagent.environment import resumes_by_itself
+from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
 from gridagent.train.context import CONTEXT
 from gridagent.train.handover.membership import make_room_for_handover

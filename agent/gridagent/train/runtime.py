@@ -10,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 
 from gridagent import wire
-from gridagent.agent_link import Link
+from gridagent.local.agent_link import Link
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.state.inventory import RankState

@@ -27,12 +27,12 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
-from gridagent.environment import resumes_by_itself
+from gridagent.common.plural import plural
 from gridagent.launcher.pod.reports import Report, keep_reporting
-from gridagent.names import job_name_error
+from gridagent.local.environment import resumes_by_itself
+from gridagent.local.names import job_name_error
+from gridagent.local.surroundings import seal
 from gridagent.output.capture import label
-from gridagent.plural import plural
-from gridagent.surroundings import seal
 from gridagent.train import device, gpu_choice
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver

@@ -15,10 +15,10 @@ from collections.abc import Callable
 import msgspec
 from torch.distributed import Store, distributed_c10d
 
-from gridagent.environment import EXIT_REQUEUE
 from gridagent.launcher.detect import SUPERVISED
 from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
+from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.train.context import CONTEXT
 from gridagent.train.replica_reports import ReplicaReporter
 from gridagent.train.runtime import Runtime

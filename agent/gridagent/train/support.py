@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
-from gridagent.environment import ATTEMPT
+from gridagent.local.environment import ATTEMPT
 from gridagent.train.exit import print_notice
 
 #: The rows of docs/frameworks.md. Any other release is trusted once a proof has passed.

@@ -10,7 +10,7 @@ from gridagent.exits.notes import folder_of
 from gridagent.exits.process import identity
 from gridagent.exits.tracker import KEPT_S, Exits
 from gridagent.launcher.registry import supervisors_in
-from gridagent.names import SESSION_ID
+from gridagent.local.names import SESSION_ID
 from gridagent.users.allowance import CONNECTIONS_MAX, Allowance
 from gridagent.users.folders import RECORDS_FOLDER, guest_folder, make_guest_folder
 from gridagent.users.names import USERS_FOLDER, session_of

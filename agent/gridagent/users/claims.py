@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.names import job_name_error
+from gridagent.local.names import job_name_error
 from gridagent.users.names import job_of, session_of
 from gridagent.wire import Ask, Hello, Message, Phase, Progress, RankExit, Reply, SupervisorStatus
 

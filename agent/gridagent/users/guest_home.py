@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from gridagent.errors import AgentError
-from gridagent.framing import Unframer, WireError, frame
 from gridagent.home import SOCKET_PATH_BYTES_MAX, AgentConfig, Home
+from gridagent.local.framing import Unframer, WireError, frame
 from gridagent.users.folders import SETTINGS_FILE, guest_folder
 from gridagent.wire import Ask
 

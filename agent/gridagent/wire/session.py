@@ -26,7 +26,9 @@ class Hello(Message, tag="hello"):
     epoch: int = 0
     step: int = 0
     facts: dict[str, str] = {}  #: what affects numerics: torch, threads, CPU flags, GPU, ...
-    environment: dict[str, str] | None = None  #: variable -> digest: `gridagent.environment`; None: unknown
+    environment: dict[str, str] | None = (
+        None  #: variable -> digest: `gridagent.local.environment`; None: unknown
+    )
     state: str = ""  #: as in RankStatus or SpareStatus; "": training, or parked
     ward: int = -1  #: as in RankStatus
     gpus: list[int] = []  #: device indices on the node as the process guesses them

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gridagent.plural import plural
-from gridctl.cells import flatten
+from gridagent.common.plural import plural
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
+from gridctl.common.cells import flatten
 from gridctl.errors import UsageError
-from gridctl.model.units import duration
+from gridctl.model.display.units import duration
 
 if TYPE_CHECKING:
     from gridctl.history.query.ask import QueryOptions, Question

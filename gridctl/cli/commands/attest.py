@@ -14,7 +14,7 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, age, listing, present, where_option
 from gridctl.errors import UsageError
-from gridctl.model.attestation import BASELINE, MODES, Attestations
+from gridctl.model.security.attestation import BASELINE, MODES, Attestations
 
 app = typer.Typer(no_args_is_help=True, help="Check with each node's TPM what it has booted.")
 

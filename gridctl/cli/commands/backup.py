@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import local_who, passphrase_from_file, prompt_passphrase
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
@@ -15,7 +15,7 @@ from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.errors import UsageError
 from gridctl.home import Home
-from gridctl.model.units import size
+from gridctl.model.display.units import size
 
 if TYPE_CHECKING:
     from gridctl.backup.status import Summary
@@ -62,7 +62,7 @@ def create(
     The controller may keep running. Exits with 7 if the backup was written, but lacks a key of the keyring.
     """
     from gridctl.backup import create as creating
-    from gridctl.control.fleet.admissions import record
+    from gridctl.control.fleet.trust.admissions import record
 
     home = _own_home(context, "copy the fleet's keys")
     if path == "-" or (path.endswith("/") and not Path(path).is_dir()):

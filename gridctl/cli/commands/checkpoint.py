@@ -30,16 +30,16 @@ from gridctl.cli.page import (
     where_option,
 )
 from gridctl.errors import UsageError
-from gridctl.model.checkpoints import (
+from gridctl.model.display.units import size
+from gridctl.model.fleet import join_names
+from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import (
     Catalog,
     Checkpoint,
     CheckpointRequest,
     Exported,
     Trial,
 )
-from gridctl.model.fleet import join_names
-from gridctl.model.plans import Gate
-from gridctl.model.units import size
 
 app = typer.Typer(
     no_args_is_help=True,

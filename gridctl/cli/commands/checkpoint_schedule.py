@@ -4,7 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions import cadence
 from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
@@ -13,8 +13,8 @@ from gridctl.cli.context import Console, Reason, Yes, time_option
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
 from gridctl.errors import GridctlError
+from gridctl.model.display.units import duration, money
 from gridctl.model.price import ASSUMED, dollars
-from gridctl.model.units import duration, money
 
 ADVICE = (
     Column("by", lambda a: a.by),

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions import nodes as node_actions
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
@@ -14,11 +14,11 @@ from gridctl.cli.dry_run import calls_page
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
 from gridctl.errors import Refused
-from gridctl.model.evidence import CollectedEvidence
+from gridctl.model.display.units import size
 from gridctl.model.fleet import Node
+from gridctl.model.health.evidence import CollectedEvidence
 from gridctl.model.plans import DryCall, Gate
 from gridctl.model.runs import Incident
-from gridctl.model.units import size
 
 ITEMS = (
     Column("name", lambda i: i.name),

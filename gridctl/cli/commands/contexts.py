@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
-from gridctl import contexts
 from gridctl.cli.confirm import prompt_line
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present
+from gridctl.common import contexts
 from gridctl.errors import ConfigError, GridctlError, Refused, UsageError
 from gridctl.home import Home
 

@@ -4,14 +4,14 @@ from typing import Annotated
 
 import typer
 
-from gridctl import contexts
 from gridctl.cli.commands.watch import Listen
 from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
-from gridctl.model.lag import lag_warning
-from gridctl.model.team import StopRequest
+from gridctl.common import contexts
+from gridctl.model.display.lag import lag_warning
+from gridctl.model.security.team import StopRequest
 
 app = typer.Typer(help="Show, start or stop the controller.", no_args_is_help=True)
 

@@ -17,10 +17,10 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, print_preview
 from gridctl.errors import GridctlError
+from gridctl.model.display.units import duration, size
 from gridctl.model.plans import Plan
-from gridctl.model.quorum import NOT_IDENTICAL
+from gridctl.model.recovery.quorum import NOT_IDENTICAL
 from gridctl.model.runs import Run
-from gridctl.model.units import duration, size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

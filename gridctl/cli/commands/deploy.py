@@ -19,7 +19,7 @@ from gridctl.deploy.firewall import PORTS, rules_for
 from gridctl.errors import GridctlError, NoResponse, UsageError
 from gridctl.home import Home
 from gridctl.model.fleet import Node
-from gridctl.model.team import TrustRequest
+from gridctl.model.security.team import TrustRequest
 
 app = typer.Typer(help="Write systemd units, alert rules and firewall rules.", no_args_is_help=True)
 
@@ -56,7 +56,7 @@ def systemd(
 
     The controller's unit runs this home as its owner. Nothing is installed without --install.
     """
-    from gridctl.config import load_fleet
+    from gridctl.config.files import load_fleet
     from gridctl.deploy import systemd as units
 
     console, ttl_s = Console.of(context), seconds(ttl)
@@ -115,7 +115,7 @@ def prometheus(
 
 
 def _listen_address(home: Home) -> str:
-    from gridctl.ha_settings import load_settings
+    from gridctl.config.ha_settings import load_settings
 
     if settings := load_settings(home):
         return settings.listen

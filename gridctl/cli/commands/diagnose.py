@@ -10,7 +10,7 @@ from gridctl.cli import pager
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, terminal_width, use_colour
 from gridctl.cli.page import Output, Page, present
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 
 COLUMNS = (
     Column("severity", lambda d: d["severity"]),
@@ -42,7 +42,7 @@ def diagnose(
     including policy.toml. What it does not understand is reported as missing_data. See docs/diagnose.md.
     """
     from gridctl.cli.verdicts import verdicts
-    from gridctl.config import detect_policy
+    from gridctl.config.files import detect_policy
     from gridctl.control.hosted import config
     from gridctl.diagnose import diagnose as judge
     from gridctl.ports.inputs import open_inputs

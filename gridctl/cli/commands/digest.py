@@ -11,7 +11,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, to_full_builtins
 from gridctl.errors import UsageError
-from gridctl.model.digest import Entry
+from gridctl.model.display.digest import Entry
 
 
 def digest(

@@ -16,7 +16,7 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, age, listing, present, to_full_builtins, where_option
 from gridctl.errors import UsageError
-from gridctl.model.fabric import LOAD, Fabric, FabricQuery, bandwidth_text, latency_text
+from gridctl.model.cluster.fabric import LOAD, Fabric, FabricQuery, bandwidth_text, latency_text
 
 app = typer.Typer(no_args_is_help=True, help="Measure the paths between nodes, and set up their lanes.")
 

@@ -20,10 +20,10 @@ from gridctl.cli.output import STALLED, Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
-from gridctl.model.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix
+from gridctl.model.display.plan_text import Fact
 from gridctl.model.fleet import Job
-from gridctl.model.plan_text import Fact
 from gridctl.model.plans import NOT_PROVEN, Plan
+from gridctl.model.recovery.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix
 from gridctl.model.runbooks import FENCE, RECOVER_RANK
 
 #: By then the cause of a stall is known, and the ranks have noticed a fence.

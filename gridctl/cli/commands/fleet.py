@@ -8,7 +8,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import complete, job_names
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
@@ -28,6 +28,9 @@ from gridctl.cli.stalls import risk_facts, stall_facts
 from gridctl.client.protection import protection_of
 from gridctl.client.stalls import stalls_of
 from gridctl.errors import Refused
+from gridctl.model.display.lag import lag_warning
+from gridctl.model.display.live import shown_state
+from gridctl.model.display.units import step_time
 from gridctl.model.fleet import (
     ACTIVE_STATES,
     Job,
@@ -43,10 +46,7 @@ from gridctl.model.fleet import (
     unmonitored,
     user_of,
 )
-from gridctl.model.lag import lag_warning
-from gridctl.model.live import shown_state
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.model.units import step_time
 
 _SKEWED_S = 1.0
 

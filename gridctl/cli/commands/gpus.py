@@ -12,9 +12,9 @@ from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, escape, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.errors import UsageError
-from gridctl.model import hostlist
-from gridctl.model.devices import NodeDevices, recent_errors, throttled_by
+from gridctl.model.cluster import hostlist
 from gridctl.model.fleet import Node
+from gridctl.model.health.devices import NodeDevices, recent_errors, throttled_by
 
 _PARALLEL = 8
 _FIGURES = ("temp_c", "power_w", "util_pct", "mem_used_mib", "mem_total_mib")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import local_who
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes
@@ -20,7 +20,7 @@ from gridctl.errors import GridctlError, NoResponse, Refused, UsageError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.ha_settings import Settings
+    from gridctl.config.ha_settings import Settings
 
 app = typer.Typer(no_args_is_help=True, help="Run several controllers on PostgreSQL.")
 
@@ -96,7 +96,7 @@ def invite(
     """
     home = _home(context, "invite a controller")
     settings = _settings(home)
-    from gridctl.control.fleet.admissions import record
+    from gridctl.control.fleet.trust.admissions import record
     from gridctl.ha.move import invitation
     from gridctl.ha.shared import changing_files
 
@@ -205,7 +205,7 @@ def _home(context: typer.Context, change: str) -> Home:
 
 
 def _settings(home: Home) -> "Settings":
-    from gridctl.ha_settings import require_settings
+    from gridctl.config.ha_settings import require_settings
 
     return require_settings(home)
 
@@ -226,7 +226,7 @@ def _read_url() -> str:
 
 
 def _confirm(home: Home, yes: bool, reason: str) -> dict[str, str]:
-    from gridctl.config import load_fleet
+    from gridctl.config.files import load_fleet
 
     confirmation = consent(load_fleet(home).fleet.name, yes=yes, reason=reason)
     return {"who": local_who(home), "reason": confirmation.reason}

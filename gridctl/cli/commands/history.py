@@ -6,12 +6,12 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins
-from gridctl.model.units import size
+from gridctl.model.display.units import size
 
 app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and telemetry.")
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
@@ -24,10 +24,10 @@ from gridctl.cli.page import (
 )
 from gridctl.cli.stalls import stall_facts
 from gridctl.client.stalls import stalls_of
-from gridctl.model import units
-from gridctl.model.fixes import Stall
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display import units
 from gridctl.model.price import AT_ASSUMED, dollars
+from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import PassphraseFile, local_who, root_key_prompt
 from gridctl.cli.confirm import check_can_confirm, consent, who
 from gridctl.cli.context import Console, Reason, Yes, to_gate
@@ -15,9 +15,9 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.errors import Refused, UsageError
-from gridctl.model import hostlist
-from gridctl.model.keys import KeyRequest, KeyStatus
+from gridctl.model.cluster import hostlist
 from gridctl.model.plans import Gate
+from gridctl.model.security.keys import KeyRequest, KeyStatus
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -154,8 +154,8 @@ def replace_issuer(
     Needs the root key. Training goes on, unprotected until the nodes have joined again. Exits with 5 if a
     node could not be told.
     """
-    from gridctl.config import load_fleet
-    from gridctl.control.fleet import stolen_issuer
+    from gridctl.config.files import load_fleet
+    from gridctl.control.fleet.trust import stolen_issuer
 
     console = Console.of(context)
     console.require_local("replace the issuer")

@@ -7,7 +7,7 @@ import typer
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present, where_option
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
 
 app = typer.Typer(no_args_is_help=True, help="List Kubernetes's nodes and Jobs.")
 

@@ -14,9 +14,9 @@ from gridctl.cli.job_names import resolve
 from gridctl.cli.output import Column, Format, as_csv, as_json, as_yaml, emit, print_notice
 from gridctl.cli.page import Output
 from gridctl.client.logs import POLL_S, fetch_logs
+from gridctl.common.visible import visible
 from gridctl.errors import NoResponse, UsageError
-from gridctl.model.logs import LogLine, LogQuery, Logs
-from gridctl.visible import visible
+from gridctl.model.display.logs import LogLine, LogQuery, Logs
 
 #: Polls without a process of the job, after which it has ended; and without a controller.
 _ENDED_POLLS, _LOST_POLLS = 3, 120

@@ -37,8 +37,8 @@ from gridctl.cli.page import (
     to_full_builtins,
 )
 from gridctl.errors import UsageError
+from gridctl.model.display.units import duration
 from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms
-from gridctl.model.units import duration
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -10,7 +10,7 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
-from gridctl.model.notices import NotifyStatus, format_matchers
+from gridctl.model.display.notices import NotifyStatus, format_matchers
 
 app = typer.Typer(no_args_is_help=True, help="Test, inspect or silence notifications.")
 

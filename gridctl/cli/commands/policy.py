@@ -12,7 +12,7 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
 from gridctl.errors import Refused
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.recovery.rollout import RolloutStatus
 
 if TYPE_CHECKING:
     from gridctl.rules.tables import DetectPolicy
@@ -122,7 +122,7 @@ def _status_page(found: RolloutStatus) -> Page:
 
 
 def _policy(context: typer.Context) -> "DetectPolicy":
-    from gridctl.config import detect_policy
+    from gridctl.config.files import detect_policy
     from gridctl.control.hosted import config
 
     return detect_policy(config.policy(Console.of(context).home))

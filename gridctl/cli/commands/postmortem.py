@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.commands.incident_actions import Id
 from gridctl.cli.context import Console

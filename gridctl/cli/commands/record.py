@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console, node_names, seconds
 from gridctl.cli.output import print_notice
-from gridctl.model.units import duration, size
+from gridctl.model.display.units import duration, size
 
 if TYPE_CHECKING:
     from gridctl.ports.recording.writer import Recorder

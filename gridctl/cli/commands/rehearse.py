@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from gridagent.script import is_python, script_args
+from gridagent.common.script import is_python, script_args
 from gridagent.wire.rehearsal import ASSUMPTIONS, Program
 from gridctl.cli import complete
 from gridctl.cli.confirm import check_can_confirm, consent, who
@@ -23,8 +23,9 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import GridctlError, NoResponse, UsageError
+from gridctl.model.display.units import duration, rate, size
 from gridctl.model.plans import Gate
-from gridctl.model.rehearsals import (
+from gridctl.model.recovery.rehearsals import (
     CONFIRMATION,
     DEADLINE_S,
     DEADLINE_S_MAX,
@@ -36,7 +37,6 @@ from gridctl.model.rehearsals import (
     Rehearsal,
     RehearsalRequest,
 )
-from gridctl.model.units import duration, rate, size
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

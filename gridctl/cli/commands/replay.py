@@ -59,7 +59,7 @@ def replay(
 
 
 def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:
-    from gridctl.config import detect_policy
+    from gridctl.config.files import detect_policy
     from gridctl.control.hosted import config
     from gridctl.ports.recording.reader import job_members
     from gridctl.replay.playback import Playback

@@ -9,7 +9,7 @@ from gridctl.cli.commands.incidents import alternatives, choice_facts
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, Watch, fetch_and_present, listing, to_full_builtins, where_option
-from gridctl.model.units import duration
+from gridctl.model.display.units import duration
 
 PROBABILITY = "{:.2g}".format
 

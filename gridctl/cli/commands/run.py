@@ -13,8 +13,8 @@ from gridctl.cli.dry_run import calls_page
 from gridctl.cli.follow import follow, run_page
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, present, where_option
+from gridctl.model.display.units import duration
 from gridctl.model.runs import Run
-from gridctl.model.units import duration
 
 app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
 

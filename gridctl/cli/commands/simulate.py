@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli.output import emit, print_notice
 from gridctl.errors import ConfigError, UsageError
 

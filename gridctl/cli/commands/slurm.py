@@ -12,8 +12,8 @@ from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Console, Reason, Yes, node_names, to_gate
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
-from gridctl.model.hostlist import compress
-from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
 from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 
 app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or reserve nodes; signal jobs.")

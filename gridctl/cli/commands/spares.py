@@ -9,8 +9,8 @@ from gridctl.cli.commands.slurm import CheckOnly, change
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present, where_option
-from gridctl.model.pool import NO_SLOTS, SlotRow
-from gridctl.model.slurm import SlurmRequest
+from gridctl.model.cluster.slurm import SlurmRequest
+from gridctl.model.recovery.pool import NO_SLOTS, SlotRow
 
 app = typer.Typer()
 app.callback(invoke_without_command=True)(fleet.spares)

@@ -16,9 +16,9 @@ from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, print_preview, to_full_builtins
 from gridctl.errors import Refused
-from gridctl.model.plan_text import evidence, verdict
+from gridctl.model.display.plan_text import evidence, verdict
+from gridctl.model.display.units import duration
 from gridctl.model.plans import Plan, Request
-from gridctl.model.units import duration
 
 
 class _NodeFirst(TyperGroup):

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from gridctl import contexts
 from gridctl.actions import safety
 from gridctl.actions.verb import Verb
 from gridctl.cli.commands.trust import ControllerUrl, change_trust
@@ -14,8 +13,9 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, listing, local_time, present
+from gridctl.common import contexts
 from gridctl.errors import UsageError
-from gridctl.model.team import Approval, Member, TrustRequest
+from gridctl.model.security.team import Approval, Member, TrustRequest
 
 app = typer.Typer(help="Invite colleagues to this controller, and list them.", no_args_is_help=True)
 

@@ -12,8 +12,8 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
 from gridctl.errors import Refused
-from gridctl.model.hostlist import compress
-from gridctl.model.tenants import LISTS, TenantRow
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.security.tenants import LISTS, TenantRow
 
 app = typer.Typer(no_args_is_help=True, help="Assign users, accounts, namespaces and nodes to tenants.")
 

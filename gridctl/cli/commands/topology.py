@@ -9,7 +9,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present, where_option
-from gridctl.model.topology import Place
+from gridctl.model.cluster.topology import Place
 
 
 def _formatter(form: str) -> Callable[[float | None], str]:

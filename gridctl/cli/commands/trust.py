@@ -16,7 +16,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
@@ -24,8 +24,8 @@ from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
 from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
-from gridctl.model import hostlist
-from gridctl.model.team import TrustChange, TrustRequest
+from gridctl.model.cluster import hostlist
+from gridctl.model.security.team import TrustChange, TrustRequest
 
 ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
 
@@ -59,7 +59,7 @@ def change_trust(console: Console, verb: str, request: TrustRequest) -> TrustCha
     """Enrol, invite or revoke: through a context's controller, or in this home, which needs none."""
     if console.home.context:
         return console.controller.call("POST", f"/v1/trust/{verb}", TrustChange, request)
-    from gridctl.control.fleet import admissions
+    from gridctl.control.fleet.trust import admissions
 
     gate = replace(request.gate, who=local_who(console.home))
     return admissions.change(console.home, verb, replace(request, gate=gate))
@@ -81,7 +81,7 @@ def init(
     The root key is stored in the system keyring or, if no keyring service runs, in a passphrase-protected
     file.
     """
-    from gridctl.control.fleet import admissions
+    from gridctl.control.fleet.trust import admissions
 
     console = Console.of(context)
     console.require_local("create a fleet or renew its issuer")
@@ -203,7 +203,7 @@ def grant(
     Transfer the directory securely, then delete it here. The colleague runs a controller of their own; to
     share yours, use `gridctl team invite`.
     """
-    from gridctl.control.fleet import admissions
+    from gridctl.control.fleet.trust import admissions
 
     console = Console.of(context)
     console.require_local("grant a folder (see `gridctl team invite`)")

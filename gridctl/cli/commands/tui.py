@@ -23,7 +23,7 @@ from gridctl.errors import UsageError
 if TYPE_CHECKING:
     from gridctl.client.api import Client
     from gridctl.demo.simulation import Simulation
-    from gridctl.model.live import Live
+    from gridctl.model.display.live import Live
     from gridctl.model.policy import Policy
 
 _PR_SET_PDEATHSIG = 1

@@ -9,7 +9,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.output import print_notice
 from gridctl.errors import NoResponse
 from gridctl.home import Home
-from gridctl.model.team import StopRequest
+from gridctl.model.security.team import StopRequest
 
 Listen = Annotated[
     str,

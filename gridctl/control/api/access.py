@@ -11,7 +11,7 @@ from aiohttp.typedefs import Handler
 from gridctl.control.api.routes import ADMISSION, Admission, Route
 from gridctl.errors import Refused
 from gridctl.journal.state import ACTOR
-from gridctl.model.team import ADMIN, Caller
+from gridctl.model.security.team import ADMIN, Caller
 from gridctl.trust import IdentityError, join_server, people
 
 #: How long a stream outlives the revocation or expiry of its certificate.

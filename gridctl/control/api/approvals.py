@@ -11,7 +11,15 @@ from gridctl.control.api.routes import ADMISSION, Route, any_segment, caller, js
 from gridctl.control.controller import Controller
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
-from gridctl.model.team import APPROVAL_HEADER, OPERATOR, VIEWER, Approval, ApprovalRequest, Caller, Seat
+from gridctl.model.security.team import (
+    APPROVAL_HEADER,
+    OPERATOR,
+    VIEWER,
+    Approval,
+    ApprovalRequest,
+    Caller,
+    Seat,
+)
 from gridctl.runbook.engine import gates
 from gridctl.trust import people
 

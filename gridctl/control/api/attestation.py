@@ -10,10 +10,16 @@ from gridctl.control.api.selection import select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
 from gridctl.journal.attestations import FORGOTTEN
-from gridctl.model.attestation import BASELINE, Attestation, Attestations, BaselineApproval, Selection
-from gridctl.model.name_patterns import split
+from gridctl.model.cluster.name_patterns import split
 from gridctl.model.plans import Gate
-from gridctl.model.team import ADMIN, OPERATOR, VIEWER
+from gridctl.model.security.attestation import (
+    BASELINE,
+    Attestation,
+    Attestations,
+    BaselineApproval,
+    Selection,
+)
+from gridctl.model.security.team import ADMIN, OPERATOR, VIEWER
 from gridctl.runbook.engine.gates import check_confirmed
 from gridctl.trust import write_file
 from gridctl.trust.tpm.baseline import baseline

@@ -11,9 +11,9 @@ from gridagent.wire import DeviceReport
 from gridctl.control.api.routes import Route, any_segment, json_response
 from gridctl.control.controller import Controller
 from gridctl.errors import Refused
-from gridctl.model.devices import NodeDevices, with_found_xids
 from gridctl.model.fleet import Node
-from gridctl.model.team import VIEWER
+from gridctl.model.health.devices import NodeDevices, with_found_xids
+from gridctl.model.security.team import VIEWER
 from gridctl.ports.agents import AgentError, AgentRefused
 
 ANSWER_S = 5.0

@@ -8,7 +8,7 @@ from gridctl.control.api.routes import Route, caller, json_response, whole_numbe
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.digests import gather
 from gridctl.errors import Refused
-from gridctl.model.team import VIEWER
+from gridctl.model.security.team import VIEWER
 
 
 def routes(fleet: FleetState) -> list[Route]:

@@ -13,10 +13,10 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
 from gridctl.control.runs.path_probes import PathProbes, refusal
 from gridctl.errors import Refused
-from gridctl.model.fabric import LOAD, FabricQuery, SetupOrder
+from gridctl.model.cluster.fabric import LOAD, FabricQuery, SetupOrder
 from gridctl.model.fleet import Node, jobs_on
 from gridctl.model.plans import Gate
-from gridctl.model.team import OPERATOR, VIEWER
+from gridctl.model.security.team import OPERATOR, VIEWER
 from gridctl.ports.agents import AgentError
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node

@@ -4,8 +4,8 @@ from aiohttp import web
 
 from gridctl.control.api.routes import Route, json_response, read_body
 from gridctl.control.controller import Controller
-from gridctl.model.keys import KeyRequest
-from gridctl.model.team import ADMIN, OPERATOR, VIEWER
+from gridctl.model.security.keys import KeyRequest
+from gridctl.model.security.team import ADMIN, OPERATOR, VIEWER
 
 
 def routes(controller: Controller) -> list[Route]:

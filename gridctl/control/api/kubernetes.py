@@ -9,7 +9,7 @@ from gridctl.control.api.routes import Route, json_response
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.kubernetes.checks import checks
 from gridctl.control.kubernetes.listing import job_rows, node_rows
-from gridctl.model.team import VIEWER
+from gridctl.model.security.team import VIEWER
 
 
 def routes(fleet: FleetState) -> list[Route]:

@@ -11,14 +11,14 @@ from typing import Any
 
 from aiohttp import web
 
-from gridagent.http_log import server_log
+from gridagent.common.http_log import server_log
 from gridctl.client.spawn import BACKGROUND, LISTEN_OFF, check_not_stopped, split_listen
 from gridctl.control.api.routes import Route, caller, json_response, read_body
 from gridctl.control.api.server import Service
 from gridctl.control.controller import Controller
-from gridctl.control.fleet import joins
+from gridctl.control.fleet.trust import joins
 from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.model.team import ADMIN
+from gridctl.model.security.team import ADMIN
 from gridctl.trust import Authority, serve_join
 
 log = logging.getLogger("gridctl.control")

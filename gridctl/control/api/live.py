@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from gridctl import __version__
 from gridctl.control.runs.rollout import rollout_status
 from gridctl.detect.job.ended_jobs import listed_jobs
-from gridctl.model.findings import Finding
+from gridctl.model.display.live import Health, JobRow, NodeRow, Picture
+from gridctl.model.display.rows import incident_row, job_row, maintenance_rows, node_row
 from gridctl.model.fleet import WAITING, Node, Spare, spares, state_of
-from gridctl.model.live import Health, JobRow, NodeRow, Picture
-from gridctl.model.rows import incident_row, job_row, maintenance_rows, node_row
+from gridctl.model.health.findings import Finding
 
 if TYPE_CHECKING:
     from gridctl.control.controller import Controller

@@ -11,17 +11,17 @@ from aiohttp import web
 from gridagent.journal import Tail
 from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
+from gridctl.common.visible import visible
 from gridctl.control.api.limited.sight import BATCH, SIGHT, Sight
 from gridctl.control.api.routes import Route, any_segment, json_response, read_body, shielded
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.journal.stays import RankStay, RankStays, tenants_of
+from gridctl.model.display.logs import LogLine, LogQuery, Logs
 from gridctl.model.fleet import JobIndex, join_names
-from gridctl.model.logs import LogLine, LogQuery, Logs
 from gridctl.model.runbooks import RESTART
-from gridctl.model.team import VIEWER
+from gridctl.model.security.team import VIEWER
 from gridctl.ports.agents import AgentError, AgentRefused
-from gridctl.visible import visible
 
 ANSWER_S = 15.0
 #: In a larger fleet only the nodes are asked on which the rank was seen, if there are any.

@@ -16,9 +16,9 @@ from gridctl import __version__
 from gridctl.control.api.routes import Route, json_response
 from gridctl.control.controller import Controller
 from gridctl.model.fleet import Node, disk_warning, jobs, spares, state_of
-from gridctl.model.rehearsals import without_rehearsals
+from gridctl.model.recovery.rehearsals import without_rehearsals
 from gridctl.model.runs import ENDS
-from gridctl.model.team import VIEWER
+from gridctl.model.security.team import VIEWER
 
 #: Name after "gridctl_" -> help.
 METRICS = {

@@ -4,7 +4,7 @@ from aiohttp import web
 
 from gridctl.control.api.routes import Route, json_response
 from gridctl.control.controller import Controller
-from gridctl.model.team import VIEWER
+from gridctl.model.security.team import VIEWER
 
 
 def routes(controller: Controller) -> list[Route]:

@@ -9,9 +9,9 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from gridagent.nesting import shallow
+from gridagent.common.nesting import shallow
 from gridctl.errors import Refused
-from gridctl.model.team import VIEWER, Caller
+from gridctl.model.security.team import VIEWER, Caller
 
 T = TypeVar("T")
 

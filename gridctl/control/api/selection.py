@@ -2,8 +2,8 @@
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model import hostlist
-from gridctl.model.name_patterns import matches, split
+from gridctl.model.cluster import hostlist
+from gridctl.model.cluster.name_patterns import matches, split
 
 
 def select_nodes(fleet: FleetState, text: str) -> list[str]:

@@ -35,9 +35,9 @@ from gridctl.control.api.routes import (
 from gridctl.control.archive import taps
 from gridctl.control.checkpoints.manager import VERBS
 from gridctl.control.controller import Controller
-from gridctl.control.fleet import tenant_admin
 from gridctl.control.fleet.freezes import freeze
 from gridctl.control.fleet.role import NotLeader
+from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.maintenance import manager, quarantine
@@ -45,17 +45,17 @@ from gridctl.control.runs import placement, rollout
 from gridctl.control.slurm.manager import CHANGES, LISTS
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.model.checkpoints import CheckpointRequest
-from gridctl.model.evidence import EvidenceRequest
-from gridctl.model.findings import Finding
-from gridctl.model.live import update_between
+from gridctl.model.cluster.slurm import SlurmRequest
+from gridctl.model.display.live import update_between
+from gridctl.model.display.notices import SilenceRequest
+from gridctl.model.health.evidence import EvidenceRequest
+from gridctl.model.health.findings import Finding
 from gridctl.model.maintenance import MaintenanceRequest
-from gridctl.model.notices import SilenceRequest
 from gridctl.model.plans import Gate, Request
-from gridctl.model.rehearsals import Rehearsal, RehearsalRequest
+from gridctl.model.recovery.checkpoints import CheckpointRequest
+from gridctl.model.recovery.rehearsals import Rehearsal, RehearsalRequest
 from gridctl.model.runs import Incident, IncidentAction
-from gridctl.model.slurm import SlurmRequest
-from gridctl.model.team import ADMIN, OPERATOR, VIEWER, StopRequest
+from gridctl.model.security.team import ADMIN, OPERATOR, VIEWER, StopRequest
 
 #: The records stream sends a line at least this often.
 RECORDS_S = 1.0

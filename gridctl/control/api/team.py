@@ -6,10 +6,10 @@ from aiohttp import web
 
 from gridctl.control.api.routes import Route, caller, json_response, read_body
 from gridctl.control.controller import Controller
-from gridctl.control.fleet import admissions
+from gridctl.control.fleet.trust import admissions
 from gridctl.errors import Refused, UsageError
 from gridctl.journal.state import ACTOR
-from gridctl.model.team import ADMIN, VIEWER, TrustRequest
+from gridctl.model.security.team import ADMIN, VIEWER, TrustRequest
 from gridctl.runbook.engine import gates
 from gridctl.trust import own_identity, people
 

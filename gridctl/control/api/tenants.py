@@ -3,10 +3,10 @@
 from aiohttp import web
 
 from gridctl.control.api.routes import Route, json_response, read_body
-from gridctl.control.fleet import tenant_admin
 from gridctl.control.fleet.state import FleetState
-from gridctl.model.team import ADMIN
-from gridctl.model.tenants import TenantRequest
+from gridctl.control.fleet.tenants import admin as tenant_admin
+from gridctl.model.security.team import ADMIN
+from gridctl.model.security.tenants import TenantRequest
 
 
 def routes(fleet: FleetState) -> list[Route]:

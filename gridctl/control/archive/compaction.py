@@ -6,10 +6,10 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-from gridctl.config import load_policy
+from gridctl.config.files import load_policy
+from gridctl.config.ha_settings import load_settings
 from gridctl.errors import GridctlError
 from gridctl.ha.history import prune_spool
-from gridctl.ha_settings import load_settings
 from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 

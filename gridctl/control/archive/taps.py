@@ -12,8 +12,8 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.control.incidents.monitor import watched_node
 from gridctl.errors import Refused
-from gridctl.model.findings import WatchedNode
 from gridctl.model.fleet import Node, jobs, join_names
+from gridctl.model.health.findings import WatchedNode
 
 #: Records buffered per reader (about 20 MB). Beyond this new samples are dropped, at twice this all.
 BUFFERED_MAX = 20_000

@@ -8,7 +8,7 @@ from gridctl.control.checkpoints.key_audit import audit_key_change
 from gridctl.control.checkpoints.rotation import existing_escrow
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.keys import KeyRequest, KeyStatus, Split
+from gridctl.model.security.keys import KeyRequest, KeyStatus, Split
 from gridctl.runbook.engine import gates
 from gridctl.trust import shares
 from gridctl.trust.escrow import Escrow, lock_all, tenants_with_keys

@@ -8,7 +8,7 @@ from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, ExportGrant
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, ExportGrant
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.engine import gates
 from gridctl.trust.escrow import grant_export

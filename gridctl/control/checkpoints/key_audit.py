@@ -6,8 +6,8 @@ from typing import Any
 
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState
-from gridctl.model.checkpoints import Checkpoint
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import Checkpoint
 
 
 def audit_key_change(

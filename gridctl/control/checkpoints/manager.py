@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Item
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.checkpoints import differences, named, reason_unusable, removals
@@ -21,10 +21,17 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest, Difference, Removal, Trial
 from gridctl.model.fleet import jobs, join_names
-from gridctl.model.launches import launches
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import (
+    Catalog,
+    Checkpoint,
+    CheckpointRequest,
+    Difference,
+    Removal,
+    Trial,
+)
+from gridctl.model.recovery.launches import launches
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import resumes_by_itself

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import NEEDS_ALL_SHARDS, Member, Resume, Schedule, Terms, Vitals, plain
 from gridctl.assess.checkpoints import (
     magnitude,
@@ -27,12 +27,12 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
-from gridctl.model.attestation import REFUSAL
-from gridctl.model.checkpoints import Checkpoint, CheckpointRequest, Trial
-from gridctl.model.exposure import of_key, of_restore, opening
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.model.policy import Policy
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, Trial
+from gridctl.model.security.attestation import REFUSAL
+from gridctl.model.security.exposure import of_key, of_restore, opening
 from gridctl.rules.cluster import limits
 from gridctl.runbook import checkpointing, restoring, tenant_domain
 from gridctl.runbook.attestation import is_barred

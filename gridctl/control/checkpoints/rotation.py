@@ -9,13 +9,13 @@ from contextlib import contextmanager
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.control.checkpoints.key_audit import audit_key_change
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.model.fleet import ACTIVE_STATES, join_names, ranks_of
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.runbook.engine import gates
 from gridctl.trust.escrow import Escrow
 

@@ -1,7 +1,7 @@
 """Tell whoever drains a Kubernetes node why that waits: `kubectl drain` names only the disruption budget."""
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.model.scheduler import KUBERNETES
+from gridctl.model.cluster.scheduler import KUBERNETES
 from gridctl.ports.kubernetes import reports
 
 REASON = "GridctlDrainWaits"

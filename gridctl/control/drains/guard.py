@@ -11,8 +11,8 @@ from gridctl.control.drains.situations import situations
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.drains import Budget
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.drains import Budget
+from gridctl.model.cluster.hostlist import compress
 from gridctl.ports.kubernetes.budgets import Budgets
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.runbook.drains.budgets import covers, wanted_budgets

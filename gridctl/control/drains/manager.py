@@ -16,9 +16,9 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.services import Service, run_forever
-from gridctl.model.drains import NODE_DRAINED, Drain
+from gridctl.model.cluster.drains import NODE_DRAINED, Drain
+from gridctl.model.cluster.scheduler import KUBERNETES, SchedulerNode
 from gridctl.model.fleet import Job
-from gridctl.model.scheduler import KUBERNETES, SchedulerNode
 from gridctl.runbook import lifetimes
 from gridctl.runbook.drains.course import describe, describe_batch_host, next_state, title_of
 

@@ -12,7 +12,7 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.drains import Drain
+from gridctl.model.cluster.drains import Drain
 from gridctl.model.fleet import Job
 from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.runbook.drains.proposals import why_not_again, why_outdated

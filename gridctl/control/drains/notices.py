@@ -21,8 +21,8 @@ from gridctl.control.runs.preempt import preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
+from gridctl.model.cluster.scheduler import NOTICE, SchedulerNode
 from gridctl.model.fleet import Job, Rank
-from gridctl.model.scheduler import NOTICE, SchedulerNode
 from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook import lifetimes
 from gridctl.runbook.kubernetes_nodes import NOTICE_TAINTS_S

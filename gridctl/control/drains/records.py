@@ -3,7 +3,7 @@
 import time
 
 from gridctl.journal.state import POLICY, JournalState, close_incident
-from gridctl.model.drains import DRAIN_WAIT, NODE_DRAINED, Drain
+from gridctl.model.cluster.drains import DRAIN_WAIT, NODE_DRAINED, Drain
 from gridctl.model.plans import Plan
 
 

@@ -4,8 +4,8 @@ from collections.abc import Collection
 
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
 from gridctl.model.fleet import Job, JobIndex, jobs, jobs_on
-from gridctl.model.scheduler import KUBERNETES, SLURM
 from gridctl.runbook.drains.course import Situation, concerns, draining, has_reported, holds_rank
 from gridctl.runbook.lifetimes import allocation_of, live
 

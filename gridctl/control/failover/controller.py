@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from gridctl.config.ha_settings import Settings
 from gridctl.control.controller import Controller
 from gridctl.control.failover.addresses import Addresses
 from gridctl.control.failover.leadership import Leadership
 from gridctl.control.failover.monitor import StandbyMonitor
 from gridctl.control.failover.outage import OutageAlarm
 from gridctl.control.failover.receipts import SharedReceipts
-from gridctl.control.fleet.poller import POLL_S
+from gridctl.control.fleet.polling.poller import POLL_S
 from gridctl.control.services import Service, run_forever
 from gridctl.errors import Refused
-from gridctl.ha_settings import Settings
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import jobs
 
 #: How long a new leader waits for the nodes of stalled jobs: one of them is probably dead.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gridagent.journal import JournalError
+from gridctl.config.ha_settings import Settings
 from gridctl.control.fleet.role import NotLeader, Role
 from gridctl.errors import Refused
 from gridctl.ha.cluster import CUT_OFF, REPORT_S, Cluster
@@ -14,7 +15,6 @@ from gridctl.ha.database import NoDatabase
 from gridctl.ha.election import Election
 from gridctl.ha.files import CONFLICT, SharedFiles
 from gridctl.ha.journal import PostgresJournal, fetch
-from gridctl.ha_settings import Settings
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 

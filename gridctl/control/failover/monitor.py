@@ -13,7 +13,7 @@ from gridagent.wire import StreamRecord
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job.dead_ranks import StalledJobs
 from gridctl.errors import Refused
-from gridctl.model.findings import Decision, Output, Verdict
+from gridctl.model.health.findings import Decision, Output, Verdict
 from gridctl.model.runs import Incident
 
 #: A leader has journaled within this time whatever it saw too.

@@ -10,9 +10,9 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
+from gridctl.config.ha_settings import Settings, ha_folder
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.notifier import RETRY_S
-from gridctl.ha_settings import Settings, ha_folder
 from gridctl.notify.config import LABELS, Config
 from gridctl.notify.messages import render
 from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due

@@ -8,8 +8,8 @@ from gridctl.assess.checkpoints import assemble
 from gridctl.assess.write_times import slowest_writers
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.fleet import Node
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.ports.agents import AgentError, AgentRefused
 
 #: Nodes to try for one object store before it counts as unreachable.

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from gridagent.wire import FreezeRequest
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.tls import TlsIdentity
+from gridctl.control.fleet.trust.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState

@@ -7,24 +7,24 @@ from typing import Any
 
 from gridagent.journal import Writer
 from gridctl.assess.path_log import PathLog
-from gridctl.config import holder_name, load_fleet, load_tenants
-from gridctl.config_check import config_problems
-from gridctl.control.fleet.attestor import Attestor
+from gridctl.config.files import holder_name, load_fleet, load_tenants
+from gridctl.control.config_check import config_problems
 from gridctl.control.fleet.guarded_agents import GuardedAgents
 from gridctl.control.fleet.lease import FleetLease
-from gridctl.control.fleet.poller import Poll
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.fleet.role import Role
-from gridctl.control.fleet.step_cache import StepLog
-from gridctl.control.fleet.tenancy import Tenancy
-from gridctl.control.fleet.tls import TlsIdentity
+from gridctl.control.fleet.tenants.tenancy import Tenancy
+from gridctl.control.fleet.trust.attestor import Attestor
+from gridctl.control.fleet.trust.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.finops.price import priced_policy
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.model.device_cache import DeviceLog
+from gridctl.model.cluster.scheduler import Allocation
 from gridctl.model.fleet import Node
+from gridctl.model.health.device_cache import DeviceLog
 from gridctl.model.policy import Policy
-from gridctl.model.scheduler import Allocation
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.kubernetes_nodes import view_of

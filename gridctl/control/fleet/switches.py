@@ -3,8 +3,8 @@
 from functools import lru_cache
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.model.hostlist import expand
-from gridctl.model.topology import Switch
+from gridctl.model.cluster.hostlist import expand
+from gridctl.model.cluster.topology import Switch
 
 
 def leaf_switches(fleet: FleetState) -> dict[str, tuple[str, ...]]:

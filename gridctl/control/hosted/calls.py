@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
 from gridctl.home import Home
-from gridctl.model.team import OPERATOR, VIEWER
+from gridctl.model.security.team import OPERATOR, VIEWER
 
 F = TypeVar("F", bound=Callable[..., Any])
 

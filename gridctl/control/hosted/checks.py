@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.control.hosted.calls import hosted
 from gridctl.errors import GridctlError
 from gridctl.home import Home
@@ -51,14 +51,14 @@ def guarded(what: str, checks: Iterator[Check]) -> Iterator[Check]:
 
 
 def _config(home: Home, racks: dict[str, str]) -> Iterator[Check]:
-    from gridctl.config_check import config_warnings
+    from gridctl.control.config_check import config_warnings
 
     for text in config_warnings(home, racks):
         yield Check(what="config", state="warn", text=text)
 
 
 def _home(home: Home) -> Iterator[Check]:
-    from gridctl.config import load_fleet, load_policy
+    from gridctl.config.files import load_fleet, load_policy
 
     if home.fleet_file.is_file():
         load_fleet(home)
@@ -95,8 +95,8 @@ def _trust(home: Home) -> Iterator[Check]:
 
 def _enrolment(home: Home) -> Iterator[Check]:
     """Name the nodes that were to join and have not: no other view knows of them."""
-    from gridctl.config import load_fleet
-    from gridctl.model import hostlist
+    from gridctl.config.files import load_fleet
+    from gridctl.model.cluster import hostlist
     from gridctl.trust import list_tokens
 
     found = sorted(list_tokens.stored(home.trust / "tokens"), key=lambda token: -token.terms.expires_unix_s)
@@ -172,7 +172,7 @@ def _ha(home: Home) -> Iterator[Check]:
 
 
 def _people(home: Home) -> Iterator[Check]:
-    from gridctl.config import load_policy
+    from gridctl.config.files import load_policy
     from gridctl.notify.config import load
 
     file = home.notify_file

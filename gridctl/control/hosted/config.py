@@ -22,7 +22,7 @@ def policy(home: Home) -> Policy:
 def problems(home: Home) -> list[str]:
     """Return the errors in the files, then the warnings."""
     from gridctl.backup.status import console_warnings
-    from gridctl.config_check import config_problems
+    from gridctl.control.config_check import config_problems
 
     if home.tenant:  # they quote the files
         return []

@@ -2,9 +2,9 @@
 
 from contextlib import closing
 
+from gridctl.config.ha_settings import require_settings
 from gridctl.control.hosted.calls import hosted
 from gridctl.ha.member import Member
-from gridctl.ha_settings import require_settings
 from gridctl.home import Home
 
 

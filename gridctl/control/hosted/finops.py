@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.control.hosted.calls import hosted
 from gridctl.finops.figure import CONFIGURED, exact
 from gridctl.finops.inputs.common import NODES, USD_PER_GPU_H

@@ -1,6 +1,6 @@
 """The ledger of GPU-hours."""
 
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.queries import open_history
 from gridctl.errors import UsageError

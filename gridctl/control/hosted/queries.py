@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.config import load_policy, load_tenants
+from gridctl.config.files import load_policy, load_tenants
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.errors import UsageError

@@ -8,7 +8,7 @@ import msgspec
 from gridagent import journal
 from gridagent.wire import StreamRecord
 from gridctl.assess import brier_score
-from gridctl.config import load_policy
+from gridctl.config.files import load_policy
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.journal import journal_of
 from gridctl.control.hosted.queries import open_history

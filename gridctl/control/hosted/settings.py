@@ -7,16 +7,16 @@ from typing import Any
 
 import msgspec
 
-from gridagent.redact import REDACTED, redacted_argv, redacted_text
-from gridagent.toml_file import Document
-from gridctl import toml_file
-from gridctl.config import Fleet, TenantsFile, load_fleet, load_policy, load_tenants
-from gridctl.config_check import config_problems
+from gridagent.common.redact import REDACTED, redacted_argv, redacted_text
+from gridagent.common.toml_file import Document
+from gridctl.common import toml_file
+from gridctl.config.files import Fleet, TenantsFile, load_fleet, load_policy, load_tenants
+from gridctl.config.ha_settings import Settings, ha_folder, load_settings
+from gridctl.control.config_check import config_problems
 from gridctl.control.hosted.calls import hosted
 from gridctl.control.hosted.checks import Check
 from gridctl.errors import ConfigError, UsageError
 from gridctl.finops import scenario_file
-from gridctl.ha_settings import Settings, ha_folder, load_settings
 from gridctl.home import Home
 from gridctl.model.policy import Policy
 from gridctl.notify import config as notify

@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from gridctl.config import load_policy
+from gridctl.config.files import load_policy
 from gridctl.control.hosted.calls import hosted
 from gridctl.history.query import export as exports
 from gridctl.history.storage import compact as compaction

@@ -17,11 +17,11 @@ from typing import Any, BinaryIO, get_type_hints
 
 import msgspec
 
-from gridagent.nesting import shallow
+from gridagent.common.nesting import shallow
 from gridctl.client.frames import END, error_frame, frame
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
-from gridctl.model.masking import CONFIG_HIDDEN
+from gridctl.model.security.masking import CONFIG_HIDDEN
 
 _PART_BYTES = 192 << 10
 

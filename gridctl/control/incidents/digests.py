@@ -10,11 +10,11 @@ from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.handling import Course
 from gridctl.journal.incidents import Incidents
-from gridctl.model import ladder
-from gridctl.model.digest import ENDED, GAVE_UP, RUNNING, Digest, Entry, NodeOut, Waiting
+from gridctl.model.display.digest import ENDED, GAVE_UP, RUNNING, Digest, Entry, NodeOut, Waiting
 from gridctl.model.fleet import Node
-from gridctl.model.masking import foreign_jobs, masked
+from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
+from gridctl.model.security.masking import foreign_jobs, masked
 from gridctl.notify.digest import summary
 
 

@@ -10,7 +10,7 @@ import msgspec
 from gridagent.wire import Evidence, OpRequest, OpStatus
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.ports.archive import ArchiveFile, ArchiveMismatch
 

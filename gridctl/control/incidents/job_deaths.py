@@ -19,9 +19,9 @@ from gridctl.detect.job.dead_jobs import JOB_DIED, Ending
 from gridctl.detect.job.dead_ranks import KINDS, RESUMED
 from gridctl.errors import GridctlError
 from gridctl.journal.state import close_incident
-from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import join_names
-from gridctl.model.launches import launches
+from gridctl.model.recovery.checkpoints import Catalog
+from gridctl.model.recovery.launches import launches
 from gridctl.model.runs import Incident
 from gridctl.model.titles import title_of
 from gridctl.ports.slurm import Slurm

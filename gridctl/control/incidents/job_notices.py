@@ -5,10 +5,10 @@ from typing import Any
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import EXIT, KINDS
-from gridctl.model import ladder
-from gridctl.model.findings import SEVERITIES
-from gridctl.model.fixes import PERSON, Fix, Stall
-from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.health.findings import SEVERITIES
+from gridctl.model.recovery import ladder
+from gridctl.model.recovery.fixes import PERSON, Fix, Stall
+from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
 from gridctl.notify.schedule import STALLED
 

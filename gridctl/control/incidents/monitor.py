@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus, StreamRecord, uid_in
-from gridctl.control.fleet.job_cache import JobCache
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.job_cache import JobCache
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.rank_exits import RankExits
 from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
@@ -24,10 +24,10 @@ from gridctl.detect.standing import Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState, close_incident
-from gridctl.model import ladder
-from gridctl.model.findings import Decision, Finding, Output, Verdict, WatchedNode
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job, Node
-from gridctl.model.live import Saved
+from gridctl.model.health.findings import Decision, Finding, Output, Verdict, WatchedNode
+from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import DetectPolicy, builtin
 from gridctl.runbook.standby import covered

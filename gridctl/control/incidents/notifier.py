@@ -30,8 +30,7 @@ from gridctl.control.incidents.pages import subjects_to_notify
 from gridctl.control.incidents.unattended import EXPECTED, Judgement, judge_now
 from gridctl.detect.job.dead_ranks import RANK_DIED
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.masking import foreign_jobs, masked
-from gridctl.model.notices import (
+from gridctl.model.display.notices import (
     NotifyStatus,
     PendingNotice,
     ReceiverStatus,
@@ -39,8 +38,9 @@ from gridctl.model.notices import (
     SilenceRequest,
     format_matchers,
 )
-from gridctl.model.quorum import LEFT_OUT
+from gridctl.model.recovery.quorum import LEFT_OUT
 from gridctl.model.runs import Incident
+from gridctl.model.security.masking import foreign_jobs, masked
 from gridctl.notify import digest, messages
 from gridctl.notify.config import HANDLED, LABELS, NOTICES, Config, Labels, load
 from gridctl.notify.schedule import DIGEST, Notice, NoticeHistory, Subject, due

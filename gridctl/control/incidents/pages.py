@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.runs import Incident
 from gridctl.notify.config import HANDLED, NOTICES, Config
 from gridctl.notify.schedule import NoticeHistory, Subject

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from gridctl.detect.job.dead_ranks import EXIT
 from gridctl.detect.job.death_report import describe
 from gridctl.journal.state import JournalState
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node
+from gridctl.model.health.findings import Finding
 
 #: The exits of a lost node never come; the oldest are given up.
 _AWAITED_MAX = 64

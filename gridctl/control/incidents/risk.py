@@ -23,9 +23,9 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job import dead_ranks
 from gridctl.errors import Refused
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, spares
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Finding
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
 from gridctl.model.runs import Incident

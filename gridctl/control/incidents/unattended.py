@@ -9,10 +9,10 @@ from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.handling import Course, Handling, Left
-from gridctl.model import ladder
-from gridctl.model.digest import GAVE_UP, RECOVERED, RUNNING
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING
 from gridctl.model.fleet import Node, jobs_on
+from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
 
 #: How long gridctl may take to begin. A stalled job's ranks wait for only ten minutes.

@@ -1,6 +1,6 @@
 """What `gridctl doctor` says about Kubernetes. The controller checks, because its credentials count."""
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.model.fleet import join_names

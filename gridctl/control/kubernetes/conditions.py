@@ -6,9 +6,9 @@ node for a faulty one. As in node-problem-detector, True is the bad state.
 
 from collections.abc import Iterable
 
-from gridctl.model.findings import Finding
+from gridctl.model.cluster.kubernetes import Condition, KubeNode
 from gridctl.model.fleet import Node, join_names, unmonitored
-from gridctl.model.kubernetes import Condition, KubeNode
+from gridctl.model.health.findings import Finding
 
 FAULTY, SUSPECT = "GridctlFaulty", "GridctlSuspect"
 

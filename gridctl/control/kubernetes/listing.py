@@ -3,8 +3,8 @@
 from collections import defaultdict
 
 from gridctl.control.fleet.state import FleetState
+from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.model.fleet import active_ranks
-from gridctl.model.kubernetes import KubeJobRow, KubeNodeRow
 
 
 async def node_rows(fleet: FleetState) -> list[KubeNodeRow]:

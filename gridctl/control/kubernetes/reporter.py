@@ -13,8 +13,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.kubernetes.conditions import FAULTY, conditions_of, is_reported_by
 from gridctl.detect.fleet.grouping import opens_incident
-from gridctl.model.findings import Finding
-from gridctl.model.kubernetes import Condition, KubeNode
+from gridctl.model.cluster.kubernetes import Condition, KubeNode
+from gridctl.model.health.findings import Finding
 from gridctl.ports.kubernetes import reports
 from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused

@@ -16,10 +16,10 @@ from gridctl.control.runs.preempt import preempt
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
+from gridctl.model.cluster.scheduler import JOB_END
 from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.plans import Call, Gate
 from gridctl.model.runs import ENDS
-from gridctl.model.scheduler import JOB_END
 from gridctl.runbook import lifetimes
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import End

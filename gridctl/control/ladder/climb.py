@@ -25,8 +25,8 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES
-from gridctl.model.ladder import Trouble
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
 

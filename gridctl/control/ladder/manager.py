@@ -23,10 +23,10 @@ from gridctl.detect.job import troubles
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Decision
 from gridctl.model.fleet import jobs_on
-from gridctl.model.launches import Runner
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Decision
+from gridctl.model.recovery.launches import Runner
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.restart import rosters
 

@@ -9,11 +9,11 @@ import msgspec
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
 from gridctl.journal.state import JournalState
-from gridctl.model import ladder
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Decision, Finding
-from gridctl.model.ladder import LadderEvent, Trouble
-from gridctl.model.pool import REPEATED_CRASHES
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Decision, Finding
+from gridctl.model.recovery import ladder
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.pool import REPEATED_CRASHES
 from gridctl.model.runs import Incident
 
 _KINDS = {"lost": ladder.NODE_LOST, "stopped": ladder.JOB_HUNG, "hang": ladder.JOB_HUNG}

@@ -17,8 +17,8 @@ from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import spares, state_of
-from gridctl.model.ladder import Trouble
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
+from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args

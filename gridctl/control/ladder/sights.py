@@ -8,8 +8,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job.troubles import Sight
 from gridctl.model.fleet import Job, JobIndex, jobs_on
-from gridctl.model.launches import Launch, Runner, launches
-from gridctl.model.rehearsals import without_rehearsals
+from gridctl.model.recovery.launches import Launch, Runner, launches
+from gridctl.model.recovery.rehearsals import without_rehearsals
 
 _SAMPLE_AGE_MAX_S = 120.0
 _USED_PCT = 5.0

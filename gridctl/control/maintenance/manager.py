@@ -13,8 +13,8 @@ from gridctl.control.maintenance.blockers import Blockers, up_to_date
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, is_automatic
 from gridctl.errors import Refused
+from gridctl.model.cluster.hostlist import compress, expand
 from gridctl.model.fleet import join_names
-from gridctl.model.hostlist import compress, expand
 from gridctl.model.maintenance import (
     ACTIVE,
     OUT,

@@ -18,11 +18,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import LoadReport, NodeStatus, RankStatus, ResetReport, SpareStatus
 from gridctl.assess import acceptance
+from gridctl.control.fleet.polling.streams import NodeStreams
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.streams import NodeStreams
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.purge import purge
@@ -33,12 +33,12 @@ from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import close_incident
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
+from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.fleet import active_ranks, jobs
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import ENDS, IncidentAction, Run
-from gridctl.model.scheduler import KUBERNETES, SLURM
-from gridctl.model.slurm import SlurmRequest
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node

@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import NodeStatus, SpareStatus
-from gridctl.control.fleet.inventory import WRITES_PER_TICK, awaits_test
+from gridctl.control.fleet.polling.inventory import WRITES_PER_TICK, awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.returns import Action, Returns, record
@@ -22,11 +22,11 @@ from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecord
 from gridctl.control.runs.operations import operate, operate_with_lease
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
+from gridctl.model.cluster.hostlist import expand
 from gridctl.model.fleet import Node, jobs
-from gridctl.model.hostlist import expand
 from gridctl.model.maintenance import ACTIVE, OUT
-from gridctl.model.pool import Slot, SlotRow
-from gridctl.model.rehearsals import without_rehearsals
+from gridctl.model.recovery.pool import Slot, SlotRow
+from gridctl.model.recovery.rehearsals import without_rehearsals
 from gridctl.model.runs import ENDS
 from gridctl.runbook import pool
 from gridctl.runbook.engine.calls import to_node

@@ -6,14 +6,14 @@ from collections import Counter
 import msgspec
 
 from gridagent.wire.exposure import Gone, PurgeReport
-from gridctl.control.fleet.exposures import close_exposures
 from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.trust.exposures import close_exposures
 from gridctl.control.runs.operations import operate
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.exposure import STORED, Exposure, opening
 from gridctl.model.fleet import active_ranks, join_names
 from gridctl.model.maintenance import QuarantineCase
+from gridctl.model.security.exposure import STORED, Exposure, opening
 from gridctl.runbook.engine.calls import to_node
 
 _PURGE_S = 120.0

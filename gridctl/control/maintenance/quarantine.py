@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.handover_limits import DAY_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.purge import QuarantinePurges

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from gridagent.wire import NodeStatus
-from gridctl.control.fleet.inventory import awaits_test
+from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.quarantine import why_repeat_offender
@@ -21,10 +21,10 @@ from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecord
 from gridctl.control.runs.cordons import cordon, uncordon
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, JournalState, close_incident
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
-from gridctl.model.ladder import NODE_LOST
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.ladder import NODE_LOST
 from gridctl.runbook.pool import Usage, why_not_idle
 
 _GATE = Gate(who=POLICY, reason="it was lost, and is tested before it gets ranks", yes=True)

@@ -12,8 +12,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import active_ranks
-from gridctl.model.hostlist import compress
 from gridctl.model.maintenance import ACTIVE, Hardware, Maintenance, QuarantineCase, Terms
 from gridctl.model.plans import Gate
 from gridctl.runbook import maintenance

@@ -13,7 +13,7 @@ from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Call
-from gridctl.model.rehearsals import Rehearsal
+from gridctl.model.recovery.rehearsals import Rehearsal
 from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.rehearsal import NO_QUORUM, call, start_orders
 from gridctl.runbook.swap.selection import status_of

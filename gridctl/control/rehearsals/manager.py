@@ -23,7 +23,7 @@ from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import Gate
-from gridctl.model.rehearsals import (
+from gridctl.model.recovery.rehearsals import (
     CONFIRMATION,
     NODES_MIN,
     TRIALS,

@@ -15,9 +15,9 @@ from gridctl.control.rehearsals.job import POLL_S, RehearsedJob, Stopped
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.plans import Gate, Plan, Request
-from gridctl.model.rehearsals import Rehearsal, TrialResult
+from gridctl.model.recovery.checkpoints import CheckpointRequest
+from gridctl.model.recovery.rehearsals import Rehearsal, TrialResult
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.selection import status_of

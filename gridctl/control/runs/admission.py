@@ -13,8 +13,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.journal.attestations import JUDGED
 from gridctl.journal.state import JournalState
-from gridctl.model.attestation import ATTESTATION_FAILED, NOT_ATTESTED, REFUSAL, Attestation
 from gridctl.model.plans import Call
+from gridctl.model.security.attestation import ATTESTATION_FAILED, NOT_ATTESTED, REFUSAL, Attestation
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.attestation import KEY_S, Order, refusal_text
 from gridctl.runbook.engine.calls import to_session

@@ -20,11 +20,11 @@ from gridctl.control.runs.rollout import journal_rollout
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys, needs_auto
 from gridctl.journal.state import POLICY
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Decision
 from gridctl.model.fleet import JobIndex, join_names, ranks_of
-from gridctl.model.launches import launches
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Decision
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.recovery.launches import launches
 from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person

@@ -17,7 +17,7 @@ from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
 from gridctl.model.plans import PROPOSER, Plan, Request, Step
-from gridctl.model.protection import CHECKPOINTS, SNAPSHOTS
+from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS
 from gridctl.model.runs import Incident
 from gridctl.runbook import (
     attestation,

@@ -15,10 +15,10 @@ from gridctl.control.incidents.evidence import collect
 from gridctl.control.runs import admission, snapshot_keys
 from gridctl.detect.job.troubles import SILENT_S
 from gridctl.errors import Refused
-from gridctl.model.attestation import ATTEST
-from gridctl.model.evidence import EvidenceRequest
-from gridctl.model.exposure import of_step, opening
+from gridctl.model.health.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
+from gridctl.model.security.attestation import ATTEST
+from gridctl.model.security.exposure import of_step, opening
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (

@@ -23,8 +23,8 @@ from gridctl.detect.job.replicas import incident_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Move, Plan, Request
-from gridctl.model.proofs import SILENT_CORRUPTION
-from gridctl.model.rehearsals import Combination
+from gridctl.model.recovery.proofs import SILENT_CORRUPTION
+from gridctl.model.recovery.rehearsals import Combination
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook import (
     tenant_domain,

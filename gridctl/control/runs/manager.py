@@ -20,14 +20,14 @@ from gridctl.control.runs.operations import operate_all
 from gridctl.control.runs.planner import Planner
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
-from gridctl.model.attestation import REFUSAL
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.protection import RUNBOOK_OF
-from gridctl.model.quorum import QUORUM_LOST
+from gridctl.model.recovery.protection import RUNBOOK_OF
+from gridctl.model.recovery.quorum import QUORUM_LOST
 from gridctl.model.runbooks import FENCE
 from gridctl.model.runs import ENDS, Run
+from gridctl.model.security.attestation import REFUSAL
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.dry_run import dry_run, dry_run_remaining, leases

@@ -12,10 +12,10 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.attestations import NEXT_SPARE
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
-from gridctl.model.attestation import REFUSAL
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.runs import Run
+from gridctl.model.security.attestation import REFUSAL
 from gridctl.runbook.attestation import why_worse
 
 

@@ -12,7 +12,7 @@ from gridctl.assess.fabric import FRESH_S, broken_ends, redundancy
 from gridctl.assess.path_log import Pair, addresses_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.fabric import CHECK_S, STATES, Fabric, FabricPath
+from gridctl.model.cluster.fabric import CHECK_S, STATES, Fabric, FabricPath
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, AgentRefused
 

@@ -15,8 +15,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.switches import leaf_switches
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
+from gridctl.model.cluster.topology import Latency, Place
 from gridctl.model.fleet import Node, Spare, spares
-from gridctl.model.topology import Latency, Place
 from gridctl.ports.agents import AgentError
 from gridctl.runbook import serials
 from gridctl.runbook.swap import preflight

@@ -3,7 +3,7 @@
 from gridagent.wire import PodRef
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError
-from gridctl.model.kubernetes import KubeJob, KubePod
+from gridctl.model.cluster.kubernetes import KubeJob, KubePod
 from gridctl.ports.kubernetes.errors import KubeRefused, KubeUnreachable
 from gridctl.runbook.swap.pods import eviction_failure, job_notes
 from gridctl.runbook.swap.preflight import fatal

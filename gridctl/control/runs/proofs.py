@@ -19,10 +19,10 @@ from gridctl.control.runs.planner import Planner
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.proofs import Suspicion
 from gridctl.journal.state import POLICY
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import Job, Rank, spares
+from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Call, Gate, Plan, Request
-from gridctl.model.proofs import SILENT_CORRUPTION, Proved, RankProof
+from gridctl.model.recovery.proofs import SILENT_CORRUPTION, Proved, RankProof
 from gridctl.model.runbooks import PROVE
 from gridctl.ports.agents import AgentError
 

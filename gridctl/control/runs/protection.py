@@ -27,8 +27,8 @@ from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Gate, Request
-from gridctl.model.proofs import Proved
-from gridctl.model.protection import (
+from gridctl.model.recovery.proofs import Proved
+from gridctl.model.recovery.protection import (
     ADVISED,
     CHECKPOINTS,
     PROTECTION_LOST,

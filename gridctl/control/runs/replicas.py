@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.assess.handover_limits import HOUR_S
 from gridctl.control.fleet.state import FleetState
@@ -20,10 +20,10 @@ from gridctl.control.runs.planner import Planner
 from gridctl.detect.job.replicas import Absence, absences, outcome, why_not_dead
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import spares
+from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
-from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import ACCEPTED
 

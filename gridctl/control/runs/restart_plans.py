@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from gridagent.wire import LaunchSpec, Protection
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
-from gridctl.control.fleet.inventory import awaits_test
+from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.loans import check_lent
 from gridctl.control.runs.plan_inputs import Inputs, new_id
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Job, JobIndex, join_names
-from gridctl.model.launches import Launch, launches
 from gridctl.model.plans import Plan, Request
+from gridctl.model.recovery.checkpoints import Catalog
+from gridctl.model.recovery.launches import Launch, launches
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates

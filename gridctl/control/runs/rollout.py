@@ -9,9 +9,9 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.actions import REASON_BYTES_MAX
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.plans import PROPOSER, Gate
-from gridctl.model.rollout import AUTO_DISARMED, RolloutStatus
+from gridctl.model.recovery.rollout import AUTO_DISARMED, RolloutStatus
 from gridctl.runbook.engine.gates import check_confirmed
 
 

@@ -11,9 +11,9 @@ from gridagent.wire import Release, Snapshot, SnapshotOffer, Terms, plain
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
 from gridctl.errors import Refused
-from gridctl.model.exposure import of_key, opening
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Call, Plan
+from gridctl.model.security.exposure import of_key, opening
 from gridctl.trust.escrow import Escrow
 
 #: The rank takes the key after its warm-up. The node drops it sooner if the run ends.

@@ -2,7 +2,7 @@
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.model.fleet import Job
-from gridctl.model.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, Wanted
+from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, Wanted
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.protection import by_policy
 

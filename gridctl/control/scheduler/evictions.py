@@ -6,7 +6,7 @@ from functools import partial
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.changes import apply
 from gridctl.errors import Refused
-from gridctl.model.kubernetes import KubePod
+from gridctl.model.cluster.kubernetes import KubePod
 from gridctl.model.plans import Gate
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.evictions import evict

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from gridctl.errors import Refused
-from gridctl.model.scheduler import Allocation, SchedulerNode, Workload
+from gridctl.model.cluster.scheduler import Allocation, SchedulerNode, Workload
 from gridctl.runbook.scheduling import SchedulerView
 
 

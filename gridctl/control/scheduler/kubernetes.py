@@ -3,8 +3,8 @@
 from collections.abc import Callable, Collection, Mapping
 
 from gridctl.control.scheduler.interface import refuse_if
-from gridctl.model.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
-from gridctl.model.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
+from gridctl.model.cluster.kubernetes import ClusterView, KubeJob, KubeNode, KubePod
+from gridctl.model.cluster.scheduler import KUBERNETES, Allocation, SchedulerNode, Workload
 from gridctl.ports.kubernetes import cordons, shapes
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.lists import list_all

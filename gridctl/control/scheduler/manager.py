@@ -13,9 +13,9 @@ from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.control.scheduler.mirror import is_due, mirror
 from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.errors import GridctlError, NoResponse, Refused
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM, Allocation, Workload
 from gridctl.model.plans import Gate
-from gridctl.model.scheduler import KUBERNETES, SLURM, Allocation, Workload
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.scheduling import SchedulerView
 

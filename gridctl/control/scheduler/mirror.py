@@ -6,8 +6,8 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.changes import apply
 from gridctl.control.scheduler.interface import Scheduler
 from gridctl.journal.state import POLICY
+from gridctl.model.cluster.scheduler import ACTIONS, SchedulerNode
 from gridctl.model.plans import Gate
-from gridctl.model.scheduler import ACTIONS, SchedulerNode
 from gridctl.runbook.scheduling import reason_of
 
 

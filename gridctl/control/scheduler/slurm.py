@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 
 from gridctl.control.scheduler.interface import refuse_if
-from gridctl.model.scheduler import SLURM, Allocation, SchedulerNode, Workload
+from gridctl.model.cluster.scheduler import SLURM, Allocation, SchedulerNode, Workload
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.slurm.allocations import allocation, workload
 from gridctl.runbook.slurm.drains import SlurmView, scheduler_node

@@ -9,9 +9,9 @@ from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
 from gridctl.control.scheduler.changes import Change
 from gridctl.errors import ConfigError, Refused
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.slurm import SlurmJob, SlurmNode, SlurmRequest
 from gridctl.model.fleet import active_ranks, jobs, join_names, state_of
-from gridctl.model.hostlist import compress
-from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.scheduling import reason_of

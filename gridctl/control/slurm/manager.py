@@ -12,11 +12,11 @@ from gridctl.control.scheduler.manager import Schedulers
 from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.control.slurm.allocations import down, hold, release, shrink
 from gridctl.errors import ConfigError, Refused
+from gridctl.model.cluster.hostlist import compress, expand
+from gridctl.model.cluster.scheduler import SLURM
+from gridctl.model.cluster.slurm import Reservation, SlurmNode, SlurmRequest
 from gridctl.model.fleet import active_ranks
-from gridctl.model.hostlist import compress, expand
 from gridctl.model.plans import Gate
-from gridctl.model.scheduler import SLURM
-from gridctl.model.slurm import Reservation, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook.engine import gates

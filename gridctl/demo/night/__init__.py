@@ -11,7 +11,7 @@ from gridctl.demo import in_temporary_folder
 from gridctl.demo.night.faults import FAULTS, suffer
 from gridctl.demo.night.fleet import NightFleet
 from gridctl.demo.progress import Progress
-from gridctl.model.digest import Digest
+from gridctl.model.display.digest import Digest
 
 _NIGHT = (
     *("crash", "stopped", "lost_node", "crash_after_step", "two_crashes", "hang"),

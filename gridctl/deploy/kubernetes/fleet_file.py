@@ -5,7 +5,7 @@ import re
 import tomllib
 from typing import Any
 
-from gridctl import toml_file
+from gridctl.common import toml_file
 from gridctl.home import Home
 
 

@@ -15,13 +15,13 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from gridctl import toml_file
-from gridctl.config_check import config_problems
-from gridctl.control.fleet import admissions
+from gridctl.common import toml_file
+from gridctl.config.ha_settings import Settings, ha_folder, load_settings
+from gridctl.control.config_check import config_problems
+from gridctl.control.fleet.trust import admissions
 from gridctl.deploy.kubernetes.fleet_file import as_toml, merged
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.ha.shared import changing_files
-from gridctl.ha_settings import Settings, ha_folder, load_settings
 from gridctl.home import Home
 from gridctl.trust import Authority, write_file
 

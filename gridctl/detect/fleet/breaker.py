@@ -2,8 +2,8 @@
 
 from collections import deque
 
-from gridagent.plural import plural
-from gridctl.model.findings import WatchedNode
+from gridagent.common.plural import plural
+from gridctl.model.health.findings import WatchedNode
 from gridctl.rules.tables import BreakerLimits
 
 _KEPT_MAX = 4096

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from gridctl.detect.fleet.correlation import rail
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import SEVERITIES, Finding, WatchedNode
+from gridctl.model.health.findings import SEVERITIES, Finding, WatchedNode
 from gridctl.rules.tables import SharedCause, SharedFate
 
 if TYPE_CHECKING:

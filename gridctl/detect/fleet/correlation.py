@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterator, Mapping
 
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.rules.tables import SharedFate
 
 _RECENT_MAX = 256

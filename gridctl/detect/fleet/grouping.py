@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.detect.fleet.correlation import rail
 from gridctl.detect.fleet.families import OUTSIDE, family, is_symptom
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.liveness.conditions import DISK_FULL, DRIVER_RULE
-from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.health.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import Incident
 from gridctl.model.titles import title_of

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 
 from gridagent.signals.lines import unwrap
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding, raw_lines
+from gridctl.model.health.findings import Finding, raw_lines
 from gridctl.rules.classify import by_rule
 from gridctl.rules.driver_setup import CANNOT_START, EXPLAINED
 from gridctl.rules.hardware import hardware

@@ -16,7 +16,7 @@ from gridagent.signals.nvidia import Event, KernelParser, Xid, burst_key
 from gridctl.detect.hardware.driver_setup import DriverSetup
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.verdict import weight
-from gridctl.model.findings import Finding, Suppressed, raw_lines, worse
+from gridctl.model.health.findings import Finding, Suppressed, raw_lines, worse
 from gridctl.rules.classify import classify_event
 from gridctl.rules.tables import DetectPolicy
 

@@ -17,7 +17,7 @@ from gridagent.signals.nvlink import switch_error
 from gridagent.signals.pcie import PcieLine
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.gpu_log import LogResult, suppressed
-from gridctl.model.findings import Finding, Suppressed, raw_lines
+from gridctl.model.health.findings import Finding, Suppressed, raw_lines
 from gridctl.rules.classify import GPU_DRIVERS, hang_type, host_rule, switch_rule
 from gridctl.rules.hardware import hardware
 from gridctl.rules.pcie import ErrorSources, line_rule

@@ -7,8 +7,8 @@ a job and is not a second layer: at most it makes its node suspect. Ranks that t
 from collections.abc import Iterator
 
 from gridctl.detect.hardware.gpu_log import suppressed
-from gridctl.model.diagnosis import InputText
-from gridctl.model.findings import Finding, Suppressed, raw_lines
+from gridctl.model.health.diagnosis import InputText
+from gridctl.model.health.findings import Finding, Suppressed, raw_lines
 
 #: Faults of the node on which the line was printed.
 _NODE_FAULTS = ("node", "fabric")

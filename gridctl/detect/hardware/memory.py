@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import MemoryTrend
 
 _LAYER = "trend"

@@ -6,7 +6,7 @@ No data is lost, so this only warns. A burst, however large, is no stream: links
 from collections.abc import Iterator
 
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding, Suppressed
+from gridctl.model.health.findings import Finding, Suppressed
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import PcieStreamLimits
 

@@ -6,7 +6,7 @@ moves.
 
 from msgspec.structs import replace
 
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.hardware import hardware
 
 #: kind -> the rule, and the name of its threshold in [repeat] of hardware.toml

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from math import isnan, nan
 from typing import Any
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import LevelRow
 
 #: Shared by all devices whose counters do not change, which is nearly all of a fleet.

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Decision, Finding
 from gridctl.model.fleet import GIVEN_UP, Job, Rank
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Decision, Finding
 
 RANK_DIED = "rank_died"
 #: The rank's node does not respond: unknown, not failed. No decision follows.

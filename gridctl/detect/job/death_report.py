@@ -8,13 +8,13 @@ from itertools import groupby
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import RankExit
 from gridctl.detect.job.dead_jobs import JOB_DIED, Ending
-from gridctl.model.checkpoints import GOOD, Catalog
-from gridctl.model.findings import Finding
+from gridctl.model.display.live import Saved
 from gridctl.model.fleet import join_names
-from gridctl.model.live import Saved
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.checkpoints import GOOD, Catalog
 
 RULE = "job.died"
 #: The most groups of ranks whose exception gets a line.

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.detect.job.dead_jobs import Ending, endings, outcome
 from gridctl.detect.job.death_report import describe
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, jobs

@@ -10,8 +10,8 @@ from typing import Any
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu_log import suppressed
 from gridctl.detect.liveness.heartbeat import PhiAccrualDetector
-from gridctl.model.findings import Finding, Suppressed
 from gridctl.model.fleet import NOT_FINITE
+from gridctl.model.health.findings import Finding, Suppressed
 from gridctl.rules.tables import Heartbeat, Progress
 
 _JOBS_MAX = 1024

@@ -9,7 +9,7 @@ from typing import Any
 
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 
 KIND = "numerical_corruption"
 _LAYER, _BOTH_LAYER = "progress", "progress+memory"

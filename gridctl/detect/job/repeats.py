@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from gridctl.model.ladder import Trouble
+from gridctl.model.recovery.ladder import Trouble
 
 #: After this long with progress, an error is taken for a passing one, and tried again.
 _PASSING_S = 3600.0

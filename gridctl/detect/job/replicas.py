@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from gridctl.model.actions import RECOVER
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import ACTIVE_STATES, Job, Rank, join_names
-from gridctl.model.quorum import LEFT_OUT, NOT_IDENTICAL, QUORUM_LOST, Quorum, name_replicas
+from gridctl.model.health.actions import RECOVER
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.quorum import LEFT_OUT, NOT_IDENTICAL, QUORUM_LOST, Quorum, name_replicas
 from gridctl.model.runs import Incident
 
 _FATES = {"lost": "has exited", "unknown": "is unknown, since the node does not answer"}

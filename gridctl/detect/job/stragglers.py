@@ -12,7 +12,7 @@ import msgspec
 
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import LossSpike, Straggler
 
 _JOBS_MAX = 1024

@@ -12,9 +12,9 @@ from gridagent.wire import RankExit
 from gridagent.wire.runner import FENCE_S
 from gridctl.detect.job.death_report import describe
 from gridctl.model.fleet import ACTIVE_STATES, GIVEN_UP, Job, Node, Rank, join_names
-from gridctl.model.ladder import Trouble
-from gridctl.model.launches import Launch, Runner
 from gridctl.model.policy import Hangs
+from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.launches import Launch, Runner
 
 #: A stalled job waits this long for a silent node, whose agent may be restarting.
 SILENT_S = 6.0

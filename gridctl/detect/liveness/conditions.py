@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
-from gridctl.model.findings import Finding, Output, Verdict
+from gridctl.model.health.findings import Finding, Output, Verdict
 
 DISK_FULL = "disk_full"
 DISK_RULE, DRIVER_RULE = "agent.disk", "agent.driver"

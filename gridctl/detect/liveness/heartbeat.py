@@ -5,7 +5,7 @@ All times are by the reader's clock.
 
 import math
 
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import Heartbeat
 
 #: Weight of the newest interval: roughly the last twenty matter.

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator, Mapping
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.rules.tables import Blindness
 
 _LAYER = "presence"

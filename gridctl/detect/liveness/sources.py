@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.gpu_log import suppressed
-from gridctl.model.findings import Finding, Suppressed, raw_lines
+from gridctl.model.health.findings import Finding, Suppressed, raw_lines
 from gridctl.rules.tables import SourceRow
 
 _DEVICE = re.compile(r"gpu:[0-9]{1,4}\b")

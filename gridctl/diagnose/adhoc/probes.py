@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from gridctl.diagnose.input.fields import key_of
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware
 

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import pieces_of, sought_form, understood
 from gridctl.diagnose.job.messages import SOURCE_CODE
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

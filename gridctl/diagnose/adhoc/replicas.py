@@ -3,11 +3,11 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.adhoc.resume import DIGESTS, LOADED, SAVED
 from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
 from gridctl.diagnose.input.text import understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: What is equal on all replicas. RNG state and optimizer shards differ by rank.

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
 from gridctl.diagnose.input.text import understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.input.fields import field, key_of, objects_of, words_of
 from gridctl.diagnose.input.text import understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _QUARANTINE = set(

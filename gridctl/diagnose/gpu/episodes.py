@@ -14,7 +14,7 @@ import msgspec
 from gridagent.signals import nvlink
 from gridagent.signals.nvidia import Event, GpuLost, Identity, Silenced, Xid
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.classify import NVLINK5, Meaning, classify_event, with_advice
 from gridctl.rules.diagnosis import address, clean
 from gridctl.rules.hardware import hardware

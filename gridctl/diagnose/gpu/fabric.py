@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.lines import KernelLine, unwrap
 from gridagent.signals.values import number
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.prefilter import Test, containing, form_of, like
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware
 

@@ -7,10 +7,10 @@ have fewer than their chips, so there only a difference between the GPUs of a no
 import re
 from collections.abc import Iterator, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.gpu.readings import amount
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.gpu.gauges import HEAT, POWER_BRAKE, SLOWDOWN, Gpu
 from gridctl.diagnose.gpu.readings import UNKNOWN
-from gridctl.model.diagnosis import Diagnosis
-from gridctl.model.findings import worse
+from gridctl.model.health.diagnosis import Diagnosis
+from gridctl.model.health.findings import worse
 from gridctl.rules.classify import Meaning, by_rule
 from gridctl.rules.diagnosis import build_diagnosis, rule
 from gridctl.rules.hardware import hardware

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from gridagent.signals.nvlink import SwitchError
 from gridctl.diagnose.input.timestamps import When, clusters
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import switch_rule
 from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware

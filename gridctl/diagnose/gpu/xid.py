@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.gpu.episodes import MEMORY_XIDS, Group, History, Incidents
 from gridctl.diagnose.gpu.past_faults import ANY, Past
 from gridctl.diagnose.input.timestamps import clusters
-from gridctl.model.diagnosis import Diagnosis
-from gridctl.model.findings import SEVERITIES, worse
+from gridctl.model.health.diagnosis import Diagnosis
+from gridctl.model.health.findings import SEVERITIES, worse
 from gridctl.rules.classify import NVLINK5, Meaning, base_rule, by_rule
 from gridctl.rules.diagnosis import address, build_diagnosis, rule
 from gridctl.rules.hardware import hardware

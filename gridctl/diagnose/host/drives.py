@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.input.blocks import Block, blocks
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.json_docs import sized_documents
 from gridctl.diagnose.input.text import contains_any, lines_with, sought, understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import rule
 
 _WORDS = sought(

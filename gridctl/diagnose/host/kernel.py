@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals import host_parser
 from gridagent.signals.amd import amd_event
 from gridagent.signals.host import HostEvent, log_gap
@@ -20,7 +20,7 @@ from gridctl.diagnose.host.wrappers import unwrap_pasted
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefilter import form_of
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import by_rule, by_site, classify_event
 from gridctl.rules.diagnosis import diagnosis_for_rule
 from gridctl.rules.hardware import hardware

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator
 from gridagent.signals.host import HostEvent
 from gridagent.signals.machine_check import UNNAMED
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import hang_type, host_rule
 from gridctl.rules.diagnosis import clean, rule
 

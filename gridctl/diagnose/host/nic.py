@@ -10,14 +10,14 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.host.port_states import judge, name_of
 from gridctl.diagnose.host.port_tools import PortState, read_states
 from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
 from gridctl.diagnose.input.text import understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

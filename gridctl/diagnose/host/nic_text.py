@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from gridagent.signals.values import number
 from gridctl.diagnose.input.prefilter import form_of
 from gridctl.diagnose.input.text import all_lines, contains_any, lines_with, sought_form, understood
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 Place = tuple[str, str, str]  #: host, device, port
 Reading = tuple[Place, dict[str, float], bool | None]

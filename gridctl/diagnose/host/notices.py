@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.driver_setup import CANNOT_START, EXPLAINED
 

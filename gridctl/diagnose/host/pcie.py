@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from gridagent.signals.pcie import PcieLine
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.classify import GPU_DRIVERS
 from gridctl.rules.diagnosis import clean, rule
 from gridctl.rules.hardware import hardware

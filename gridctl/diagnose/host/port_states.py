@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from gridctl.diagnose.host.port_tools import PortState
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: With fewer equal ports there is no norm to compare with.

@@ -9,7 +9,7 @@ from gridctl.diagnose.input.blocks import Block, blocks
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.json_docs import sized_documents
 from gridctl.diagnose.input.text import contains_any, lines_with, sought, understood
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought(
     "CA '", "CA: '", "Physical state", "Infiniband device", "hca_id:", "PORT_ACTIVE", "PORT_DOWN",

@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.lines import unwrap
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 #: drivers/infiniband/hw/mlx5/cq.c, dump_cqe().

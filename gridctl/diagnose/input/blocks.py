@@ -7,7 +7,7 @@ import msgspec
 
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import all_lines, contains_any
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 #: A shell prompt with the command that was typed.
 PROMPT = re.compile(

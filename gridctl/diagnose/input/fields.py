@@ -20,7 +20,7 @@ from gridctl.diagnose.input.normalise import normalised
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefixes import origin_of, without_labels
 from gridctl.diagnose.input.text import all_lines, contains_any, lines_of, lines_with, pieces_of
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
+from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, InputText
 
 #: Meaning -> spellings, the most exact first.
 FIELDS: dict[str, str] = {

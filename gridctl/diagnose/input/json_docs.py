@@ -7,12 +7,12 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.input.normalise import normalised
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.prefixes import NO_ORIGIN
 from gridctl.diagnose.input.text import mentions, pieces_of, uncut_lines_of, understood
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Diagnosis, InputText
+from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _JSON_BEGIN = re.compile(r"[\ufeff \t]*(?:\{\s*(?:[\"}]|$)|\[\s*(?:[{\[\"\]]|$))")

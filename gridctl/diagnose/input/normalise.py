@@ -13,7 +13,7 @@ from gridctl.diagnose.input import prefixes
 from gridctl.diagnose.input.heads import without_heads
 from gridctl.diagnose.input.pieces import Piece, Source
 from gridctl.diagnose.input.wrapped import unwrapped
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
+from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, InputText
 
 _PIECE_CHARS = 256 << 10
 #: A longer line is reported, because it may be a whole log that lost its line ends.

@@ -15,7 +15,7 @@ from gridagent.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.input.normalise import Normalised, normalised
 from gridctl.diagnose.input.pieces import Line, Piece
 from gridctl.diagnose.input.prefilter import Sieve, Test, containing, form_of, like
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 #: Lines that all `Sifted` inputs may keep. If more match, the rest of an input is read unfiltered.
 _HELD_CHARS_MAX = 64 << 20

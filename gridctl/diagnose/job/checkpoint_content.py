@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import field, key_of, leaves, log_lines, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, sought, understood
 from gridctl.diagnose.job.decorations import without_bar
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

@@ -14,7 +14,7 @@ from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import field, objects_of, words_of
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.text import LISTED, all_lines, understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

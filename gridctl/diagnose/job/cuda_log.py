@@ -12,7 +12,7 @@ from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import sought, understood
 from gridctl.diagnose.job.messages import SOURCE_CODE
 from gridctl.diagnose.job.places import Places, place_of
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 _ERROR = re.compile(
     r"(?:(?:CUDA|Cuda|HIP)(?: runtime| driver| kernel)? (?:error|failure)|Error [0-9]{3}|CUDA_ERROR_\w{1,60})"

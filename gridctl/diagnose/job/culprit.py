@@ -11,7 +11,7 @@ from gridctl.diagnose.job.decorations import without_bar
 from gridctl.diagnose.job.endings import Sign, summaries
 from gridctl.diagnose.job.places import Place
 from gridctl.diagnose.job.unknown import origin_of_exception
-from gridctl.model.diagnosis import FirstFailure, InputText
+from gridctl.model.health.diagnosis import FirstFailure, InputText
 from gridctl.rules.diagnosis import clean
 
 _FRAME_WORDS = sought('File "')

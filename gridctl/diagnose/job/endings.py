@@ -13,7 +13,7 @@ from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import sought_form, understood
 from gridctl.diagnose.job.messages import WORDS, message_in, rule_for_exit
 from gridctl.diagnose.job.places import Place, Places, place_of
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 _ROOT_CAUSE = "Root Cause (first observed failure)"
 _SUMMARY_FORM = sought_form(r"\n *(?:tim|host|rnk|xito) +: |Root Cus \(irst")

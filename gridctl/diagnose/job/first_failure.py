@@ -24,7 +24,7 @@ from gridctl.diagnose.job.places import place_of
 from gridctl.diagnose.job.timeline import Episode, Failure, episodes, time_s
 from gridctl.diagnose.job.torch_log import WATCHDOG_WORDS
 from gridctl.diagnose.job.unknown import OTHER_EXCEPTION, RELAYED, origin_of_exception
-from gridctl.model.diagnosis import Diagnosis, FirstFailure, InputText
+from gridctl.model.health.diagnosis import Diagnosis, FirstFailure, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule, with_remarks
 

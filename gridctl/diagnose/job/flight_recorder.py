@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.diagnose.input.fields import field, hosts_in, objects_of, ranks_in
 from gridctl.diagnose.input.text import LISTED, all_lines, contains_any, lines_with, sought, understood
 from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _CULPRIT = re.compile(

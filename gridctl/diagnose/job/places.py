@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from gridctl.diagnose.input.pieces import Line
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 
 #: Megatron's checks, NCCL's prefix, and syslog's.

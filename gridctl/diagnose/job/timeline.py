@@ -10,7 +10,7 @@ import msgspec
 
 from gridctl.diagnose.input.text import pieces_of
 from gridctl.diagnose.job.endings import Sign
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 _MONTHS = "JanFebMarAprMayJunJulAugSepOctNovDec"
 _DAYS_BEFORE = (0, *accumulate((31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30)))

@@ -14,7 +14,7 @@ from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import all_lines, contains_any, sought, understood
 from gridctl.diagnose.job.decorations import undecorated
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import SHOWN_CHARS_MAX, diagnosis_for_rule
 
 _RANK_LABEL = re.compile(r"(?:^|\s)\[(?:rank|default)([0-9]{1,7})\]:")

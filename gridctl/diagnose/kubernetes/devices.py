@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from gridctl.diagnose.kubernetes.objects import Node
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _GPUS = ("nvidia.com/gpu", "amd.com/gpu")

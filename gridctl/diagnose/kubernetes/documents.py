@@ -7,7 +7,7 @@ from typing import Any
 from gridctl.diagnose.input.json_docs import documents
 from gridctl.diagnose.input.text import contains_any, sought, understood
 from gridctl.diagnose.kubernetes.objects import Cluster, Node, Report
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought("apiVersion")
 _YAML = re.compile(r"^apiVersion: ", re.MULTILINE)

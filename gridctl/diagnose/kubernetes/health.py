@@ -7,7 +7,7 @@ under which they are filed. A warning that no rule knows is reported as such.
 import re
 from collections.abc import Iterator, Sequence
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.signals.nvidia import Xid
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
@@ -15,7 +15,7 @@ from gridctl.diagnose.kubernetes.devices import missing_devices
 from gridctl.diagnose.kubernetes.documents import read_documents
 from gridctl.diagnose.kubernetes.objects import Cluster, Report
 from gridctl.diagnose.kubernetes.printed import read_printed
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.classify import classify_event
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import build_diagnosis, diagnosis_for_rule

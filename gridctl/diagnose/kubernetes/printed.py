@@ -6,7 +6,7 @@ from gridctl.diagnose.input.blocks import blocks
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import lines_with, sought, understood
 from gridctl.diagnose.kubernetes.objects import Cluster, Node, Report
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought(
     *("Roles: ", "Namespace: ", "Allocatable:", "LastHeartbeatTime", "LAST SEEN", " ROLES ", " RESTARTS "),

@@ -4,7 +4,7 @@ import re
 
 import msgspec
 
-from gridctl.model.slurm_states import State
+from gridctl.model.cluster.slurm_states import State
 
 NODES_MAX = 100_000
 _STAMP = re.compile(

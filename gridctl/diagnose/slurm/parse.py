@@ -12,8 +12,8 @@ from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import all_lines, lines_with, sought, understood
 from gridctl.diagnose.slurm.node import NODES_MAX, Node, without_stamp
 from gridctl.diagnose.slurm.sinfo import sinfo
-from gridctl.model.diagnosis import InputText
-from gridctl.model.slurm_states import parse_state
+from gridctl.model.cluster.slurm_states import parse_state
+from gridctl.model.health.diagnosis import InputText
 
 _AFTER_REASON = re.compile(r" (?:Comment|AdminComment|Extra|InstanceId|InstanceType)=")
 _INDICES = re.compile(r"gpu(?::[\w.-]{1,40})?:[0-9]{1,4}\(IDX:(?P<indices>[0-9,-]{1,200})\)")

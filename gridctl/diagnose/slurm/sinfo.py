@@ -12,8 +12,8 @@ from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import all_lines, contains_any, sought, understood
 from gridctl.diagnose.slurm.node import NODES_MAX, Node, without_stamp
-from gridctl.model.diagnosis import InputText
-from gridctl.model.slurm_states import State, parse_state
+from gridctl.model.cluster.slurm_states import State, parse_state
+from gridctl.model.health.diagnosis import InputText
 
 _CHARS_MAX = 4_000_000
 _HEAD_LINES = 50

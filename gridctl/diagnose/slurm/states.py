@@ -12,7 +12,7 @@ import msgspec
 
 from gridctl.diagnose.slurm.node import Node
 from gridctl.diagnose.slurm.parse import CountChanged, count_changes, read_nodes
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

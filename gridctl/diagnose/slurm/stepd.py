@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from gridctl.diagnose.input.fields import bare, hosts_in, log_lines
 from gridctl.diagnose.input.text import sought, understood
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.cluster import limits
 from gridctl.rules.diagnosis import diagnosis_for_rule
 

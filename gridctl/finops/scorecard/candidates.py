@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent import quantity
-from gridagent.quantity import Unit
+from gridagent.common import quantity
+from gridagent.common.quantity import Unit
 from gridctl.errors import ConfigError
 from gridctl.finops.figure import CONFIGURED, Figure, exact
 from gridctl.finops.inputs.scorecard import CHECKPOINT, ENCRYPTION, FIRMWARE, HANDOFF, METRICS, POWER, Metric

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops.enough import WRITTEN_BYTES_MIN, too_little
 from gridctl.finops.figure import MEASURED, Figure, amount, derived, exact
 from gridctl.finops.inputs.scorecard import BOOLEAN, CHECKPOINT, ENCRYPTION, HANDOFF, POWER
 from gridctl.finops.record import Outage, Record
 from gridctl.history import History
 from gridctl.history.storage.tables import BOUNDARY_STEPS
-from gridctl.model import units
+from gridctl.model.display import units
 
 UNCLASSIFIED = "unclassified"
 

@@ -3,7 +3,7 @@
 import datetime
 from collections.abc import Iterator
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops.enough import EVENTS_MIN, KNOWN_SHARE_MIN, NODE_DAYS_MIN, too_little
 from gridctl.finops.figure import CONFIGURED, FRACTION, Figure, amount
 from gridctl.finops.inputs.scorecard import BOOLEAN, METRICS, Metric

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops.figure import FRACTION, PRIOR, Figure, amount
 from gridctl.finops.inputs.common import BUDGET_USD_PER_MONTH, USD_PER_GPU_H
 from gridctl.finops.inputs.spend import EGRESS_SHARE, JOB_NODES, REPAIR_WINDOW_DAYS

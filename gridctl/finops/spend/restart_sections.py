@@ -1,6 +1,6 @@
 """Lay out restart against hot-swap."""
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.finops.figure import Figure, amount
 from gridctl.finops.inputs.common import NODES
 from gridctl.finops.inputs.spend import EGRESS_SHARE, JOB_DAYS

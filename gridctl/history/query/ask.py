@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent import duration
+from gridagent.common import duration
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
 from gridctl.history.query.condition import condition

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from gridctl.cells import csv_cell
+from gridctl.common.cells import csv_cell
 from gridctl.errors import GridctlError
 
 #: An endless query must not fill the controller's disk.

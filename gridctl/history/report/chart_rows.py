@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from gridctl.history.report.charts import Band, Bars, Chart, Stack, Tornado
-from gridctl.model import units
+from gridctl.model.display import units
 
 
 class Span(msgspec.Struct, frozen=True):

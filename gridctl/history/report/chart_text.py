@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from rich.cells import cell_len, chop_cells, set_cell_size
 from rich.text import Text
 
+from gridctl.common.visible import visible
 from gridctl.history.report.chart_rows import Row, caption, key, rows
 from gridctl.history.report.charts import Chart
-from gridctl.visible import visible
 
 #: Pieces of escaped text, each with its tone.
 Line = list[tuple[str, str]]

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from gridctl.history.report.document import Clock
 from gridctl.history.report.facts import Report
-from gridctl.model import units
+from gridctl.model.display import units
 
 UNKNOWN = "unknown"
 _UNITS = {"_s": units.duration, "_gpu_h": units.gpu_time, "_usd": units.money}

@@ -5,19 +5,19 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.journal import Record
-from gridagent.plural import plural
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.opening import ladder_events, opening
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
 from gridctl.journal.incidents import Incidents
-from gridctl.model import units
-from gridctl.model.attestation import ATTESTED, NOT_ATTESTED
-from gridctl.model.plan_text import is_compared
+from gridctl.model.display import units
+from gridctl.model.display.plan_text import is_compared
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
+from gridctl.model.security.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.progress import Progress
 

@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.history.report.charts import Chart
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_STORED
-from gridctl.model import units
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.display import units
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.price import priced
 from gridctl.model.runs import StepRun

@@ -4,7 +4,7 @@ import html
 import re
 from urllib.parse import quote
 
-from gridctl.visible import visible
+from gridctl.common.visible import visible
 
 _MARKDOWN = re.compile(r"([\\`*\[\]<|~&$]|(?<![0-9A-Za-z])_|_(?![0-9A-Za-z]))")
 #: Leading characters that start a heading, a quotation or a list.

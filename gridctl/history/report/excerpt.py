@@ -15,13 +15,13 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.journal import Record
-from gridagent.plural import plural
 from gridagent.wire import StreamRecord
 from gridctl.history import History, HistoryError
 from gridctl.history.report.source import Source, rows
 from gridctl.history.storage.tables import quoted
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.model.plans import Plan
 from gridctl.ports.recording.reader import Header, Job
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 
 from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
-from gridctl.model.actions import RECOVER
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
+from gridctl.model.health.actions import RECOVER
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
 

@@ -8,20 +8,20 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.journal import Record
-from gridagent.plural import plural
 from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.history.report.facts import Report
-from gridctl.model import ladder
-from gridctl.model.hostlist import compress
-from gridctl.model.ladder import LadderEvent
-from gridctl.model.plan_text import routes_of
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display.plan_text import routes_of
+from gridctl.model.display.units import duration, gpu_time
 from gridctl.model.plans import Plan
 from gridctl.model.price import priced
-from gridctl.model.quorum import LEFT_OUT, QUORUM_LOST
+from gridctl.model.recovery import ladder
+from gridctl.model.recovery.ladder import LadderEvent
+from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import ENDS, Run
-from gridctl.model.units import duration, gpu_time
 
 #: Of runs and follow-ups, and of the characters of a quoted text. Later sections have them all.
 _LISTED_MAX, _QUOTE_MAX = 3, 240

@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 from functools import cache
 
+from gridctl.common.package_data import package_text
 from gridctl.history.report import chart_html
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, markup
 from gridctl.history.report.svg import legend, svg
-from gridctl.package_data import package_text
 
 
 def write(document: Document) -> str:

@@ -2,7 +2,7 @@
 
 Each file holds one UTC day, sorted by seq. The current day's file is rewritten with the new records. Row
 tables, which every query reads, are merged into one file per month once the month is over. Large plans of
-earlier releases are stored folded (`gridagent.repeats`), and `line_of` unfolds them.
+earlier releases are stored folded (`gridagent.common.repeats`), and `line_of` unfolds them.
 """
 
 import hashlib
@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from gridagent.common.plural import plural
+from gridagent.common.repeats import fold, unfold
 from gridagent.journal import GENESIS, JournalDamaged, read, read_verified, verify
-from gridagent.plural import plural
-from gridagent.repeats import fold, unfold
 from gridctl.errors import GridctlError
 from gridctl.history.storage.base import Store, sha256
 from gridctl.history.storage.catalog import GRACE_S, Catalog, File

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gridagent.repeats import FOLD_ABOVE_BYTES, fold
+from gridagent.common.repeats import FOLD_ABOVE_BYTES, fold
 from gridctl.history.storage.base import StoreError
 from gridctl.history.storage.tables import lines
 

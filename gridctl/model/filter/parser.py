@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from gridctl.errors import UsageError
+from gridctl.model.cluster.hostlist import NAMES_MAX
 from gridctl.model.filter.terms import (
     HOSTLIST_COLUMNS,
     OPERATORS,
@@ -48,7 +49,6 @@ from gridctl.model.filter.terms import (
     name,
     pattern,
 )
-from gridctl.model.hostlist import NAMES_MAX
 
 TEXT_MAX = 2000
 DEPTH_MAX = 32

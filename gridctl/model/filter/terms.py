@@ -10,8 +10,8 @@ from typing import Literal
 
 import msgspec
 
-from gridagent import duration
-from gridctl.model import hostlist
+from gridagent.common import duration
+from gridctl.model.cluster import hostlist
 
 REGEX_MAX = 200
 

@@ -3,7 +3,7 @@
 import hashlib
 from typing import Any
 
-from gridctl.model.drains import Budget
+from gridctl.model.cluster.drains import Budget
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
 

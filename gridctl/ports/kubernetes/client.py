@@ -14,7 +14,7 @@ from urllib.parse import quote
 import msgspec
 
 from gridctl.errors import ConfigError, GridctlError
-from gridctl.model.kubernetes import KubeJob, KubeNode, KubePod, KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubeJob, KubeNode, KubePod, KubernetesAccess
 from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.connection import connect, kubeconfig_mtime_ns
 from gridctl.ports.kubernetes.errors import KubeForbidden, KubeRefused, KubeUnreachable

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.kubernetes import ClusterView, KubernetesAccess
+from gridctl.model.cluster.kubernetes import ClusterView, KubernetesAccess
 from gridctl.ports.kubernetes import shapes
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused

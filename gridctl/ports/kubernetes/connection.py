@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gridctl.errors import ConfigError
-from gridctl.model.kubernetes import KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 
 if TYPE_CHECKING:
     import httpx2

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from gridctl.errors import Refused
-from gridctl.model.kubernetes import Cordon, KubeNode
+from gridctl.model.cluster.kubernetes import Cordon, KubeNode
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.ports.kubernetes.shapes import HOLD_TAINT, OWNER_ANNOTATION, REASON_ANNOTATION, node_of

@@ -1,6 +1,6 @@
 """Evict pods, which respects disruption budgets, unlike deleting them."""
 
-from gridctl.model.kubernetes import KubePod
+from gridctl.model.cluster.kubernetes import KubePod
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
 

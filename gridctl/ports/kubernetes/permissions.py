@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from gridctl.model.kubernetes import KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 
 
 class Permission(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.kubernetes import Condition, KubeNode
+from gridctl.model.cluster.kubernetes import Condition, KubeNode
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.ports.kubernetes.permissions import EVENTS_NAMESPACE

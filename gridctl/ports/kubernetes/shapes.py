@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.kubernetes import (
+from gridctl.model.cluster.kubernetes import (
     Condition,
     Cordon,
     FailureRule,

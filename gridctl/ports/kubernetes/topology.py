@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from gridctl.model.kubernetes import KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 
 _RACKS = ("gridctl/rack", "topology.kubernetes.io/rack")
 _DOMAINS = (

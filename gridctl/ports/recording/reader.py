@@ -15,13 +15,13 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 import msgspec
 
-from gridagent.nesting import shallow
-from gridagent.plural import plural
+from gridagent.common.nesting import shallow
+from gridagent.common.plural import plural
 from gridagent.signals.lines import unwrap
 from gridagent.wire import StreamRecord
 from gridctl.errors import ConfigError
-from gridctl.model.findings import WatchedNode
-from gridctl.model.truth import Truth
+from gridctl.model.health.findings import WatchedNode
+from gridctl.model.health.truth import Truth
 from gridctl.ports.compressed import UnreadableArchive, open_decompressed
 from gridctl.ports.recording.ordering import Boots, Entry, interleaved
 

@@ -6,8 +6,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from gridctl.model.hostlist import Expander
-from gridctl.model.slurm import Reservation, SlurmAccess, SlurmJob, SlurmNode
+from gridctl.model.cluster.hostlist import Expander
+from gridctl.model.cluster.slurm import Reservation, SlurmAccess, SlurmJob, SlurmNode
 from gridctl.ports.slurm import shapes
 from gridctl.ports.slurm.commands import Commands
 from gridctl.ports.slurm.rest import Rest

@@ -12,10 +12,10 @@ from subprocess import DEVNULL, PIPE
 
 import msgspec
 
-from gridagent import squeue
+from gridagent.common import squeue
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.hostlist import Expander, compress
-from gridctl.model.slurm import Reservation, SlurmAccess
+from gridctl.model.cluster.hostlist import Expander, compress
+from gridctl.model.cluster.slurm import Reservation, SlurmAccess
 from gridctl.ports.slurm.shapes import RESUMED, SlurmUnreachable
 
 #: Unset for commands: a user's defaults could hide jobs or narrow a signal, and jobs must not inherit ours.

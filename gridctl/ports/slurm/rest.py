@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from gridctl.errors import Refused
-from gridctl.model.slurm import SlurmAccess
+from gridctl.model.cluster.slurm import SlurmAccess
 from gridctl.ports.slurm.shapes import SlurmUnreachable, errors_in
 
 #: API versions, from Slurm 25.11 back to 22.05; each server supports a few of them.

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from gridctl.errors import NoResponse
-from gridctl.model.hostlist import expand
-from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
-from gridctl.model.slurm_states import State, parse_state
+from gridctl.model.cluster.hostlist import expand
+from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode
+from gridctl.model.cluster.slurm_states import State, parse_state
 
 T = TypeVar("T")
 #: Replaces our reason at a resume, and is read as no reason. Without slurmdbd, 23.11 to 25.11 keep the last

@@ -3,9 +3,9 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from gridctl.model.drains import Budget
+from gridctl.model.cluster.drains import Budget
+from gridctl.model.cluster.kubernetes import KubePod
 from gridctl.model.fleet import ACTIVE_STATES, Node
-from gridctl.model.kubernetes import KubePod
 from gridctl.runbook.drains.course import has_reported
 
 _TAKING = ("specialising", "warm", "taken")

@@ -4,9 +4,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
-from gridctl.model.drains import Drain
+from gridctl.model.cluster.drains import Drain
+from gridctl.model.cluster.scheduler import KUBERNETES, NOTICE, SchedulerNode
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node
-from gridctl.model.scheduler import KUBERNETES, NOTICE, SchedulerNode
 
 #: How long after the deadline a running swap may still finish: an eviction now would undo all the waiting.
 GRACE_S = 600.0

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from gridctl.model.drains import NODE_DRAINED, Drain
+from gridctl.model.cluster.drains import NODE_DRAINED, Drain
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run

@@ -11,7 +11,7 @@ from gridagent.wire import CutReport, SessionReport
 from gridagent.wire.proof import DIFFERS
 from gridctl.model.fleet import Node, Rank, Sample, ranks_of, spares
 from gridctl.model.plans import Plan, Step
-from gridctl.model.proofs import STEPS_DIFFER
+from gridctl.model.recovery.proofs import STEPS_DIFFER
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.events import OpEnded

@@ -7,8 +7,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from gridctl.model.attestation import ATTEST
 from gridctl.model.plans import Call, DryCall, Plan, Step
+from gridctl.model.security.attestation import ATTEST
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.references import launches_in
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import Gate, Plan

@@ -8,7 +8,7 @@ import msgspec
 from gridagent.wire import Joined
 from gridagent.wire.proof import DIFFERS, NOISE
 from gridctl.model.plans import Plan
-from gridctl.model.proofs import RankProof
+from gridctl.model.recovery.proofs import RankProof
 
 #: A commit needs equal digests at both ends, so this holds for every rank that has moved.
 _STATE = "the digests of the registered state, at the source and at the new process"

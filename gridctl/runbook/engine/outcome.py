@@ -8,7 +8,7 @@ import msgspec
 
 from gridagent.wire import CutReport, Transferred
 from gridctl.model.plans import Plan
-from gridctl.model.transfers import Figures, Outcome
+from gridctl.model.recovery.transfers import Figures, Outcome
 
 _T = TypeVar("_T")
 

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.plans import Call, Plan, Step
-from gridctl.model.proofs import RankProof, worst
+from gridctl.model.recovery.proofs import RankProof, worst
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.outcome import outcome_of

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOT_CHECKED, Proof
 from gridctl.model.plans import Plan
-from gridctl.model.proofs import VERDICTS, RankProof
+from gridctl.model.recovery.proofs import VERDICTS, RankProof
 from gridctl.model.runs import StepRun
 from gridctl.runbook.engine.outcome import understood
 

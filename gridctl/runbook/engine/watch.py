@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Member, StepEntry
 
 GRAD_NORM_FACTOR = 4.0

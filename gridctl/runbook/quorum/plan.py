@@ -9,7 +9,7 @@ from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.model.fleet import Node
 from gridctl.model.plans import NOT_TAKEN, Cost, Plan, Step
 from gridctl.model.policy import Policy
-from gridctl.model.quorum import NOT_IDENTICAL, name_replicas
+from gridctl.model.recovery.quorum import NOT_IDENTICAL, name_replicas
 from gridctl.model.runbooks import REJOIN
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import preconditions

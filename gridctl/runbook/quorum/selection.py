@@ -11,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Rank, join_names
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
-from gridctl.model.quorum import Quorum, name_replicas
+from gridctl.model.recovery.quorum import Quorum, name_replicas
 from gridctl.model.runbooks import CHECKPOINT_NOW, GROW, ROLLBACK
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims

@@ -2,13 +2,13 @@
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.checkpoints import reason_unusable
-from gridctl.model.checkpoints import Catalog, Checkpoint
+from gridctl.model.display.live import Saved
+from gridctl.model.display.units import elapsed
 from gridctl.model.fleet import Job, join_names
-from gridctl.model.launches import Launch
-from gridctl.model.live import Saved
-from gridctl.model.units import elapsed
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
+from gridctl.model.recovery.launches import Launch
 
 #: The longest wait for a checkpoint that was asked for, or whose interval is unknown; and for any.
 _WAIT_S, _WAIT_S_MAX = 600.0, 3300.0

@@ -9,9 +9,9 @@ from gridagent.wire import Blocker, Protection
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Rank, Spare, join_names, state_of
-from gridctl.model.launches import Launch, Runner
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
+from gridctl.model.recovery.launches import Launch, Runner
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap.selection import refuse_if_fatal
 from gridctl.runbook.swap.spares import choose

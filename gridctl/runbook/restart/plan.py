@@ -3,13 +3,13 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Blocker, LaunchSpec, Member, plain
 from gridagent.wire.runner import FENCE_S, AwaitCheckpoint, Roster, Stop, runner_of
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Spare, join_names, state_of
-from gridctl.model.launches import Launch, Runner
 from gridctl.model.plans import Call, Cost, Move, Plan, Request, Step
 from gridctl.model.policy import Policy
+from gridctl.model.recovery.launches import Launch, Runner
 from gridctl.model.runbooks import RESTART
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.calls import GONE, LEFT, to_node, to_session, with_fan_out

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec.structs import replace
 
 from gridagent.wire.runner import Peer, Roster
-from gridctl.model.launches import Launch, Runner
+from gridctl.model.recovery.launches import Launch, Runner
 
 
 class Ring:

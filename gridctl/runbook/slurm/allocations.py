@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from gridagent import squeue
+from gridagent.common import squeue
 from gridagent.wire.preemption import POOL_JOB
+from gridctl.model.cluster.scheduler import SLURM, Allocation, Workload
+from gridctl.model.cluster.slurm import SlurmJob
 from gridctl.model.fleet import Node
-from gridctl.model.scheduler import SLURM, Allocation, Workload
-from gridctl.model.slurm import SlurmJob
 from gridctl.runbook.swap.launchers import must_stay_up
 
 #: Name prefix of our one-node jobs, followed by the node's name.

@@ -7,8 +7,8 @@ A node has a single reason. Overwriting someone else's takes over their drain an
 import copy
 from collections.abc import Iterable
 
-from gridctl.model.scheduler import SLURM, SchedulerNode
-from gridctl.model.slurm import Reservation, SlurmNode
+from gridctl.model.cluster.scheduler import SLURM, SchedulerNode
+from gridctl.model.cluster.slurm import Reservation, SlurmNode
 from gridctl.runbook.scheduling import SchedulerView, is_signed
 
 #: Name prefix of our reservations.

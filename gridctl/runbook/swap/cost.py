@@ -9,11 +9,11 @@ from gridagent.wire import COPY_STEPS, SessionReport
 from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.fabric import slowest
 from gridctl.assess.forecast import DAY_H, Forecast
-from gridctl.model import units
-from gridctl.model.fabric import FabricPath
+from gridctl.model.cluster.fabric import FabricPath
+from gridctl.model.display import units
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy
-from gridctl.model.transfers import Outcome
+from gridctl.model.recovery.transfers import Outcome
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
 from gridctl.runbook.swap.transport import choose_transport

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from gridagent.wire import COMMUNICATOR_BYTES, SessionReport
-from gridctl.model import units
+from gridctl.model.display import units
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import (
     VARIABLES_LOST,
     Blocker,
@@ -22,13 +22,13 @@ from gridagent.wire import (
 )
 from gridctl.assess.fabric import reach
 from gridctl.assess.forecast import Forecast
-from gridctl.model import units
-from gridctl.model.fabric import FabricPath
+from gridctl.model.cluster.fabric import FabricPath
+from gridctl.model.cluster.scheduler import Allocation
+from gridctl.model.display import units
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
-from gridctl.model.scheduler import Allocation
-from gridctl.model.transfers import Outcome
+from gridctl.model.recovery.transfers import Outcome
 from gridctl.runbook import attestation, lifetimes
 from gridctl.runbook.drains.course import describe_batch_host
 from gridctl.runbook.engine import preconditions

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Sequence
 
 from gridagent.wire.exits import EXIT_LEFT
-from gridctl.model.kubernetes import FailureRule, KubeJob, KubePod
+from gridctl.model.cluster.kubernetes import FailureRule, KubeJob, KubePod
 
 _IGNORE = "`{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}`"
 _RESUBMIT = f"submit it with {_IGNORE} as the first rule of its podFailurePolicy"

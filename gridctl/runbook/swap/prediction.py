@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.assess.fabric import Reach
-from gridctl.model import units
-from gridctl.model.transfers import Outcome
+from gridctl.model.display import units
+from gridctl.model.recovery.transfers import Outcome
 
 #: Until a fleet has measurements: encrypting and hashing on one core, plain TCP, and half of 100 Gbit/s.
 ASSUMED_BYTES_PER_S = {"tcp": 0.5e9, "gloo": 1e9, "fabric": 6e9}

@@ -8,8 +8,8 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
-from gridagent.script import script_args
+from gridagent.common.plural import plural
+from gridagent.common.script import script_args
 from gridagent.wire import READ_BY_DRIVER, WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy

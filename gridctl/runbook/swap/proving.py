@@ -9,11 +9,11 @@ from gridagent.wire import Blocker, LaunchSpec, Member, SessionReport, plain
 from gridagent.wire.proof import DIFFERS, Prove
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
-from gridctl.model import units
+from gridctl.model.display import units
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Cost, Plan, Request, Step
 from gridctl.model.policy import Policy
-from gridctl.model.proofs import STEPS_DIFFER, RankProof
+from gridctl.model.recovery.proofs import STEPS_DIFFER, RankProof
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.calls import ENDING, to_session, with_fan_out

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
+from gridctl.model.cluster.topology import Ranked
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import EVACUATE_DEVICE, HOT_SWAP, RECOVER_NODE, Runbook, traits_of
-from gridctl.model.topology import Ranked
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight, shrinking

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Blocker, Member
 from gridctl.model.fleet import GIVEN_UP, Job, Rank
 from gridctl.model.policy import Policy

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import TIERS, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank, Spare

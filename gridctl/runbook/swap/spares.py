@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import Blocker
 from gridctl.assess.spares import Candidate, rank
+from gridctl.model.cluster.topology import Place, Ranked
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
 from gridctl.model.policy import Policy
-from gridctl.model.topology import Place, Ranked
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap.preflight import fatal, node_blockers, seat_blockers, spare_blockers

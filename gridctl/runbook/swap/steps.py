@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import (
     ChairOffer,
     HandoverJoin,
@@ -20,8 +20,8 @@ from gridagent.wire import (
     plain,
 )
 from gridagent.wire.proof import STEPS_MIN, Prove
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import Node
-from gridctl.model.hostlist import compress
 from gridctl.model.plans import NOT_TAKEN, Call, Cost, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook import attestation, checkpointing, replication

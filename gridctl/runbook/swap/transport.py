@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from gridagent.wire import BACKEND_MEMORY_BYTES, SessionReport
 from gridctl.errors import Refused
-from gridctl.model import units
+from gridctl.model.display import units
 from gridctl.model.policy import Policy
-from gridctl.model.transfers import Transfer
+from gridctl.model.recovery.transfers import Transfer
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import Selection
 

@@ -4,8 +4,14 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from gridctl.model import hostlist
-from gridctl.model.attestation import Attestation, AttestationPolicy, Baseline, MinVersions, Reference
+from gridctl.model.cluster import hostlist
+from gridctl.model.security.attestation import (
+    Attestation,
+    AttestationPolicy,
+    Baseline,
+    MinVersions,
+    Reference,
+)
 from gridctl.trust.tpm.verifier import unmeasured
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from gridagent.wire.attestation import Quote, QuoteRequest, qualifying_data
-from gridctl.model.attestation import ATTESTED, Attestation, AttestationPolicy, Binding, Reference
+from gridctl.model.security.attestation import ATTESTED, Attestation, AttestationPolicy, Binding, Reference
 from gridctl.trust.tpm.structures import AttestationKey, NotAttested, parse_quote, signer_name
 from gridctl.trust.tpm.versions import outdated
 

@@ -6,7 +6,7 @@ from itertools import zip_longest
 
 import msgspec
 
-from gridctl.model.attestation import MinVersions
+from gridctl.model.security.attestation import MinVersions
 
 #: NVIDIA's, such as 96.00.9F.00.01.
 #: A node reports its own versions, and `int` refuses thousands of digits.

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from itertools import chain
 
-from gridagent.toml_file import did_you_mean
+from gridagent.common.toml_file import did_you_mean
 from gridctl.actions.registry import VERBS, find
 from gridctl.actions.verb import FLEET
 from gridctl.errors import UsageError

@@ -11,8 +11,8 @@ from textual.containers import Horizontal, VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Button, Input, Label, Static
 
+from gridctl.common.visible import visible
 from gridctl.errors import UsageError
-from gridctl.visible import visible
 
 #: Input is ignored for this long, so that keys typed before the dialog appeared do not answer it.
 GUARD_S = 0.3

@@ -7,18 +7,18 @@ from functools import partial
 from shlex import join
 from typing import TYPE_CHECKING, Any
 
-from gridagent import duration
-from gridagent.plural import plural
+from gridagent.common import duration
+from gridagent.common.plural import plural
 from gridctl.actions.fixing import FIX, shown_fix
 from gridctl.actions.nodes import COLLECT, REHEARSE, preview_rehearsal
 from gridctl.actions.planning import SWAP
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
 from gridctl.errors import GridctlError, Refused, UsageError
-from gridctl.model import hostlist
-from gridctl.model.fixes import Fix
-from gridctl.model.rehearsals import CONFIRMATION, NODES_MIN, Rehearsal
-from gridctl.model.team import Approval, ApprovalRequest
+from gridctl.model.cluster import hostlist
+from gridctl.model.recovery.fixes import Fix
+from gridctl.model.recovery.rehearsals import CONFIRMATION, NODES_MIN, Rehearsal
+from gridctl.model.security.team import Approval, ApprovalRequest
 from gridctl.tui.actions.arm import MINUTES, Arming
 from gridctl.tui.actions.confirm import Confirm, Field, Question
 from gridctl.tui.actions.host import ActionHost

@@ -11,7 +11,7 @@ from textual.screen import ModalScreen
 from textual.widgets import Static
 
 from gridctl.actions.verb import Verb
-from gridctl.visible import visible
+from gridctl.common.visible import visible
 
 
 class Menu(ModalScreen[Verb[Any] | None]):

@@ -8,7 +8,7 @@ from textual.containers import VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Static
 
-from gridctl.visible import visible
+from gridctl.common.visible import visible
 
 
 class Report(ModalScreen[None]):

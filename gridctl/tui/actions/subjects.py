@@ -3,13 +3,13 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions import slurm
 from gridctl.actions.registry import VERBS, find
 from gridctl.actions.verb import FLEET, Verb
 from gridctl.errors import UsageError
-from gridctl.model import hostlist
-from gridctl.model.live import Picture
+from gridctl.model.cluster import hostlist
+from gridctl.model.display.live import Picture
 from gridctl.tui.views.base import Subject
 
 #: Kinds that the console knows all of, or that must be on screen. The controller checks other names.

@@ -11,7 +11,7 @@ from textual.app import App
 from textual.message import Message
 
 from gridctl.errors import GridctlError
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
-from gridagent import duration
+from gridagent.common import duration
 from gridctl.errors import UsageError
-from gridctl.model.live import Live, Picture, update_between
+from gridctl.model.display.live import Live, Picture, update_between
 from gridctl.tui.data.times import utc
 
 if TYPE_CHECKING:  # imports all of detection, which only a replay needs

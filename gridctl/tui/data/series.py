@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from gridctl.model.display.live import JobRow
 from gridctl.model.fleet import NOT_FINITE
-from gridctl.model.live import JobRow
 
 #: Per job. Beyond this every second point is dropped, which keeps the time span.
 POINTS_MAX = 512

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 from textual.content import Content
 
+from gridctl.common.visible import visible
 from gridctl.tui.frame.bar import KEY_STYLE, Bar, spread
 from gridctl.tui.widgets.text import hanging, short
-from gridctl.visible import visible
 
 #: From this height on, the keys have a line of their own.
 TALL_LINES = 30

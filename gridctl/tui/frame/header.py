@@ -7,15 +7,15 @@ from operator import attrgetter
 
 from textual.content import Content
 
-from gridagent.plural import plural
-from gridctl.contexts import LOCAL
-from gridctl.model.live import LETTERS, Picture, without_members
-from gridctl.model.team import OPERATOR, role_text
+from gridagent.common.plural import plural
+from gridctl.common.contexts import LOCAL
+from gridctl.common.visible import visible
+from gridctl.model.display.live import LETTERS, Picture, without_members
+from gridctl.model.security.team import OPERATOR, role_text
 from gridctl.tui.frame.bar import Bar, spread
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.views.base import Change
 from gridctl.tui.widgets.text import fitted, short
-from gridctl.visible import visible
 
 #: Width limits, so that one long name does not crowd out the rest.
 _NAME_CELLS, _WHY_CELLS = 20, 60

@@ -16,8 +16,8 @@ from textual.binding import Binding
 from textual.dom import DOMNode
 from textual.keys import Keys, _character_to_key, format_key, key_to_character
 
-from gridagent.toml_file import did_you_mean
-from gridctl import toml_file
+from gridagent.common.toml_file import did_you_mean
+from gridctl.common import toml_file
 from gridctl.errors import ConfigError
 
 #: Keys that may never reach the console: tmux (ctrl+b), screen (ctrl+a), suspend (ctrl+z), flow control

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 from textual.theme import Theme
 
-from gridctl import toml_file
+from gridctl.common import toml_file
 from gridctl.errors import ConfigError
 
 DEFAULT = "dark"

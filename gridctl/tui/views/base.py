@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar, cast
 from textual.containers import Vertical
 
 from gridctl.errors import GridctlError
-from gridctl.model.live import Live, Picture
+from gridctl.model.display.live import Live, Picture
 from gridctl.tui.settings.preferences import Preferences
 
 if TYPE_CHECKING:

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
+from gridctl.model.display.live import IncidentRow, JobRow, NodeRow
+from gridctl.model.display.units import step_time
 from gridctl.model.fleet import NOT_FINITE, Spare, loss_text, user_of
-from gridctl.model.live import IncidentRow, JobRow, NodeRow
 from gridctl.model.runs import Run
-from gridctl.model.units import step_time
 from gridctl.tui.widgets.table import Column
 
 T = TypeVar("T")

@@ -5,12 +5,12 @@ import time
 from functools import partial
 
 from gridctl.client.digest import NIGHT_S, fetch_digest
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
-from gridctl.model.digest import Digest
+from gridctl.model.display.digest import Digest
 from gridctl.notify.digest import period, sections
 from gridctl.tui.views.base import Change
 from gridctl.tui.views.detail import Heading, PageView
-from gridctl.visible import visible
 
 _REFRESH_S = 5.0
 

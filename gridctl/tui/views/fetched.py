@@ -4,11 +4,11 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.tui.views.base import Change
 from gridctl.tui.views.lists import ListView
-from gridctl.visible import visible
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -6,7 +6,7 @@ from operator import attrgetter
 from statistics import median
 from string import ascii_lowercase
 
-from gridctl.model.live import LETTERS, NodeRow, Picture
+from gridctl.model.display.live import LETTERS, NodeRow, Picture
 from gridctl.tui.views.related import jobs_of
 from gridctl.tui.widgets.heatmap import Cell, Group
 from gridctl.tui.widgets.text import short

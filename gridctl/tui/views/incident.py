@@ -12,11 +12,11 @@ from textual.containers import Vertical
 from textual.content import Content
 from textual.widgets import Static
 
-from gridagent.plural import plural
-from gridctl.model import units
-from gridctl.model.findings import SEVERITIES
-from gridctl.model.hostlist import compress
-from gridctl.model.live import IncidentRow, Picture
+from gridagent.common.plural import plural
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display import units
+from gridctl.model.display.live import IncidentRow, Picture
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.model.runs import Incident, Run
 from gridctl.tui.data.times import clock, day, moment
 from gridctl.tui.views.base import Change, Subject

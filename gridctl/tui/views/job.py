@@ -15,9 +15,9 @@ from textual.content import Content
 
 from gridagent.wire import StepEntry
 from gridctl.client.protection import protection_of
-from gridctl.model import units
+from gridctl.model.display import units
+from gridctl.model.display.live import JobRow
 from gridctl.model.fleet import Job, Rank, loss_text
-from gridctl.model.live import JobRow
 from gridctl.model.runs import Run
 from gridctl.tui.data.series import JobPoint, JobPoints
 from gridctl.tui.data.times import clock, moment

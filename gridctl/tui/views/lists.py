@@ -9,8 +9,8 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from gridctl.errors import UsageError
+from gridctl.model.display.live import IncidentRow, JobRow, NodeRow, Picture, steady, without_members
 from gridctl.model.filter.parser import Where, parse
-from gridctl.model.live import IncidentRow, JobRow, NodeRow, Picture, steady, without_members
 from gridctl.model.runs import ENDS, Run
 from gridctl.tui.settings.preferences import ListLayout
 from gridctl.tui.views import columns

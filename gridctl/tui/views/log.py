@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 from textual.message import Message
 
+from gridagent.common.plural import plural
 from gridagent.journal import Record
-from gridagent.plural import plural
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import describe_record
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.lists import ListView
 from gridctl.tui.widgets.table import Column

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from textual.binding import Binding, BindingType
 
 from gridctl.client.logs import POLL_S, fetch_logs
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
-from gridctl.model.logs import LogQuery, Logs
+from gridctl.model.display.logs import LogQuery, Logs
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.log import COLUMNS, LINES_MAX, Line, TailView
 from gridctl.tui.widgets.table import Column
-from gridctl.visible import visible
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

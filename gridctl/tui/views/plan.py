@@ -3,16 +3,16 @@
 from collections.abc import Iterator
 from typing import Any
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import EXTENSIBLE
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.hostlist import compress
-from gridctl.model.plan_text import consequences, evidence, verdict
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display.plan_text import consequences, evidence, verdict
+from gridctl.model.display.units import duration, size
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import ENDS, Run, StepRun
-from gridctl.model.units import duration, size
 from gridctl.tui.widgets.text import hanging, table
-from gridctl.visible import visible
 
 #: The mark of each step state, shown beside the state's name.
 _MARKS = {"planned": " ", "started": ">", "done": "+", "failed": "!", "undoing": "<", "undone": "-"}

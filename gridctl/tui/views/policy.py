@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.errors import GridctlError
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.policy import Policy
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.tui.data.feed import in_thread
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.views.base import Change, Subject
@@ -39,7 +39,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 def rows(policy: Policy) -> Iterator[Row]:
     """Yield the site's settings and rules first, then the built-in ones."""
     # Lazy: these import the parsers, which would add 40 ms to the console's start.
-    from gridctl.config import detect_policy
+    from gridctl.config.files import detect_policy
     from gridctl.rules.listing import all_rows
 
     settings = list(_settings("", policy))

@@ -3,12 +3,12 @@
 import time
 from collections.abc import Iterator
 
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
-from gridctl.model import units
-from gridctl.model.rehearsals import Rehearsal, TrialResult
+from gridctl.model.display import units
+from gridctl.model.recovery.rehearsals import Rehearsal, TrialResult
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import Heading, PageView
-from gridctl.visible import visible
 
 _SHOWN_MAX = 50
 

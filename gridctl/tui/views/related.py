@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from gridctl.model.live import IncidentRow, NodeRow, Picture
+from gridctl.model.display.live import IncidentRow, NodeRow, Picture
 from gridctl.tui.views.base import Subject
 
 

@@ -9,13 +9,13 @@ from textual.binding import Binding, BindingType
 
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import Answers, Verb
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, UsageError
 from gridctl.model.plans import Plan, Request
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.detail import PageView
 from gridctl.tui.views.plan import plan_lines, plan_summary, refusal_lines, run_lines
-from gridctl.visible import visible
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client

@@ -4,7 +4,7 @@ from textual.containers import Vertical
 from textual.content import Content
 from textual.widget import Widget
 
-from gridctl.visible import visible
+from gridctl.common.visible import visible
 
 TONES = ("good", "warn", "bad", "blind", "accent")
 #: The declarations of a frame, for a widget that is not a `Panel`.

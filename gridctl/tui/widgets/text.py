@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from rich.cells import get_character_cell_size
 
-from gridctl.visible import visible
+from gridctl.common.visible import visible
 
 #: The most combining marks (accents, vowels) kept on a letter; hostile text stacks hundreds.
 MARKS = 2

@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from gridagent import framing, wire
+from gridagent import wire
+from gridagent.local import framing
 from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, SessionPeer, meeting, wait_for, world
 
 __all__ = ["world"]  # a fixture

@@ -14,13 +14,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from gridagent import framing, wire
+from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.checkpoint.server import GUEST_CONNECTIONS_MAX, GUEST_MESSAGE_BYTES_MAX
 from gridagent.checkpoint.snapshot_file import WriterKeys
 from gridagent.checkpoint.tiers import TierStores
 from gridagent.home import AgentConfig, Home
-from gridagent.memfd import memfd_create
+from gridagent.host.memfd import memfd_create
+from gridagent.local import framing
 from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.users.names import job_of, session_of
 from gridagent.wire.protection import EscrowKey, SnapshotKey, SnapshotOffer

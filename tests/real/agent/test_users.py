@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from gridagent import wire
-from gridagent.framing import Unframer, frame
+from gridagent.local.framing import Unframer, frame
 from gridagent.users import allowance, untrusted
 from gridagent.users.rights import as_owner
 from support.fleets.agents import DEADLINE_S, Agent, Fleet, Refused, free_port, wait_for

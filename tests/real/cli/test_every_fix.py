@@ -34,8 +34,8 @@ from gridctl.demo.simulation import world
 from gridctl.demo.simulation.node import SimulatedNode
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
-from gridctl.model.actions import strength
-from gridctl.model.findings import Finding
+from gridctl.model.health.actions import strength
+from gridctl.model.health.findings import Finding
 from gridctl.model.runs import Incident
 from gridctl.runbook import advice
 from gridctl.trust.authority import Authority

@@ -11,8 +11,8 @@ import pytest
 
 from gridctl.demo.night.fleet import JOB, NightFleet
 from gridctl.detect.job.troubles import STOPPED_S
-from gridctl.model.fixes import Stall
 from gridctl.model.plans import Plan
+from gridctl.model.recovery.fixes import Stall
 from gridctl.model.runs import Incident
 from support.fleets.command_line import data, gridctl
 from support.fleets.fleet import Job, assert_same

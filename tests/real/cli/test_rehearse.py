@@ -16,7 +16,7 @@ from gridagent.wire import plain
 from gridagent.wire.rehearsal import Begin, Pace, Program, Start
 from gridctl.client.rehearsals import Rehearsals
 from gridctl.model.plans import Gate, Request
-from gridctl.model.rehearsals import Rehearsal, RehearsalRequest
+from gridctl.model.recovery.rehearsals import Rehearsal, RehearsalRequest
 from support.fleets.command_line import COMMAND, OnTerminal, data, environment, gridctl
 from support.fleets.console_person import Person, sit
 from support.fleets.journal_records import records, until

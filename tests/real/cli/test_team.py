@@ -20,7 +20,6 @@ import pytest
 from gridagent import enrolment, identity
 from gridagent.enrolment import new_request
 from gridagent.journal import read
-from gridctl import contexts
 from gridctl.actions.registry import find
 from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit
@@ -28,14 +27,15 @@ from gridctl.client import approvals
 from gridctl.client.api import Client
 from gridctl.client.membership import add_context
 from gridctl.client.spawn import _spawn
+from gridctl.common import contexts
 from gridctl.control import connect
 from gridctl.control.api.server import Service
-from gridctl.control.fleet import admissions
+from gridctl.control.fleet.trust import admissions
 from gridctl.errors import NoResponse, Refused
 from gridctl.home import Home
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import IncidentAction
-from gridctl.model.team import APPROVAL_HEADER, ApprovalRequest
+from gridctl.model.security.team import APPROVAL_HEADER, ApprovalRequest
 from gridctl.trust import Authority, people
 from gridctl.tui.views.base import Subject
 from support.fleets.agents import wait_for

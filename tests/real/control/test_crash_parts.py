@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gridagent import framing, wire
-from gridagent.agent_link import Link, LinkError
+from gridagent import wire
+from gridagent.local import framing
+from gridagent.local.agent_link import Link, LinkError
 from support.fleets.agents import DEADLINE_S, Fleet, Refused, fleet, wait_for
 
 

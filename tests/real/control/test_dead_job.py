@@ -7,7 +7,7 @@ from typing import Any
 
 from gridagent import journal
 from gridctl.client.api import Client
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.runs import Incident
 from gridctl.tui.views.incident import incident_lines
 from support.fleets.command_line import gridctl

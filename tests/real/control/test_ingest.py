@@ -14,7 +14,7 @@ import pytest
 
 from compatibility.releases import RELEASES
 from gridagent.journal import read
-from gridctl.control.fleet.lag import LAGGING_S
+from gridctl.control.fleet.polling.lag import LAGGING_S
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from support.fleets.command_line import environment, gridctl, run

@@ -11,7 +11,7 @@ import pytest
 
 from gridctl.cli.exits import Exit
 from gridctl.client.api import Client
-from gridctl.control.fleet.poller import pause_s
+from gridctl.control.fleet.polling.poller import pause_s
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate, Request

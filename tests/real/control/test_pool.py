@@ -13,9 +13,9 @@ import pytest
 from gridagent.journal import read
 from gridctl.detect.liveness.heartbeat import unreachable_finding
 from gridctl.journal.state import JournalState
-from gridctl.model.ladder import LadderEvent, Trouble
 from gridctl.model.plans import Request
-from gridctl.model.pool import SlotRow
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.pool import SlotRow
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.references import member_lists, resolve
 from support.fleets.command_line import data

@@ -14,7 +14,7 @@ import pytest
 from gridctl.cli.exits import Exit
 from gridctl.errors import Refused
 from gridctl.home import Home
-from gridctl.model.slurm import Reservation, SlurmAccess
+from gridctl.model.cluster.slurm import Reservation, SlurmAccess
 from gridctl.ports.slurm import Slurm
 from support.fleets.agents import free_port, wait_for
 from support.fleets.command_line import data, gridctl

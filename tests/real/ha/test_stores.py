@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from gridagent.journal import GENESIS, Journal, JournalError, JournalLocked, Writer, read, segments, verify
+from gridctl.config.ha_settings import Settings
 from gridctl.errors import ConfigError, Refused
 from gridctl.ha import journal as postgres_journal
 from gridctl.ha.cluster import Cluster
@@ -17,7 +18,6 @@ from gridctl.ha.database import Database, NoDatabase
 from gridctl.ha.election import Election
 from gridctl.ha.files import SharedFiles
 from gridctl.ha.journal import PostgresJournal
-from gridctl.ha_settings import Settings
 from gridctl.home import Home
 from support.fleets.agents import wait_for
 from support.services.postgres import PASSWORD, Link, Postgres

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from gridagent.journal import read
-from gridctl import contexts
 from gridctl.cli.exits import Exit
+from gridctl.common import contexts
 from gridctl.ha.database import Database
 from gridctl.ha.shared import checks
 from gridctl.home import Home

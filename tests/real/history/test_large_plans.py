@@ -8,7 +8,7 @@ import duckdb
 import msgspec
 import pytest
 
-from gridagent import repeats
+from gridagent.common import repeats
 from gridagent.journal import Journal, read, verify
 from gridctl.history.audit.archive_check import first_mismatch
 from gridctl.history.query.export import export, import_history

@@ -15,11 +15,11 @@ import pytest
 import typer
 from keyring.backends import SecretService
 
-from gridctl import contexts
 from gridctl.cli import complete
 from gridctl.cli.app import root, run
 from gridctl.cli.exits import Exit
 from gridctl.client.api import Client
+from gridctl.common import contexts
 from gridctl.control.hosted.calls import CALLS
 from gridctl.errors import Refused
 from gridctl.home import Home

@@ -20,11 +20,11 @@ import httpx
 import pytest
 
 from gridagent import api, identity
-from gridctl import contexts
 from gridctl.cli.app import run
 from gridctl.cli.exits import Exit
 from gridctl.client.api import Client
 from gridctl.client.membership import add_context, renew_if_due
+from gridctl.common import contexts
 from gridctl.control.api.limited.guard import RULES
 from gridctl.control.api.server import Service
 from gridctl.errors import NoResponse

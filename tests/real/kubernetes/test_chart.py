@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 import gridctl
-from gridctl.config import load_fleet
-from gridctl.config_check import config_problems
+from gridctl.config.files import load_fleet
+from gridctl.control.config_check import config_problems
 from gridctl.deploy.kubernetes.fleet_file import as_toml, merged
 from gridctl.home import Home
 from gridctl.ports.kubernetes.permissions import NEEDED

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.kubernetes import Condition, Cordon, FailureRule
+from gridctl.model.cluster.kubernetes import Condition, Cordon, FailureRule
 from gridctl.ports.kubernetes import reports, watch
 from gridctl.ports.kubernetes.access_review import missing_permissions
 from gridctl.ports.kubernetes.cluster import Cluster

@@ -12,8 +12,8 @@ import yaml
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.journal.incidents import describe_record
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, state_of
+from gridctl.model.health.findings import Finding
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
 from gridctl.ports.kubernetes.permissions import NEEDED

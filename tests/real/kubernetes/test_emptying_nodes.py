@@ -11,7 +11,7 @@ from gridctl.cli.exits import Exit
 from gridctl.control.scheduler.evictions import why_job_fails
 from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.errors import Refused
-from gridctl.model.kubernetes import KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.ports.kubernetes.evictions import evict

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from gridagent.launcher.pod.layout import FIELDS
-from gridctl.model.kubernetes import KubeJob, KubePod, KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubeJob, KubePod, KubernetesAccess
 from gridctl.ports.kubernetes.client import Kube
 from gridctl.runbook.swap.pods import eviction_failure, job_notes
 from support.kubernetes.api_server import ApiServer

@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from gridctl.config.ha_settings import require_settings
 from gridctl.deploy.kubernetes import prepare as preparing
 from gridctl.deploy.kubernetes.fleet_file import as_toml
 from gridctl.deploy.kubernetes.prepare import Pod, prepare
 from gridctl.errors import ConfigError, GridctlError
-from gridctl.ha_settings import require_settings
 from gridctl.home import Home
 from gridctl.trust import KeyringUnavailable, keyrings
 from support.services.postgres import postgres

@@ -7,8 +7,8 @@ import pytest
 
 from gridctl.cli.exits import Exit
 from gridctl.errors import ConfigError, Refused
+from gridctl.model.cluster.topology import Place
 from gridctl.model.fleet import Node
-from gridctl.model.topology import Place
 from support.fleets.command_line import gridctl
 from support.fleets.console_person import sit
 from support.fleets.controllers import controllers

@@ -13,9 +13,9 @@ from gridctl.control.scheduler.interface import Scheduler
 from gridctl.control.scheduler.kubernetes import KubernetesScheduler
 from gridctl.control.scheduler.slurm import SlurmScheduler
 from gridctl.errors import Refused
-from gridctl.model.kubernetes import KubernetesAccess
-from gridctl.model.slurm import SlurmAccess
-from gridctl.model.topology import Place
+from gridctl.model.cluster.kubernetes import KubernetesAccess
+from gridctl.model.cluster.slurm import SlurmAccess
+from gridctl.model.cluster.topology import Place
 from gridctl.ports.kubernetes.cluster import Cluster
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.scheduling import reason_of

@@ -12,7 +12,7 @@ import pytest
 from gridagent.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
-from gridctl.model.checkpoints import Checkpoint, CheckpointRequest
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest
 from gridctl.model.runbooks import ROLLBACK
 from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, listed, refused, requeue, taken, wait_resumed

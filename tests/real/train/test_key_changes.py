@@ -18,8 +18,8 @@ from gridagent.wire import Cadence, Schedule
 from gridctl.cli.exits import Exit
 from gridctl.client.api import Client
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import CheckpointRequest
 from gridctl.model.plans import Gate
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.runbooks import ROLLBACK
 from gridctl.trust import Authority
 from support.fleets.agents import wait_for

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from gridagent import wire
-from gridagent.agent_link import Link
+from gridagent.local.agent_link import Link
 from gridagent.ops.handover import MEETS_AT_ONCE
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.messages import Arm, Commit, Go
@@ -95,7 +95,7 @@ def test_peers_that_stop_halfway_delay_no_other(crowd: Crowd) -> None:
 def test_the_limit_on_open_files_is_raised_or_named() -> None:
     script = """if True:
         import os, resource
-        from gridagent.open_files import make_room
+        from gridagent.host.open_files import make_room
         resource.setrlimit(resource.RLIMIT_NOFILE, (64, 1000))
         assert not make_room(600)
         files = [os.dup(1) for _ in range(600)]

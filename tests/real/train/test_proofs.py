@@ -12,7 +12,7 @@ import pytest
 from gridagent.journal import read
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Gate, Plan
-from gridctl.model.protection import JobProtection
+from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import no_spare

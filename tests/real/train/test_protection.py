@@ -9,7 +9,7 @@ import pytest
 
 import gridagent
 from gridagent.wire import Cadence
-from gridctl.model.protection import PROTECTION_LOST
+from gridctl.model.recovery.protection import PROTECTION_LOST
 from gridctl.model.runs import Incident, Run
 from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, listed, requeue

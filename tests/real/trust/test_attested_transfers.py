@@ -13,9 +13,9 @@ from gridagent.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
 from gridctl.errors import Refused
-from gridctl.model.attestation import Attestations, Selection
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
+from gridctl.model.security.attestation import Attestations, Selection
 from support.fleets import checkpoint_commands as checkpoints
 from support.fleets.attested import AttestedFleet, attested_fleet
 from support.fleets.command_line import data, gridctl

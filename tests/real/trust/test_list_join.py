@@ -17,7 +17,7 @@ from gridagent.joining.request import Wish
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.control.doctor import checks
-from gridctl.model import hostlist
+from gridctl.model.cluster import hostlist
 from gridctl.trust.list_tokens import Terms
 from support.fleets.agents import DEADLINE_S, free_port, wait_for
 from support.fleets.command_line import data, gridctl

@@ -8,7 +8,7 @@ import pytest
 from gridagent.wire import StepEntry
 from gridctl.client.api import Client
 from gridctl.errors import Refused
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.model.runs import Incident
 from support.fleets.command_line import OnTerminal, data, gridctl
 from support.fleets.swap_fleet import JOB, SwapFleet, swap_fleet, wait_for

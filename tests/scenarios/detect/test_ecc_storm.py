@@ -12,7 +12,7 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 from gridctl.rules.tables import builtin
 
 RECORDINGS = Path(__file__).parents[3] / "recordings"

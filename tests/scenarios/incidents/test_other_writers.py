@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gridctl.config import detect_policy
+from gridctl.config.files import detect_policy
 from gridctl.model.policy import Caps, Policy
 from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback

@@ -4,7 +4,7 @@ from typing import Any, cast
 
 from gridctl.client.api import Client
 from gridctl.errors import GridctlError, NoResponse
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.tui.actions.confirm import Confirm
 from support.console.console_world import ConsoleHarness
 

@@ -11,7 +11,7 @@ from textual.widgets import Static
 
 from gridctl.client.api import Client
 from gridctl.errors import NoResponse
-from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
+from gridctl.model.display.live import Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.model.runs import Incident, TimelineEntry
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.settings.preferences import Preferences, SavedLayouts

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from gridctl.cli.exits import Exit
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from support.fleets.agents import wait_for
 from support.fleets.command_line import data, gridctl
 from support.fleets.drill import Drill

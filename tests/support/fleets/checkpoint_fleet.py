@@ -22,7 +22,7 @@ from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.checkpoint.writer import CheckpointWriter
 from gridagent.train.state.inventory import RankState, digests
 from gridctl.assess.checkpoints import Marks, assemble
-from gridctl.model.checkpoints import Checkpoint
+from gridctl.model.recovery.checkpoints import Checkpoint
 from gridctl.trust.escrow import Escrow
 from support.fleets.agents import DEADLINE_S, Agent, wait_for
 from support.fleets.crash_fleet import CrashFleet

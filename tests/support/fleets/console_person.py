@@ -10,7 +10,7 @@ from textual.widgets import Static
 from gridctl.cli.context import Console
 from gridctl.client.api import Client
 from gridctl.control import ensure
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.settings.preferences import Preferences

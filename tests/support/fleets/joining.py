@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from gridctl.config import FleetNode, load_fleet
+from gridctl.config.files import FleetNode, load_fleet
 from gridctl.home import Home
 from gridctl.trust import Authority
 from support.fleets.agents import DEADLINE_S, free_port, wait_for

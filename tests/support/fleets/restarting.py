@@ -14,7 +14,7 @@ from gridctl.client.digest import fetch_digest
 from gridctl.demo import in_temporary_folder
 from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet
-from gridctl.model.digest import Digest
+from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Node
 
 LOCKSTEP = [sys.executable, str(Path(__file__).parents[1] / "jobs/lockstep.py")]

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
-from gridctl.model.checkpoints import Catalog, CheckpointRequest
 from gridctl.model.plans import Plan
+from gridctl.model.recovery.checkpoints import Catalog, CheckpointRequest
 from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
 from support.fleets.command_line import data

@@ -17,7 +17,8 @@ import time
 
 import msgspec
 
-from gridagent import framing, wire
+from gridagent import wire
+from gridagent.local import framing
 
 
 class Peer:

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from gridctl import contexts
 from gridctl.client.api import Client
 from gridctl.client.membership import add_context
+from gridctl.common import contexts
 from gridctl.home import Home
 from gridctl.trust import Authority
 

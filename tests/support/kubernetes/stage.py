@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gridctl.model.kubernetes import KubernetesAccess
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.ports.kubernetes.permissions import NEEDED
 from support.kubernetes.api_server import ApiServer
 

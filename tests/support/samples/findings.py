@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gridctl.assess.forecast import NodeHistory
 from gridctl.assess.rates import FleetHistory, base_of, tables
-from gridctl.model.findings import SEVERITIES, Finding
+from gridctl.model.health.findings import SEVERITIES, Finding
 
 KNOWN = tables()
 BASE = base_of(KNOWN, FleetHistory())

@@ -1,7 +1,7 @@
 """Outputs of GPU tools in their real formats, with made-up addresses and numbers."""
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 H100 = "NVIDIA H100 80GB HBM3"
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Output, WatchedNode
+from gridctl.model.health.findings import Output, WatchedNode
 from gridctl.rules.tables import builtin
 
 

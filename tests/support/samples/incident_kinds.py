@@ -7,8 +7,8 @@ from pathlib import Path
 
 import gridctl
 from gridctl.detect.job import dead_ranks
-from gridctl.model import ladder
 from gridctl.model.maintenance import TICKETS
+from gridctl.model.recovery import ladder
 
 SOURCE = Path(gridctl.__file__).parent
 

@@ -1,7 +1,7 @@
 """Write and diagnose kernel logs."""
 
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 
 def diagnosed(*texts: str) -> list[Diagnosis]:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gridagent.wire import StreamRecord
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 
 NAMES = [f"{rack}{number}" for rack in "uvw" for number in range(1, 5)]
 JOBS = {name: {"long-run"} for name in NAMES[:8]}

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from gridagent.api import BODY_BYTES_MAX
 from gridagent.wire import Gpu, Protection, Seat
-from gridctl.model.fabric import FabricPath
+from gridctl.model.cluster.fabric import FabricPath
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.runbook.swap.plan import build

@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 
 from gridctl.journal.state import POLICY, JournalState, close_incident
-from gridctl.model.ladder import LadderEvent, Trouble
 from gridctl.model.plans import Cost, Plan
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
 FIRST_FAILURE = "rank 3 on n2: killed by SIGKILL"
 

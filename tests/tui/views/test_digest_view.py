@@ -3,7 +3,7 @@
 from textual.pilot import Pilot
 
 from gridctl.errors import NoResponse
-from gridctl.model.digest import Digest, Entry
+from gridctl.model.display.digest import Digest, Entry
 from support.console.asked_world import FakeClientHarness
 from support.console.console_world import FULL_UPDATE, HOSTILE, play
 

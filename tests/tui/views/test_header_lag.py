@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 from textual.pilot import Pilot
 
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from support.console.console_world import FULL_UPDATE, HEALTH, ConsoleHarness, play
 
 

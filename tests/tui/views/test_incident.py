@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridctl.errors import Refused
-from gridctl.model.live import IncidentRow, Live, Picture
+from gridctl.model.display.live import IncidentRow, Live, Picture
 from gridctl.model.runs import Incident, Run, StepRun, TimelineEntry
 from gridctl.tui.views.detail import Page
 from gridctl.tui.views.incident import TIMELINE_MAX, incident_lines

@@ -8,11 +8,11 @@ from textual.pilot import Pilot
 
 from gridagent.wire import StepEntry
 from gridctl.errors import Refused
-from gridctl.model.fixes import WAIT, Fix, Stall
+from gridctl.model.display.live import JobRow, Live
 from gridctl.model.fleet import Job, Rank
-from gridctl.model.live import JobRow, Live
-from gridctl.model.protection import JobProtection
-from gridctl.model.quorum import Quorum
+from gridctl.model.recovery.fixes import WAIT, Fix, Stall
+from gridctl.model.recovery.protection import JobProtection
+from gridctl.model.recovery.quorum import Quorum
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser

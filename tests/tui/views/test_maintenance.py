@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridctl.errors import NoResponse
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.maintenance import (
     ACTIVE,
     OUT,

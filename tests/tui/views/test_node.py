@@ -11,8 +11,8 @@ from gridctl.assess.forecast import Forecast, Hazard, NodeHistory
 from gridctl.assess.outlook import NodeRisk
 from gridctl.assess.risk import Index, Part
 from gridctl.errors import Refused
-from gridctl.model.devices import NodeDevices
-from gridctl.model.live import IncidentRow, Live, NodeRow
+from gridctl.model.display.live import IncidentRow, Live, NodeRow
+from gridctl.model.health.devices import NodeDevices
 from gridctl.tui.views.decision import ReportedFinding
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import CHOICE, FINDING, HEALTH, HOSTILE, INCIDENT, NODES, T0, play

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 from textual.pilot import Pilot
 
-from gridctl.model.logs import LogLine, Logs
+from gridctl.model.display.logs import LogLine, Logs
 from support.console.asked_world import FakeClientHarness
 from support.console.console_world import FULL_UPDATE, play
 

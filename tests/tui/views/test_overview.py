@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from textual.pilot import Pilot
 
 from gridagent.wire import StepEntry
+from gridctl.model.display.live import JobRow, Live, MaintenanceRow, Picture, Safeguards, Saved
 from gridctl.model.fleet import Spare
-from gridctl.model.live import JobRow, Live, MaintenanceRow, Picture, Safeguards, Saved
-from gridctl.model.proofs import Proved
+from gridctl.model.recovery.proofs import Proved
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.overview import gpus
 from gridctl.tui.views.overview.fleet_map import rack_lines

@@ -6,9 +6,9 @@ from textual.widgets import Input
 
 from gridagent.journal import Record
 from gridctl.errors import ConfigError
-from gridctl.model.live import Live
+from gridctl.model.display.live import Live
 from gridctl.model.policy import Policy, Rollout, XidOverride
-from gridctl.model.rollout import Criterion, RolloutStatus, Swap
+from gridctl.model.recovery.rollout import Criterion, RolloutStatus, Swap
 from gridctl.tui.views.log import LINES_MAX, LogView, Written, line_of
 from gridctl.tui.views.policy import SITE, rows
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, ConsoleHarness, play

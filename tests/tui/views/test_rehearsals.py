@@ -2,7 +2,7 @@
 
 from textual.pilot import Pilot
 
-from gridctl.model.rehearsals import Combination, Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import Combination, Rehearsal, TrialResult
 from support.console.asked_world import FakeClientHarness
 from support.console.console_world import FULL_UPDATE, HOSTILE, play
 

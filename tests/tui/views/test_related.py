@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.model.live import IncidentRow, JobRow, NodeRow, Picture
+from gridctl.model.display.live import IncidentRow, JobRow, NodeRow, Picture
 from gridctl.model.runs import Run
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.related import related

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from textual.pilot import Pilot
 from textual.widgets import Input
 
-from gridctl.config import detect_policy
+from gridctl.config.files import detect_policy
 from gridctl.errors import ConfigError, UsageError
-from gridctl.model.live import Picture
+from gridctl.model.display.live import Picture
 from gridctl.model.policy import Policy
 from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback

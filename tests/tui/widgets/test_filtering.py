@@ -5,8 +5,8 @@ from operator import attrgetter
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gridctl.model.display.live import NodeRow, steady
 from gridctl.model.filter.parser import parse
-from gridctl.model.live import NodeRow, steady
 from gridctl.tui.views.columns import NODES
 from gridctl.tui.widgets.filtering import Search
 

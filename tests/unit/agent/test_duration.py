@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.duration import parse_s
+from gridagent.common.duration import parse_s
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gridagent.common.redact import REDACTED, SplitSecrets, redacted, redacted_argv, redacted_text
 from gridagent.evidence import Order, Outcome, RankProcess, collect
 from gridagent.evidence.collect import collect as gather
-from gridagent.redact import REDACTED, SplitSecrets, redacted, redacted_argv, redacted_text
 from gridagent.signals.lines import unwrap
 
 NOW_UNIX_S = 1_000_000.0

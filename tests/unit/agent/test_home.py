@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent import cli
+from gridagent.common.redact import SECRET_NAMES
+from gridagent.common.script import script_args
 from gridagent.enrolment import JoinToken
-from gridagent.environment import carried_variables
 from gridagent.errors import ConfigError
 from gridagent.home import Home, boot_id, chassis_serial
 from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.redact import SECRET_NAMES
-from gridagent.script import script_args
+from gridagent.local.environment import carried_variables
 from gridagent.telemetry.registry import open_source
 from gridagent.wire import LaunchSpec
 

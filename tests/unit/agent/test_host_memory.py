@@ -5,9 +5,10 @@ import io
 import pytest
 import torch
 
-from gridagent import host_memory, wire
+from gridagent import wire
 from gridagent.checkpoint.stores import OwnFolder
-from gridagent.host_memory import STEP_BYTES, MemoryClaim
+from gridagent.host import memory as host_memory
+from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.lanes.uploads import Assembly
 from gridagent.train.checkpoint.staging import StagingBuffer
 from gridagent.train.replication import snapshots

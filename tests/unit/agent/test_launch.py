@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
 from gridagent.launcher.command import default_job, rewrite_launcher_command
 from gridagent.launcher.detect import launcher_name, parse_address
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
 from gridagent.launcher.spec import LaunchError, command_to_run
-from gridagent.names import job_name_error
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
+from gridagent.local.names import job_name_error
 from gridctl.runbook.engine.references import resolve
 
 HOLD_S = 600.0

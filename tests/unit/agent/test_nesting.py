@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.nesting import CONTAINERS_MAX, DEPTH_MAX, shallow
+from gridagent.common.nesting import CONTAINERS_MAX, DEPTH_MAX, shallow
 
 TRICKY = st.text('[]{}"\\a\n', max_size=6)
 

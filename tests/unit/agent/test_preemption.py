@@ -10,12 +10,13 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent import node_notice, squeue
+from gridagent.common import squeue
 from gridagent.exits.notes import Note
 from gridagent.launcher.requeue import status_after, why_not_requeue
 from gridagent.launcher.spare_nodes import split_tasks
 from gridagent.launcher.spec import LaunchError
-from gridagent.surroundings import for_a_spare
+from gridagent.local.surroundings import for_a_spare
+from gridagent.sessions import node_notice
 from gridagent.train.preemption.agreement import Agreement
 from gridagent.wire.loans import Surroundings
 

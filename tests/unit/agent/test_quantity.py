@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from gridagent.common.toml_file import Document, TomlError, convert
 from gridagent.home import AgentConfig
-from gridagent.toml_file import Document, TomlError, convert
+from gridctl.model.cluster.topology import Switch, Zone
 from gridctl.model.policy import Caps, Policy, Slo
-from gridctl.model.topology import Switch, Zone
 
 NEEDED = {AgentConfig: 'node = "n"\nlisten = "n:1"', Zone: 'name = "z"', Switch: 'name = "s"\nnodes = "n"'}
 

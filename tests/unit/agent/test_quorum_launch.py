@@ -6,10 +6,10 @@ import os
 import pytest
 
 from gridagent.cli import main
-from gridagent.environment import EXIT_REQUEUE, JOB_VARIABLES
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.quorum_options import add_options
+from gridagent.local.environment import EXIT_REQUEUE, JOB_VARIABLES
 
 
 @pytest.mark.parametrize("command", ["exec", "pod"])

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent import recorded
-from gridagent.recorded import records_of
+from gridagent.telemetry import recorded
+from gridagent.telemetry.recorded import records_of
 
 HEADER = b'{"recording":1}\n'
 NOTE = b'{"t":2,"node":"a","kind":"note","text":"x"}\n'

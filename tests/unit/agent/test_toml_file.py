@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent import toml_text
-from gridagent.toml_file import Document, TomlError
+from gridagent.common import toml_text
+from gridagent.common.toml_file import Document, TomlError
 
 FILE = Path("f.toml")
 

@@ -13,7 +13,7 @@ from gridagent import wire
 from gridagent.errors import Refused
 from gridagent.home import AgentConfig
 from gridagent.launcher.rehearsed import check_program
-from gridagent.names import job_name_error
+from gridagent.local.names import job_name_error
 from gridagent.users import allowance
 from gridagent.users.accounts import Account
 from gridagent.users.claims import flaw_in

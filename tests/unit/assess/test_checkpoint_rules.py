@@ -27,8 +27,8 @@ from gridctl.assess.checkpoints import (
     sanity_problem,
 )
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Node
+from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.runbook.checkpointing import node_settings
 
 ORDER = Checkpointing("ab" * 4, "t", "0" * 64, Schedule(100))

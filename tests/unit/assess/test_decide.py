@@ -16,7 +16,7 @@ from gridctl.assess.decide import AUTOMATIC, LADDER, LEAVING, Case, Choice, deci
 from gridctl.assess.fault_history import DAY_S, Entry, FleetRecord, hindcast
 from gridctl.assess.forecast import NodeHistory, forecast
 from gridctl.assess.handover_limits import HandoverRecord, exceeded_limits, fleet_limit
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from gridctl.model.policy import Caps
 from support.samples.findings import BASE, FINDINGS, HISTORIES, KNOWN, finding
 

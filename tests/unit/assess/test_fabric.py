@@ -11,11 +11,11 @@ from gridagent.wire.fabric import PathReading
 from gridctl.assess.fabric import FRESH_S, Reach, broken_ends, reach, redundancy
 from gridctl.assess.path_log import PathLog
 from gridctl.assess.spares import Candidate, rank
-from gridctl.model.fabric import STATES, FabricPath
+from gridctl.model.cluster.fabric import STATES, FabricPath
+from gridctl.model.cluster.topology import Place
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
-from gridctl.model.topology import Place
-from gridctl.model.transfers import Figures, Outcome
+from gridctl.model.recovery.transfers import Figures, Outcome
 from gridctl.runbook.swap.prediction import Predictor
 from support.samples.runbook_world import NOW, node, status
 

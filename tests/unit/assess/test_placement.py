@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.environment import seat_from_environment
+from gridagent.local.environment import seat_from_environment
 from gridagent.wire import Seat
 from gridctl.assess.spares import Candidate, rank
 from gridctl.assess.topology import pairs, places
 from gridctl.errors import Refused
+from gridctl.model.cluster.topology import Place, Switch, Zone
 from gridctl.model.fleet import Sample
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
-from gridctl.model.topology import Place, Switch, Zone
 from gridctl.runbook.swap.selection import select
 from support.samples.runbook_world import fleet, node, plan_for, spare, status
 from support.samples.runbook_world import rank as rank_status

@@ -15,7 +15,7 @@ from gridctl.assess.forecast import PRESENT, Forecast, Hazard, NodeHistory, fore
 from gridctl.assess.rates import FleetHistory, Gamma, Repeated, Seen, base_of, gamma_cdf, prior_of
 from gridctl.assess.risk import Known, indices, weights
 from gridctl.errors import ConfigError
-from gridctl.model.findings import Finding
+from gridctl.model.health.findings import Finding
 from support.samples.findings import BASE, FINDINGS, HISTORIES, KNOWN, finding
 
 WEIGHTS = weights()

@@ -11,7 +11,7 @@ from gridagent.wire.rehearsal import FinalState, Trace, TracedStep
 from gridctl.assess.rehearsal import Outcome, judge, missing_settings, pause_s, plan_notes, verdict
 from gridctl.demo.rehearsal import Gpu, divide
 from gridctl.errors import Refused
-from gridctl.model.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import TRIALS, Combination, Rehearsal, TrialResult
 
 RANKS, STEPS = 3, 6
 PARTS = ("parameters", "optimizer", "rng/torch", "rng/python", "loader")

@@ -26,7 +26,7 @@ from gridctl.cli.output import (
     wrap,
 )
 from gridctl.cli.page import Page, listing, to_full_builtins
-from gridctl.model.units import duration, size
+from gridctl.model.display.units import duration, size
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)), max_size=40)
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\r\n\u202egnp.exe[/red]\x9b31m{}%s"

@@ -8,7 +8,7 @@ import pytest
 
 from gridctl.cli.rehearsal_report import report_of
 from gridctl.demo.assumptions import run_ranks
-from gridctl.model.rehearsals import AssumptionResult, Combination, Rehearsal, TrialResult
+from gridctl.model.recovery.rehearsals import AssumptionResult, Combination, Rehearsal, TrialResult
 
 SIZES = {"ranks_per_node": 1, "steps": 50, "deadline_s": 60.0}
 PASSED = Rehearsal(id="rehearsal-1", state="passed", nodes=["gpu-1", "gpu-17", "gpu-2"], **SIZES)

@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 from gridctl.cli.commands import swap
 from gridctl.cli.context import Console
 from gridctl.errors import Refused
+from gridctl.model.display.units import amount
 from gridctl.model.plans import Blocker
-from gridctl.model.units import amount
 from support.samples.runbook_world import fleet, plan_for
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, apply_action
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused

@@ -11,14 +11,14 @@ import pytest
 
 from gridagent.wire import Holdings, StreamRecord
 from gridagent.wire.exits import RankExit
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.actions import apply_action
 from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.history import History
 from gridctl.journal.state import close_incident
-from gridctl.model.live import without_members
-from gridctl.model.rows import incident_row
+from gridctl.model.display.live import without_members
+from gridctl.model.display.rows import incident_row
 from gridctl.model.runs import Incident, IncidentAction
 from support.samples.history_story import answer
 from support.samples.runbook_world import node, rank, status

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.runs.executor import Driver
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan

@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.job_cache import JobCache
+from gridctl.control.fleet.polling.job_cache import JobCache
 from gridctl.control.runs.placement import node_places
-from gridctl.model.device_cache import DeviceLog
+from gridctl.model.cluster.kubernetes import ClusterView
+from gridctl.model.cluster.topology import Switch, Zone
 from gridctl.model.fleet import JobIndex, Node, jobs, ranks_of
-from gridctl.model.kubernetes import ClusterView
-from gridctl.model.topology import Switch, Zone
+from gridctl.model.health.device_cache import DeviceLog
 from gridctl.runbook.slurm.drains import SlurmView
 from support.samples.runbook_world import node, rank, status
 

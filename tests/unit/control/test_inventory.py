@@ -8,11 +8,11 @@ import pytest
 
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.inventory import WRITES_PER_TICK, journal_facts
+from gridctl.control.fleet.polling.inventory import WRITES_PER_TICK, journal_facts
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
+from gridctl.model.health.device_cache import DeviceLog
 from support.samples.runbook_world import rank, spare, status
 
 

@@ -16,18 +16,18 @@ from gridagent.wire import DiskStatus, Holdings, RankStatus, SourceStatus, Strea
 from gridagent.wire.exits import RankExit
 from gridagent.wire.runner import RunnerStatus
 from gridctl.cli.commands.fleet import ENDED, JOBS
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import job_deaths, job_notices
 from gridctl.control.incidents.job_deaths import JobDeaths
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job import dead_jobs, death_report
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.detect.liveness import conditions
-from gridctl.model.checkpoints import Catalog, Checkpoint
-from gridctl.model.findings import Finding
+from gridctl.model.display.live import Saved
+from gridctl.model.display.rows import job_row
 from gridctl.model.fleet import Node, jobs
-from gridctl.model.live import Saved
-from gridctl.model.rows import job_row
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import node, rank, status
 from support.services.notices import NotifierHarness, config, served

@@ -9,13 +9,13 @@ import pytest
 
 from gridagent.journal import Record, read
 from gridagent.wire import StreamRecord
-from gridctl.config import load_fleet, load_policy
-from gridctl.control.fleet.step_cache import STEPS_MAX, StepLog
+from gridctl.config.files import load_fleet, load_policy
+from gridctl.control.fleet.polling.step_cache import STEPS_MAX, StepLog
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
-from gridctl.model.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.fleet import Sample
+from gridctl.model.health.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import FakeFleet, fleet, plan_for

@@ -11,13 +11,13 @@ import pytest
 
 from gridagent.journal import read
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import monitor
 from gridctl.detect.job.dead_ranks import ENDED, REPLACED, RESUMED
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.model.findings import Decision, Verdict
 from gridctl.model.fleet import Node
+from gridctl.model.health.findings import Decision, Verdict
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import fleet, node, plan_for, rank, status
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from gridagent.wire import NodeStatus, StreamRecord
-from gridctl.config import FleetNode
-from gridctl.control.fleet.poller import Poll
-from gridctl.model.device_cache import DeviceLog
+from gridctl.config.files import FleetNode
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.model.health.device_cache import DeviceLog
 
 
 class OlderAgent:

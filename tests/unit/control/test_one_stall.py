@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.detect.job.dead_ranks import EXIT
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
-from gridctl.model.findings import Finding
-from gridctl.model.fixes import FOLLOW, NOTHING, Fix, Stall
-from gridctl.model.ladder import Trouble
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.fixes import FOLLOW, NOTHING, Fix, Stall
+from gridctl.model.recovery.ladder import Trouble
 from support.samples.runbook_world import node, rank, status
 from support.services.notices import NotifierHarness, config, served
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.control.fleet.poller import JITTER, PAUSE_S_MAX, POLL_S, pause_s
+from gridctl.control.fleet.polling.poller import JITTER, PAUSE_S_MAX, POLL_S, pause_s
 
 CHANCES = st.floats(0, 1, exclude_max=True)
 SILENCES = st.integers(0, 10**6)

@@ -15,8 +15,8 @@ from gridctl.detect.job.dead_ranks import StalledJobs
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import POLICY, JournalState
-from gridctl.model.findings import Decision
 from gridctl.model.fleet import Node, jobs
+from gridctl.model.health.findings import Decision
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy, Rollout
 from gridctl.model.runs import Run

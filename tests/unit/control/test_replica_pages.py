@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from gridagent.wire.exits import RankExit
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import job_notices
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs import replicas as keeping
 from gridctl.detect.job import dead_jobs
 from gridctl.model.policy import Policy
-from gridctl.model.quorum import QuorumPolicy
+from gridctl.model.recovery.quorum import QuorumPolicy
 from support.samples.replicas import replicas
 from support.samples.runbook_world import node, status
 from support.services.notices import NotifierHarness, config, served

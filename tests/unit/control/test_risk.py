@@ -16,7 +16,7 @@ from gridctl.assess.outlook import NodeRisk
 from gridctl.cli.commands.incidents import _page as incident_page
 from gridctl.cli.commands.risk import NODES
 from gridctl.cli.commands.risk import _page as risk_page
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import risk as assessor_module
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor

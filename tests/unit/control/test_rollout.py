@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from gridagent.wire import Protection
 from gridctl.assess.rollout import in_share, why_not_covered
-from gridctl.config import check_policy
+from gridctl.config.files import check_policy
 from gridctl.control.checkpoints import manager as checkpoints
 from gridctl.control.runs.rollout import journal_rollout, rearm, rollout_status
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.rollout import SPIKE_WITHIN_S, RolloutRecords
 from gridctl.journal.state import POLICY, JournalState, close_incident
-from gridctl.model.checkpoints import Catalog
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.policy import Policy, Rollout
+from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.runbook.engine.events import RollbackRequested, Started
 from support.samples.runbook_world import NOW, FakeFleet, fleet, plan_for, rank
 

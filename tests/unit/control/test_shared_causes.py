@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents import monitor, notifier
 from gridctl.control.incidents.actions import apply_action
 from gridctl.history import History
@@ -22,10 +22,10 @@ from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.source import read
 from gridctl.journal.state import close_incident
-from gridctl.model.findings import Decision
-from gridctl.model.live import Picture
-from gridctl.model.notices import SilenceRequest
-from gridctl.model.rows import incident_row
+from gridctl.model.display.live import Picture
+from gridctl.model.display.notices import SilenceRequest
+from gridctl.model.display.rows import incident_row
+from gridctl.model.health.findings import Decision
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.tui.views.incident import incident_lines
 from support.samples.runbook_world import node, rank, status

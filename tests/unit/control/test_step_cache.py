@@ -3,7 +3,7 @@
 from typing import Any
 
 from gridagent.wire import StepEntry, StreamRecord
-from gridctl.control.fleet.step_cache import LAG_STEPS_MAX, STEPS_MAX, StepLog
+from gridctl.control.fleet.polling.step_cache import LAG_STEPS_MAX, STEPS_MAX, StepLog
 
 
 def progress(rank: int, step: int, t_unix_s: float, **more: Any) -> StreamRecord:

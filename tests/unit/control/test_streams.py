@@ -12,11 +12,11 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridagent.wire.batches import Packer, Shedder, Unpacked, Unpacker
-from gridctl.config import FleetNode
-from gridctl.control.fleet.cursors import Cursor, CursorFile, first_position, load_cursors
-from gridctl.control.fleet.lag import TICK_S, TURNS, Lag
-from gridctl.control.fleet.poller import Poll
-from gridctl.control.fleet.streams import NodeStreams
+from gridctl.config.files import FleetNode
+from gridctl.control.fleet.polling.cursors import Cursor, CursorFile, first_position, load_cursors
+from gridctl.control.fleet.polling.lag import TICK_S, TURNS, Lag
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.control.fleet.polling.streams import NodeStreams
 from gridctl.detect.standing import Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused

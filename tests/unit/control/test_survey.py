@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
-from gridctl.config import FleetNode
-from gridctl.control.fleet.poller import Poll
+from gridctl.config.files import FleetNode
+from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.runs.survey import SMALL_FLEET_NODES, survey_for
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request

@@ -2,10 +2,10 @@
 
 from types import SimpleNamespace
 
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.control.fleet.switches import leaf_switches
 from gridctl.home import Home
-from gridctl.model.kubernetes import ClusterView
+from gridctl.model.cluster.kubernetes import ClusterView
 
 
 def test_fleet_toml_outranks_slurm_and_an_edit_takes_effect(tmp_path):

@@ -10,19 +10,19 @@ from msgspec.structs import replace
 
 from gridagent.wire import Owner, PodRef, Protection, Seat
 from gridctl.assess.tenancy import Runner, by_account
-from gridctl.config import FleetNode, load_tenants
-from gridctl.control.fleet.poller import Poll
-from gridctl.control.fleet.tenancy import Tenancy
-from gridctl.control.fleet.tenant_admin import changed, edited, shared_users
+from gridctl.config.files import FleetNode, load_tenants
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.control.fleet.tenants.admin import changed, edited, shared_users
+from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.tenants import TenantRecords
+from gridctl.model.cluster.kubernetes import ClusterView
+from gridctl.model.cluster.slurm import SlurmJob
 from gridctl.model.fleet import Node
-from gridctl.model.kubernetes import ClusterView
 from gridctl.model.plans import Gate
 from gridctl.model.policy import Policy
-from gridctl.model.slurm import SlurmJob
-from gridctl.model.tenants import KINDS, UNKNOWN, Tenant, TenantRequest, Tenants
+from gridctl.model.security.tenants import KINDS, UNKNOWN, Tenant, TenantRequest, Tenants
 from gridctl.ports.kubernetes.shapes import pod_of
 from support.samples.runbook_world import fleet, node, plan_for, rank, spare, status
 

@@ -11,7 +11,7 @@ import pytest
 from gridctl.control.incidents import notifier
 from gridctl.control.incidents.digests import gather
 from gridctl.journal.state import close_incident
-from gridctl.model.digest import DigestPolicy
+from gridctl.model.display.digest import DigestPolicy
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy, Rollout
 from gridctl.notify.digest import lines

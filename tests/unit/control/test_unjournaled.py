@@ -3,7 +3,7 @@
 import random
 
 from gridctl.control.failover.monitor import SKEW_S, unjournaled
-from gridctl.model.findings import Verdict
+from gridctl.model.health.findings import Verdict
 
 
 def test_what_follows_the_last_leaders_records_is_journaled() -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gridctl.model.findings import Decision, Finding, Output, Suppressed
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed
 from support.samples.gpu_world import GpuNode
 
 VALUES = {"temp_c": 61, "util_pct": 97, "ecc_dbe_total": 0, "lost": 0}

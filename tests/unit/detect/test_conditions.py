@@ -6,11 +6,11 @@ import pytest
 
 from gridagent.wire import DiskStatus, NodeStatus, SourceStatus
 from gridctl.detect.liveness.conditions import Conditions
-from gridctl.model.findings import Verdict
+from gridctl.model.display.live import Picture
+from gridctl.model.display.rows import node_row
 from gridctl.model.fleet import Node
-from gridctl.model.live import Picture
+from gridctl.model.health.findings import Verdict
 from gridctl.model.policy import Policy
-from gridctl.model.rows import node_row
 from gridctl.runbook.swap.preflight import _mismatch_blockers, uncompared
 from gridctl.tui.frame.header import fleet_summary
 from gridctl.tui.views.fleet_colours import MODES, colours

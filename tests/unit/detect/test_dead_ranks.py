@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.detect.job.dead_ranks import ENDED, REPLACED, RESUMED, StalledJobs
-from gridctl.model.findings import Decision, Finding
 from gridctl.model.fleet import Job, Rank, jobs
+from gridctl.model.health.findings import Decision, Finding
 from support.samples.runbook_world import fleet, rank
 
 

@@ -8,7 +8,15 @@ from hypothesis import strategies as st
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import ConfigError
-from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.model.health.findings import (
+    SEVERITIES,
+    Decision,
+    Finding,
+    Output,
+    Suppressed,
+    Verdict,
+    WatchedNode,
+)
 from gridctl.rules.tables import XidRow, builtin, parse_table, xid_row
 
 POLICY = builtin()

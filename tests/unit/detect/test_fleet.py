@@ -8,7 +8,7 @@ from gridagent.wire import StreamRecord
 from gridctl.detect.fleet.breaker import Breaker
 from gridctl.detect.liveness.heartbeat import Observers, PhiAccrualDetector
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import builtin
 
 POLICY = builtin()

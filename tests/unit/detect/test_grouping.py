@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gridctl.model.findings import Finding, Verdict, WatchedNode
+from gridctl.model.health.findings import Finding, Verdict, WatchedNode
 from gridctl.replay.incidents import Opened, ReplayIncidents
 from gridctl.rules.tables import builtin
 

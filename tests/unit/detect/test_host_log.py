@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.model.health.diagnosis import InputText
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 from gridctl.rules.tables import builtin
 
 _SWITCH = "nvidia-nvswitch3: SXid (PCI:0000:c1:00.0): "

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from gridagent.wire import StreamRecord
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Finding, Output, WatchedNode
+from gridctl.model.health.findings import Finding, Output, WatchedNode
 from gridctl.rules.tables import builtin
 
 POLICY = builtin()

@@ -5,7 +5,7 @@ from typing import Any
 from gridagent.wire import StreamRecord
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Finding, Output, Verdict, WatchedNode
+from gridctl.model.health.findings import Finding, Output, Verdict, WatchedNode
 from gridctl.rules.tables import builtin
 
 

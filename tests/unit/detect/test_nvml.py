@@ -1,6 +1,6 @@
 """Events from the agent's `nvml` source are treated like the same events from other sources."""
 
-from gridctl.model.findings import Decision, Finding, Output
+from gridctl.model.health.findings import Decision, Finding, Output
 from support.samples.gpu_world import GpuNode
 
 VALUES = {"temp_c": 41, "recovery_action": 0, "remap_pending": 0}

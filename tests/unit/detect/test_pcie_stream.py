@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.replay.playback import Playback
 from gridctl.rules.tables import builtin
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.actions import ACTIONS, strength, stronger
-from gridctl.model.findings import SEVERITIES, Decision, Output, WatchedNode
+from gridctl.model.health.actions import ACTIONS, strength, stronger
+from gridctl.model.health.findings import SEVERITIES, Decision, Output, WatchedNode
 from gridctl.ports.recording.reader import Recording
 from gridctl.replay.playback import Playback
 from gridctl.rules.hardware import hardware

@@ -5,7 +5,14 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import RAW_CHARS_MAX, RAW_LINES_MAX, Finding, Suppressed, WatchedNode, raw_lines
+from gridctl.model.health.findings import (
+    RAW_CHARS_MAX,
+    RAW_LINES_MAX,
+    Finding,
+    Suppressed,
+    WatchedNode,
+    raw_lines,
+)
 from gridctl.replay.playback import as_line
 from gridctl.rules.tables import builtin
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Finding, Output, WatchedNode
+from gridctl.model.health.findings import Finding, Output, WatchedNode
 from gridctl.rules.tables import builtin
 
 CONTAINED = "NVRM: Xid (PCI:0000:9a:00): 94, pid=7, name=python3, Contained: SM (0x1). RST: No, D-RST: No"

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import builtin
 
 POLICY = builtin()

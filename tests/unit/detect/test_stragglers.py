@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.findings import Decision, Finding, Output, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, WatchedNode
 from gridctl.rules.tables import builtin
 
 POLICY = builtin()

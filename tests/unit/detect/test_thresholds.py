@@ -9,7 +9,7 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.hardware.thresholds import Levels
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import ConfigError
-from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import LevelRow, builtin, parse_table
 
 POLICY = builtin()

@@ -12,7 +12,7 @@ from gridctl.diagnose.adhoc.replicas import replicas
 from gridctl.diagnose.adhoc.resume import resume
 from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
 from gridctl.diagnose.job.checkpoint_files import checkpoint_files
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from support.samples.checkpoint_documents import JSON, KEYS
 
 PREVIOUS = ("checkpoint_incomplete", "use_previous_checkpoint")

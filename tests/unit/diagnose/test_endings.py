@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from gridctl.detect.hardware.job_log import program_findings
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.job.messages import WORDS
-from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.model.findings import Suppressed
+from gridctl.model.health.diagnosis import Diagnosis, InputText
+from gridctl.model.health.findings import Suppressed
 
 GPU, HOST = ("gpu_oom", "fix_app"), ("host_oom", "fix_app")
 CONFIG, NAN = ("config_mismatch", "fix_config"), ("numerical_corruption", "run_ab_test")

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from gridctl.detect.hardware.job_log import program_findings
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
-from gridctl.model.findings import Finding
+from gridctl.model.health.diagnosis import InputText
+from gridctl.model.health.findings import Finding
 
 NCCL = "n1:41:52 [3] transport/x.cc:88 NCCL WARN "
 CTLD = "[2026-05-06T07:08:09.100] "

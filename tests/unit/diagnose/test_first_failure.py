@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.job.timeline import time_s
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 OOM = "[rank5]: torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB."
 EXCEPTION = "[rank5]: KeyError: 'labels'"

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gridctl.diagnose.adhoc.progress import progress
 from gridctl.diagnose.adhoc.serials import spares
 from gridctl.diagnose.fleet import fleet
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from support.samples.fleet_documents import JSON, KEYS
 
 FABRIC = ("shared_fabric_event", "evacuate_domain_check_switch", True)

@@ -14,7 +14,7 @@ from gridctl.diagnose.input import normalise
 from gridctl.diagnose.input import text as sifting
 from gridctl.diagnose.input.prefilter import Sieve, containing, form_of
 from gridctl.diagnose.input.text import lines_with
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 from gridctl.rules.tables import builtin
 from support.samples.hardware_lines import lines as hardware_lines
 from support.samples.log_lines import LITERALS, in_pieces

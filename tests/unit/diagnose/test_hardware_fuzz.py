@@ -8,8 +8,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.health.diagnosis import Diagnosis, InputText
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import PREEMPT, WHEN
 from support.samples.hardware_lines import FORMS, PCI, TEXTS, lines

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.model.diagnosis import Diagnosis
+from gridctl.model.health.diagnosis import Diagnosis
 from support.samples.kernel_logs import REBOOT, RESET, diagnosed, log
 
 A, B = "0000:6d:00", "0000:c2:00"

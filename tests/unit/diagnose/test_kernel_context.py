@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 CLEAN, UNKNOWN = ["log.clean"], ["reading.unknown-errors"]
 HEALTHY = (

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 WELL, UNKNOWN = ("none", "none"), ("missing_data", "manual_review")
 LOST, MISSING = ("gpu_lost", "evacuate_and_reboot"), ("gpu_count_mismatch", "drain_and_diagnose")

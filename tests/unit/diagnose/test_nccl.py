@@ -11,7 +11,7 @@ from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.nccl import nccl
 from gridctl.diagnose.job.torch_log import torch_log
 from gridctl.diagnose.slurm.stepd import slurmstepd
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 SILENT = ("peer_unreachable", "isolate_suspect_peer", True)
 FLAP = ("link_flap", "drain_and_check_cable", False)

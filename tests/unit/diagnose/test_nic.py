@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose.host.nic import nic
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 OBSERVE = ("link_flap", "observe", False)
 CABLE = ("link_flap", "drain_and_check_cable", False)

@@ -17,7 +17,7 @@ from gridctl.diagnose import diagnose
 from gridctl.diagnose.input.blocks import blocks
 from gridctl.diagnose.input.text import all_lines
 from gridctl.errors import ConfigError
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 from gridctl.ports import inputs
 from gridctl.ports.inputs import open_inputs
 

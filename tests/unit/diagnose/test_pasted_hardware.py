@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.host.wrappers import unwrap_pasted
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 LOST = "NVRM: Xid (PCI:0000:4e:00): 79, pid=7, GPU has fallen off the bus."
 INIT = "NVRM: GPU 0000:4e:00.0: RmInitAdapter failed! (0x22:0x56:762)"

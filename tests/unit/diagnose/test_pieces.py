@@ -15,8 +15,8 @@ from gridctl.diagnose import LAYERS, diagnose
 from gridctl.diagnose.input import json_docs
 from gridctl.diagnose.input.text import all_lines, lines_of, lines_with
 from gridctl.errors import ConfigError
-from gridctl.model import diagnosis
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health import diagnosis
+from gridctl.model.health.diagnosis import InputText
 from gridctl.ports import inputs as opened
 from gridctl.ports.inputs import open_inputs, whole_lines
 from support.samples.log_lines import (

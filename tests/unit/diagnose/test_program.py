@@ -3,7 +3,7 @@
 import pytest
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from gridctl.diagnose import diagnose
 from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines, ranks_in, rows_of, words_of
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import lines_of, mentions
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 from gridctl.rules.cluster import limits, rules
 from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 

@@ -4,7 +4,7 @@ import pytest
 
 from gridctl.cli.verdicts import verdicts
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 RELAY = "(EngineCore pid=40) RuntimeError: the engine did not start. See root cause above.\n"
 NOT_STARTED = "Job for nvidia-fabricmanager.service failed because a timeout was exceeded.\n"

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm
-from gridctl.model.diagnosis import Diagnosis, InputText
-from gridctl.model.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
+from gridctl.model.cluster.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 from support.samples.slurm_documents import COUNT, JSON, KEYS
 
 STATES = ("slurm_states", "none")

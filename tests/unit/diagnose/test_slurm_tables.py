@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 LOST = "gres/gpu count reported lower than configured (7 < 8)"
 ROWS = [

@@ -6,7 +6,7 @@ import pytest
 
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 RESET, REBOOT = "evacuate_and_reset_gpu", "evacuate_and_reboot"
 

@@ -6,7 +6,7 @@ import pytest
 
 from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks, torch_log
-from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, InputText
 
 SUSPECT = ("collective_timeout", "isolate_suspect_rank", False)
 STACKS = ("collective_timeout", "collect_stacks", False)

@@ -4,7 +4,7 @@ import random
 
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.input.normalise import LONG_LINE_CHARS
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 from gridctl.ports.inputs import open_inputs
 
 QUIET = "[ 1.0] docker0: port 1(veth0) entered disabled state\n[ 2.0] audit: type=1400 apparmor=STATUS\n"

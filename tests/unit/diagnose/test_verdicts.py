@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from gridctl.cli.verdicts import verdicts
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 XID = "NVRM: Xid (PCI:0000:41:00): {}, pid=7, name=python3, {}"
 LOST = XID.format(79, "GPU has fallen off the bus.")

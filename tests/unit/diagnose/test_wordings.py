@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import InputText
+from gridctl.model.health.diagnosis import InputText
 
 NOTHING = "request to query NVSwitch device information failed with error: [NV_WARN_NOTHING_TO_DO]\n"
 REFUSED = "b1:7:7 [0] misc/socket.cc:9 NCCL WARN Connect to {}<4000> failed : Connection refused\n"

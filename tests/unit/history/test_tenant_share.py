@@ -12,8 +12,8 @@ from gridagent.journal import Journal, Record
 from gridctl.history import History, HistoryError
 from gridctl.history.query.limited import LimitedHistory
 from gridctl.journal.tenant_share import AFFECTED, OWN, SEEN, TenantShare
-from gridctl.model.masking import masked
-from gridctl.model.tenants import Tenant, Tenants
+from gridctl.model.security.masking import masked
+from gridctl.model.security.tenants import Tenant, Tenants
 
 TENANTS = Tenants([Tenant(name="a", nodes="na"), Tenant(name="b", nodes="nb")])
 

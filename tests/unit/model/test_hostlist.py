@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.history.query.condition import condition
-from gridctl.model import hostlist, name_patterns
+from gridctl.model.cluster import hostlist, name_patterns
 from gridctl.model.filter.parser import WhereError, parse
 
 FULL = f"[1-{hostlist.NAMES_MAX}]"

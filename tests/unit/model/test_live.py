@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import NodeStatus, RankStatus
-from gridctl.model.findings import Finding
+from gridctl.model.display.live import Health, JobRow, Live, NodeRow, Picture, update_between
+from gridctl.model.display.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.fleet import Node, Sample, jobs
-from gridctl.model.live import Health, JobRow, Live, NodeRow, Picture, update_between
-from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
+from gridctl.model.health.findings import Finding
 from gridctl.model.runs import Incident
 
 NOW = 1_000_000.0

@@ -5,11 +5,11 @@ import math
 import msgspec
 import pytest
 
-from gridagent.session_state import Session
+from gridagent.sessions.state import Session
 from gridagent.wire import Hello, RankStatus, StepEntry
+from gridctl.model.display.live import JobRow
+from gridctl.model.display.rows import job_row
 from gridctl.model.fleet import jobs, loss_text
-from gridctl.model.live import JobRow
-from gridctl.model.rows import job_row
 from support.samples.runbook_world import node, status
 
 

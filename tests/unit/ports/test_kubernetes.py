@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridctl.config import load_fleet
+from gridctl.config.files import load_fleet
 from gridctl.control.kubernetes.conditions import conditions_of
 from gridctl.errors import ConfigError
 from gridctl.home import Home
+from gridctl.model.cluster.kubernetes import KubernetesAccess
 from gridctl.model.fleet import Node
-from gridctl.model.kubernetes import KubernetesAccess
 from gridctl.ports.kubernetes import shapes, topology
 from gridctl.ports.kubernetes.client import failure
 from gridctl.ports.kubernetes.connection import connect

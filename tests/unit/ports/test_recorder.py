@@ -18,8 +18,8 @@ from gridagent.wire import NodeStatus, RankStatus, StreamRecord
 from gridctl.control.archive import taps
 from gridctl.control.archive.taps import Tap, Taps, beginning
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.findings import WatchedNode
 from gridctl.model.fleet import Node
+from gridctl.model.health.findings import WatchedNode
 from gridctl.ports.lines import Lines
 from gridctl.ports.recording.reader import Header, Job, Recording
 from gridctl.ports.recording.writer import Recorder

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.errors import ConfigError
-from gridctl.model.findings import WatchedNode
+from gridctl.model.health.findings import WatchedNode
 from gridctl.ports.recording.reader import Job, Recording, compressing_writer, job_members, truth_of
 from gridctl.replay.playback import FleetClock, Playback
 from gridctl.rules.tables import builtin

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.model.hostlist import compress, expand
-from gridctl.model.slurm import SlurmNode
-from gridctl.model.slurm_states import State
+from gridctl.model.cluster.hostlist import compress, expand
+from gridctl.model.cluster.slurm import SlurmNode
+from gridctl.model.cluster.slurm_states import State
 from gridctl.ports.slurm import shapes
 from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.slurm.allocations import why_down_kills

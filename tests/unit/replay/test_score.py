@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gridctl.model.truth import Fault, Noise, Truth
+from gridctl.model.health.truth import Fault, Noise, Truth
 from gridctl.replay.score import Score, Scorer, quantile, total, upper_bound
 
 

@@ -11,13 +11,13 @@ from typer.testing import CliRunner
 
 from gridagent.wire import StreamRecord
 from gridctl.cli.app import root
-from gridctl.config import detect_policy, load_policy
+from gridctl.config.files import detect_policy, load_policy
 from gridctl.detect.watchdog import Watch
 from gridctl.diagnose import diagnose
 from gridctl.errors import ConfigError
 from gridctl.home import Home
-from gridctl.model.diagnosis import InputText
-from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
+from gridctl.model.health.diagnosis import InputText
+from gridctl.model.health.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.policy import Policy, XidOverride
 from gridctl.rules.classify import EVENT_NUMBERS
 from gridctl.rules.listing import all_rows, uses

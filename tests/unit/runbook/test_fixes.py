@@ -12,12 +12,12 @@ from gridctl.cli.app import root
 from gridctl.cli.stalls import risk_facts
 from gridctl.detect.job.troubles import Sight
 from gridctl.errors import Refused, UsageError
-from gridctl.model.actions import ACTIONS
+from gridctl.model.display.live import NodeRow, Picture, shown_state
+from gridctl.model.display.plan_text import consequences
+from gridctl.model.display.rows import incident_row
 from gridctl.model.fleet import jobs
-from gridctl.model.live import NodeRow, Picture, shown_state
-from gridctl.model.plan_text import consequences
+from gridctl.model.health.actions import ACTIONS
 from gridctl.model.policy import Policy
-from gridctl.model.rows import incident_row
 from gridctl.model.runs import Incident, Run
 from gridctl.notify import messages
 from gridctl.notify.schedule import Subject

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.model.drains import NODE_DRAINED
+from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.runs import Incident
 from gridctl.runbook.leaving import move_command
 

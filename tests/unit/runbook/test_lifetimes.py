@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from gridagent.wire import Checkpointing, Protection, Saving, Schedule, Seat
 from gridagent.wire.preemption import Preemption
+from gridctl.model.cluster.scheduler import Allocation
 from gridctl.model.fleet import jobs
-from gridctl.model.scheduler import Allocation
 from gridctl.runbook import lifetimes
 from support.samples.runbook_world import NOW, node, rank, status
 

@@ -16,12 +16,12 @@ from gridctl.assess import acceptance
 from gridctl.assess.timetable import DueNode, order, rounds
 from gridctl.control.maintenance.blockers import Blockers, up_to_date
 from gridctl.errors import Refused
-from gridctl.model.live import Saved
+from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode
+from gridctl.model.cluster.slurm_states import State
+from gridctl.model.display.live import Saved
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase, Terms
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
-from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool, with_visits
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.scheduling import reason_of

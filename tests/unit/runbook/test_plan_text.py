@@ -10,7 +10,7 @@ from gridagent.wire import Blocker
 from gridctl.assess.costs import Situation, compare, priors
 from gridctl.cli.commands.swap import plan_page
 from gridctl.cli.page import print_preview
-from gridctl.model.plan_text import evidence, verdict
+from gridctl.model.display.plan_text import evidence, verdict
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import REJOIN, RESET, RUNBOOKS

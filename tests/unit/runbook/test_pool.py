@@ -12,8 +12,8 @@ from gridagent.wire.runner import RunnerStatus
 from gridctl.assess.fault_history import FleetRecord
 from gridctl.assess.rates import tables
 from gridctl.model.fleet import jobs
-from gridctl.model.ladder import LadderEvent, Trouble
-from gridctl.model.pool import PoolPolicy, Slot
+from gridctl.model.recovery.ladder import LadderEvent, Trouble
+from gridctl.model.recovery.pool import PoolPolicy, Slot
 from gridctl.runbook import pool
 from support.samples.runbook_world import JOB, NOW, fleet, rank, spare, status
 

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import Cadence, Checkpointing, Protection, Replication, Saving, Schedule
-from gridctl.config import load_policy
+from gridctl.config.files import load_policy
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.protection import ProtectionRecords
 from gridctl.model.fleet import Job, jobs
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
-from gridctl.model.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Interval, Wanted
+from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Interval, Wanted
 from gridctl.runbook import protection
 from gridctl.runbook.protection import Measures, advised, by_policy, change, judge_spares
 from support.samples.runbook_world import JOB, fleet, launch, plan_for, rank, report, spare

@@ -10,7 +10,7 @@ from msgspec import convert, structs
 from gridagent.wire import COPY_STEPS, OPERATION_S_MAX, HandoverCut
 from gridctl.errors import Refused
 from gridctl.model.policy import Policy
-from gridctl.model.proofs import ProofPolicy
+from gridctl.model.recovery.proofs import ProofPolicy
 from gridctl.runbook.swap.cost import WARMUP_STEPS
 from support.samples.shapes import GB, LINKS_GBIT, SHAPES, fleet_of, plan_of
 

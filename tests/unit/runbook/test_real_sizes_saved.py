@@ -12,7 +12,7 @@ from gridagent.wire import Cadence, Checkpointing, Copy, Schedule, Shard, Terms
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.errors import Refused
 from gridctl.model.fleet import jobs
-from gridctl.model.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Wanted
+from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, SNAPSHOTS, Wanted
 from gridctl.runbook import checkpointing, protection, replication, restoring
 from support.samples.large_jobs import RANKS_PER_NODE
 from support.samples.runbook_world import report

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from gridagent.wire.node import SourceStatus
+from gridctl.model.cluster.slurm import Reservation, SlurmNode
+from gridctl.model.cluster.slurm_states import parse_state
 from gridctl.model.fleet import Sample
-from gridctl.model.slurm import Reservation, SlurmNode
-from gridctl.model.slurm_states import parse_state
 from gridctl.runbook.rehearsal import has_unchecked_gpus, why_busy
 from gridctl.runbook.slurm.drains import SlurmView
 from support.samples.runbook_world import NOW, node, status

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
+from gridctl.model.cluster.topology import Place
 from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import RUNBOOKS
-from gridctl.model.topology import Place
 from gridctl.runbook.engine.checks import Context
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.quorum.checks import CHECKS, settled

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from gridagent.wire import ResetReport
 from gridctl.errors import Refused
-from gridctl.model.actions import ACTIONS
 from gridctl.model.fleet import Node, Sample
+from gridctl.model.health.actions import ACTIONS
 from gridctl.model.plans import Call, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import ENDS, Run

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 
 from gridagent.wire import PodRef, Seat, SupervisorStatus
 from gridctl.journal.mirrored_drains import MirroredDrains
-from gridctl.model.kubernetes import Condition, Cordon, KubeJob, KubeNode, KubePod, Owner
+from gridctl.model.cluster.kubernetes import Condition, Cordon, KubeJob, KubeNode, KubePod, Owner
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM
+from gridctl.model.cluster.slurm import SlurmNode
+from gridctl.model.cluster.slurm_states import State
 from gridctl.model.maintenance import Terms
 from gridctl.model.policy import Policy
-from gridctl.model.scheduler import KUBERNETES, SLURM
-from gridctl.model.slurm import SlurmNode
-from gridctl.model.slurm_states import State
 from gridctl.runbook.kubernetes_nodes import scheduler_node, why_pod_in_use, workload
 from gridctl.runbook.maintenance import FleetView, plan
 from gridctl.runbook.scheduling import SchedulerView, reason_of

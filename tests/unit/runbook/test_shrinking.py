@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from gridagent.train.step.ring import neighbours
 from gridagent.wire import Cadence, Protection, Replication, Snapshot
 from gridctl.errors import Refused
+from gridctl.model.display.rows import job_row
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
-from gridctl.model.rows import job_row
 from gridctl.runbook.swap.selection import select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.runbook_world import JOB, node, rank, spare, status

@@ -13,7 +13,7 @@ from gridctl.assess.tenancy import why_no_guests
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
-from gridctl.model.tenants import UNKNOWN
+from gridctl.model.security.tenants import UNKNOWN
 from gridctl.runbook.checkpointing import node_settings
 from gridctl.runbook.engine.gates import check_fresh
 from gridctl.runbook.tenant_domain import why_not_on

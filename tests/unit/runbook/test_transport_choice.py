@@ -11,7 +11,7 @@ from gridagent.wire import OPERATION_S_MAX, CutReport, Transferred, plain
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
-from gridctl.model.transfers import Outcome
+from gridctl.model.recovery.transfers import Outcome
 from gridctl.runbook.engine.outcome import outcome_of
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select

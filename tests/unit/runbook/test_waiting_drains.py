@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from gridagent.wire import PodRef, Seat
 from gridctl.control.drains.situations import situations
 from gridctl.journal.waiting_drains import WaitingDrains
-from gridctl.model.drains import DRAIN_WAIT, Drain
+from gridctl.model.cluster.drains import DRAIN_WAIT, Drain
+from gridctl.model.cluster.kubernetes import KubePod, Owner
+from gridctl.model.cluster.scheduler import KUBERNETES, SLURM, SchedulerNode
 from gridctl.model.fleet import Node
-from gridctl.model.kubernetes import KubePod, Owner
 from gridctl.model.runs import Run
-from gridctl.model.scheduler import KUBERNETES, SLURM, SchedulerNode
 from gridctl.runbook.drains.budgets import wanted_budgets
 from gridctl.runbook.drains.course import GRACE_S, Situation, draining, next_state
 from gridctl.runbook.drains.proposals import why_not_again, why_outdated

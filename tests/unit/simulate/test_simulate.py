@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from gridctl.errors import ConfigError
-from gridctl.model.truth import Fault
+from gridctl.model.health.truth import Fault
 from gridctl.ports.recording.reader import Recording, truth_of
 from gridctl.simulate.emit import play
 from gridctl.simulate.files import write

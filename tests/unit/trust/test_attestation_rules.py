@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from gridagent.tpm.endorsement import split_certificates
 from gridagent.tpm.versions import versions
-from gridctl.config import load_policy
-from gridctl.config_check import config_warnings
+from gridctl.config.files import load_policy
+from gridctl.control.config_check import config_warnings
 from gridctl.errors import ConfigError
 from gridctl.home import Home
-from gridctl.model.attestation import CAUSES, Attestation, AttestationPolicy, MinVersions, Reference
+from gridctl.model.security.attestation import CAUSES, Attestation, AttestationPolicy, MinVersions, Reference
 from gridctl.trust.tpm.baseline import baseline
 from gridctl.trust.tpm.certificate import _encode, _split, load
 from gridctl.trust.tpm.endorsement import certified_key, load_authorities

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from gridagent.wire import NodeStatus
-from gridctl.config import FleetNode, load_fleet
+from gridctl.config.files import FleetNode, load_fleet
 from gridctl.control.doctor import version_skew
-from gridctl.control.fleet.admissions import fleet_with, write_fleet
+from gridctl.control.fleet.trust.admissions import fleet_with, write_fleet
 from gridctl.home import Home
 from gridctl.model.fleet import Node
 from gridctl.trust import NotUsable, TokenRefused

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from gridagent.common.plural import plural
 from gridagent.launcher.spec import LaunchError, check_job
-from gridagent.plural import plural
 
 #: Variable -> the field of the pod that the manifest must put in it.
 FIELDS = {

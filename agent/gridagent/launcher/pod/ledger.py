@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.launcher.outcome import SILENT_S
 from gridagent.launcher.pod.layout import Layout
+from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE
 
 #: News that another process has taken a rank arrives well within this time.
 GRACE_S = 10.0

@@ -12,7 +12,6 @@ import threading
 import time
 from collections import Counter
 
-from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.pod.layout import Layout
@@ -22,6 +21,7 @@ from gridagent.launcher.pod.worker import Worker
 from gridagent.launcher.registry import announce
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
+from gridagent.local.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.users.guest_home import guest_of
 from gridagent.wire.quorum import is_wanted
 

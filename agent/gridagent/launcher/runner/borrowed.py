@@ -12,8 +12,8 @@ from typing import NoReturn
 
 import msgspec
 
-from gridagent.environment import ATTEMPT, LENT_BY, become_rank_of
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox
+from gridagent.local.environment import ATTEMPT, LENT_BY, become_rank_of
 from gridagent.wire import LaunchSpec
 from gridagent.wire.runner import RunnerStatus
 

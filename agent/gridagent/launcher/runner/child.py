@@ -12,12 +12,12 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.script import is_python, script_args
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, Report
 from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.place import is_read_late
 from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
-from gridagent.script import is_python, script_args
 
 _SITE = Path(__file__).with_name("site")
 _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10

@@ -3,8 +3,8 @@
 import re
 import signal
 
-from gridagent.environment import EXIT_REQUEUE
-from gridagent.redact import redacted_text
+from gridagent.common.redact import redacted_text
+from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.wire.runner import Failure
 
 _TEXT_CHARS_MAX = 300

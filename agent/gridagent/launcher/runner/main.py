@@ -23,8 +23,6 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.agent_link import Link, LinkError
-from gridagent.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
@@ -42,6 +40,8 @@ from gridagent.launcher.runner.options import Options
 from gridagent.launcher.runner.peers import Peers, View
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, command_to_run, own_gpus, register, session_environment
+from gridagent.local.agent_link import Link, LinkError
+from gridagent.local.environment import ATTEMPT, EXIT_LEFT, EXIT_REQUEUE, hold_s, seat_from_environment
 from gridagent.output.capture import drain, label
 from gridagent.users.names import own_uid, session_of
 from gridagent.wire.runner import (
@@ -477,7 +477,7 @@ class Runner:
                     check_in((self._store.host, self._store.port), node_rank, launchers)
 
     def _seal(self, args: dict[str, Any]) -> str:
-        from gridagent.surroundings import seal
+        from gridagent.local.surroundings import seal
 
         return seal(self._status.job, args)
 

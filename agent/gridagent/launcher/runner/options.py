@@ -5,7 +5,7 @@ import signal
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 
-from gridagent import duration
+from gridagent.common import duration
 from gridagent.errors import AgentError
 from gridagent.wire.quorum import is_wanted
 from gridagent.wire.runner import MAX_RESTARTS

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 
-from gridagent.environment import ATTEMPT, ranks_per_node
+from gridagent.local.environment import ATTEMPT, ranks_per_node
 from gridagent.wire.runner import Rendezvous
 
 _RANK = ("ROLE_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK")

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
 import msgspec
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.telemetry import STARTING, WORKING, Condition, Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
 from gridagent.telemetry.gpu.worker import (

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.plural import plural
 from gridagent.home import boot_id
-from gridagent.plural import plural
 from gridagent.telemetry import WORKING, Condition, Reading
 from gridagent.telemetry.host.sysfs import Tree, note
 from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe

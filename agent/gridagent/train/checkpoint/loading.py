@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host_memory import MemoryClaim
-from gridagent.plural import plural
+from gridagent.common.plural import plural
+from gridagent.host.memory import MemoryClaim
 from gridagent.train import device
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of

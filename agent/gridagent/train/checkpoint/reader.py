@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.host_memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim
 from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, global_shape
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.environment import resumes_by_itself
+from gridagent.local.environment import resumes_by_itself
 from gridagent.train import runs
 from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
 from gridagent.train.context import CONTEXT

@@ -16,9 +16,9 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.agent_link import LIVENESS_SOCKETS
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
-from gridagent.redact import redacted_argv
+from gridagent.common.redact import redacted_argv
+from gridagent.local.agent_link import LIVENESS_SOCKETS
 from gridagent.train.checkpoint.schedule import CheckpointTimer
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime

@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.distributed.checkpoint.staging import AsyncStager
 
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host_memory import STEP_BYTES, MemoryClaim
-from gridagent.memfd import memfd_create
+from gridagent.host.memfd import memfd_create
+from gridagent.host.memory import STEP_BYTES, MemoryClaim
 from gridagent.train import device
 from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
 from gridagent.train.state.fingerprint import checksum

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 
-from gridagent.open_files import make_room
+from gridagent.host.open_files import make_room
 from gridagent.train import device
 from gridagent.train.collectives import nccl, sockets
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from gridagent.agent_link import LIVENESS_SOCKETS
+from gridagent.local.agent_link import LIVENESS_SOCKETS
 
 #: Inode -> descriptor.
 Sockets = dict[int, int]

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.agent_link import Link
+from gridagent.local.agent_link import Link
 from gridagent.network.paths import own_addresses
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover import transfer_key

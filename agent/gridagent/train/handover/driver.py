@@ -14,7 +14,8 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from gridagent import command_progress, wire
+from gridagent import wire
+from gridagent.local import command_progress
 from gridagent.train.collectives.keyed_store import new_secret
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from gridagent import wire
-from gridagent.open_files import make_room
+from gridagent.host.open_files import make_room
 from gridagent.train import device
 from gridagent.train.collectives import nccl
 from gridagent.train.collectives.inner import inner_group

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from gridagent import command_progress, wire
+from gridagent import wire
+from gridagent.local import command_progress
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview

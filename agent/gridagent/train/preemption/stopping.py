@@ -19,8 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.environment import hold_s, resumes_by_itself
 from gridagent.launcher.runner.options import read_options
+from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.context import CONTEXT
 from gridagent.train.exit import note_end, print_notice, requeue

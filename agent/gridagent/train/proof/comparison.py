@@ -10,7 +10,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.train.state.fingerprint import condensed
 from gridagent.train.state.packing import memory_of
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED, Proof

@@ -15,7 +15,8 @@ from typing import Any
 
 import msgspec
 
-from gridagent import command_progress, wire
+from gridagent import wire
+from gridagent.local import command_progress
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.train import device
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds

@@ -1,6 +1,6 @@
 """Repeats a recorded run: all replicas run every step, and the record says whose gradients count."""
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.train.errors import SessionError
 from gridagent.train.quorum.gradients import combine
 from gridagent.train.quorum.mesh import Mesh

@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from gridagent import wire
-from gridagent.agent_link import LinkError
 from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.host_memory import MemoryClaim
+from gridagent.host.memory import MemoryClaim
+from gridagent.local.agent_link import LinkError
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests

@@ -21,8 +21,8 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
+from gridagent.common.plural import plural
 from gridagent.errors import GridagentError
-from gridagent.plural import plural
 from gridagent.train import device
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state import earlier, registered

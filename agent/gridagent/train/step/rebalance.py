@@ -19,7 +19,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.wire import MICRO_BATCHES_MAX, Portions

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.redact import is_secret
+from gridagent.common.redact import is_secret
 from gridagent.train.code_digest import is_installed
 
 #: Packages that write logs, or send them somewhere.

@@ -9,10 +9,10 @@ from gridctl.control.api.routes import read_body
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.errors import Refused
 from gridctl.journal.tenant_share import AFFECTED, FLEET, OWN
-from gridctl.model.checkpoints import CheckpointRequest
+from gridctl.model.display.notices import Silence, SilenceRequest
 from gridctl.model.fleet import Node, active_ranks, join_names, ranks_of
-from gridctl.model.notices import Silence, SilenceRequest
 from gridctl.model.plans import Plan, Request
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.trust import people

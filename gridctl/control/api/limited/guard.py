@@ -16,9 +16,9 @@ from gridctl.control.api.routes import ADMISSION, caller, json_response, shielde
 from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.live import Picture
-from gridctl.model.masking import CONFIG_HIDDEN
-from gridctl.model.team import APPROVAL_HEADER
+from gridctl.model.display.live import Picture
+from gridctl.model.security.masking import CONFIG_HIDDEN
+from gridctl.model.security.team import APPROVAL_HEADER
 
 
 async def _limits_itself(call: Call) -> web.StreamResponse:

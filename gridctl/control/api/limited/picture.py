@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from gridctl.control.api.limited.sight import Sight
 from gridctl.detect.job.ended_jobs import listed_jobs
-from gridctl.model.findings import Finding
+from gridctl.model.display.live import NodeRow, Picture
+from gridctl.model.display.rows import incident_row, job_row, node_why
 from gridctl.model.fleet import WAITING, active_ranks, spares
-from gridctl.model.live import NodeRow, Picture
-from gridctl.model.rows import incident_row, job_row, node_why
+from gridctl.model.health.findings import Finding
 from gridctl.runbook.fixes import Scene
 
 

@@ -15,18 +15,18 @@ from gridctl.control.api.routes import read_body, whole_number
 from gridctl.control.runs.placement import judged_spares
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.journal.tenant_share import FLEET, TenantShare
-from gridctl.model.attestation import Attestations, Selection
-from gridctl.model.checkpoints import Catalog
-from gridctl.model.devices import NodeDevices
-from gridctl.model.findings import Finding
+from gridctl.model.display.notices import NotifyStatus
 from gridctl.model.fleet import Job, Node, jobs_on
-from gridctl.model.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
-from gridctl.model.notices import NotifyStatus
+from gridctl.model.health.devices import NodeDevices
+from gridctl.model.health.findings import Finding
 from gridctl.model.plans import Plan
-from gridctl.model.protection import JobProtection
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.recovery.checkpoints import Catalog
+from gridctl.model.recovery.protection import JobProtection
+from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
-from gridctl.model.team import Member
+from gridctl.model.security.attestation import Attestations, Selection
+from gridctl.model.security.masking import CONFIG_HIDDEN, GROUNDS_HIDDEN
+from gridctl.model.security.team import Member
 
 _Data = dict[str, Any]
 #: Of /v1/health.

@@ -15,11 +15,11 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
-from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node
-from gridctl.model.masking import foreign_jobs, masked
-from gridctl.model.rollout import RolloutStatus
+from gridctl.model.health.findings import Finding
+from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
+from gridctl.model.security.masking import foreign_jobs, masked
 
 #: Records that are read between two turns of the event loop.
 BATCH = 100

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from textual.content import Content
 from textual.widgets import Static
 
+from gridctl.common.visible import visible
 from gridctl.finops.figure import CONFIGURED, MEASURED, PRIOR
 from gridctl.finops.inputs import Input
 from gridctl.finops.scenario import Scenario
@@ -13,7 +14,6 @@ from gridctl.finops.studies import Study
 from gridctl.tui.views.history.controls import Field, Picker
 from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.table import Column, Table
-from gridctl.visible import visible
 
 FILES = {"scenario": "A TOML file of inputs.", "prices": "A price list, as a spreadsheet saves it."}
 EXCHANGE_RATE = Input(

@@ -9,9 +9,9 @@ import msgspec
 
 from gridagent.wire import XidCount
 from gridctl.errors import GridctlError
-from gridctl.model import units
-from gridctl.model.devices import NodeDevices
-from gridctl.model.live import NodeRow, Picture
+from gridctl.model.display import units
+from gridctl.model.display.live import NodeRow, Picture
+from gridctl.model.health.devices import NodeDevices
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import XidRow, builtin, xid_row
 from gridctl.tui.data.feed import in_thread

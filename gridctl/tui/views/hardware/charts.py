@@ -6,8 +6,8 @@ from typing import NamedTuple
 from textual.content import Content
 
 from gridagent.wire import DeviceReadings
-from gridctl.model.devices import NodeDevices, recent_errors
-from gridctl.model.live import LETTERS, NodeRow
+from gridctl.model.display.live import LETTERS, NodeRow
+from gridctl.model.health.devices import NodeDevices, recent_errors
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.hardware.boxes import FRAME_CELLS, MARK_CELLS, Box, Line, Link, toned
 from gridctl.tui.widgets.plotting import area, sparkline, stretched

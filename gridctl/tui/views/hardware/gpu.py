@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridagent.wire import DeviceReadings
-from gridctl.model.devices import throttled_by
-from gridctl.model.live import NodeRow
+from gridctl.model.display.live import NodeRow
+from gridctl.model.health.devices import throttled_by
 from gridctl.tui.data.times import moment
 from gridctl.tui.views.decision import RAW, SENTENCE, WORD
 from gridctl.tui.views.hardware.base import SEVERITY_TONES, NodePartView, xid_rule

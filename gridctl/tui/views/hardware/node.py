@@ -5,8 +5,8 @@ from shlex import quote
 
 from textual.content import Content
 
-from gridctl.model import units
-from gridctl.model.live import NodeRow
+from gridctl.model.display import units
+from gridctl.model.display.live import NodeRow
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import tone
 from gridctl.tui.views.decision import SENTENCE, WORD, choice_lines

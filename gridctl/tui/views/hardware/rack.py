@@ -7,8 +7,8 @@ from statistics import fmean
 
 from textual.content import Content
 
-from gridagent.plural import plural
-from gridctl.model.live import NodeRow
+from gridagent.common.plural import plural
+from gridctl.model.display.live import NodeRow
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import tone
 from gridctl.tui.views.decision import SENTENCE, WORD

@@ -8,7 +8,7 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import Static
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.control.hosted.caller import Caller
 from gridctl.history.query.ask import parse_options
 from gridctl.tui.data.times import clock, utc

@@ -11,6 +11,7 @@ from textual.keys import format_key
 from textual.widget import Widget
 from textual.widgets import Static
 
+from gridctl.common.visible import visible
 from gridctl.control.hosted.caller import Caller
 from gridctl.errors import UsageError
 from gridctl.tui.views.base import Subject, View
@@ -19,7 +20,6 @@ from gridctl.tui.views.history.controls import Field, Filters
 from gridctl.tui.views.history.task import Task
 from gridctl.tui.widgets.panel import Panel
 from gridctl.tui.widgets.table import Table
-from gridctl.visible import visible
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ from rich.cells import chop_cells
 from rich.segment import Segment
 from textual.binding import Binding, BindingType
 
+from gridctl.common.visible import visible
 from gridctl.tui.widgets.scroll import Sheet
 from gridctl.tui.widgets.text import hanging
-from gridctl.visible import visible
 
 #: Pieces of escaped text, each with its tone.
 Line = list[tuple[str, str]]

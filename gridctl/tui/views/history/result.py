@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from gridagent.plural import plural
-from gridctl.cells import flatten
-from gridctl.model import units
+from gridagent.common.plural import plural
+from gridctl.common.cells import flatten
+from gridctl.model.display import units
 from gridctl.tui.data.times import utc
 
 #: The most rows shown. An export has them all.

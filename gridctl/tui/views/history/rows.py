@@ -12,8 +12,8 @@ from textual.binding import Binding, BindingType
 from textual.containers import Horizontal
 from textual.widget import Widget
 
-from gridagent.plural import plural
-from gridctl.cells import csv_cell, flatten
+from gridagent.common.plural import plural
+from gridctl.common.cells import csv_cell, flatten
 from gridctl.control.hosted.caller import Caller
 from gridctl.history.query.row_file import write_rows
 from gridctl.model.filter import parser

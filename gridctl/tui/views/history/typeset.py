@@ -5,12 +5,12 @@ from itertools import zip_longest
 
 from rich.cells import cell_len
 
+from gridctl.common.visible import visible
 from gridctl.history.report import chart_text
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.tui.views.history.chart import time_plot
 from gridctl.tui.views.history.lines import Line, folded, paragraph
 from gridctl.tui.widgets.text import fitted
-from gridctl.visible import visible
 
 #: If a column would have to be wrapped narrower than this, each row becomes a paragraph.
 _WRAPPED_CELLS_MIN = 24

@@ -7,10 +7,10 @@ from typing import Any
 from gridctl.actions.maintenance import WORKS, parse_s
 from gridctl.actions.verb import Param
 from gridctl.errors import Refused, UsageError
-from gridctl.model import hostlist
+from gridctl.model.cluster import hostlist
+from gridctl.model.display.live import NodeRow, Picture, steady
 from gridctl.model.filter.parser import parse
 from gridctl.model.fleet import join_names
-from gridctl.model.live import NodeRow, Picture, steady
 from gridctl.model.maintenance import Terms
 from gridctl.runbook.maintenance_window import window
 from gridctl.tui.views import columns

@@ -8,9 +8,9 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import Static
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions.maintenance import maintenances, quarantine
-from gridctl.model.hostlist import compress
+from gridctl.model.cluster.hostlist import compress
 from gridctl.model.maintenance import ACTIVE, Maintenance, QuarantineCase
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.base import Subject

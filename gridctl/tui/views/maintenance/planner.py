@@ -11,14 +11,14 @@ from textual.binding import Binding, BindingType
 from textual.containers import Horizontal
 from textual.widgets import Input, Static
 
-from gridagent.plural import plural
+from gridagent.common.plural import plural
 from gridctl.actions.maintenance import WORKS, maintain, propose
 from gridctl.errors import GridctlError
-from gridctl.model import units
-from gridctl.model.hostlist import compress, expand
-from gridctl.model.live import NodeRow
+from gridctl.model.cluster.hostlist import compress, expand
+from gridctl.model.display import units
+from gridctl.model.display.live import NodeRow
 from gridctl.model.maintenance import Maintenance, Terms
-from gridctl.model.team import OPERATOR
+from gridctl.model.security.team import OPERATOR
 from gridctl.runbook.maintenance_window import window
 from gridctl.tui.data.times import utc
 from gridctl.tui.views import columns

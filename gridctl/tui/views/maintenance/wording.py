@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from textual.content import Content
 
-from gridagent.plural import plural
-from gridctl.model import units
+from gridagent.common.plural import plural
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display import units
+from gridctl.model.display.live import Picture
 from gridctl.model.fleet import join_names
-from gridctl.model.hostlist import compress
-from gridctl.model.live import Picture
 from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, MaintenanceEntry, MaintenanceSwap
 from gridctl.tui.data.times import clock, utc
 from gridctl.tui.views.maintenance.guide import Advice

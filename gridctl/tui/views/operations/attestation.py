@@ -4,7 +4,7 @@ from operator import attrgetter
 
 from gridctl.actions.attestation import status
 from gridctl.client.api import Client
-from gridctl.model.attestation import MODES, Attestation, Attestations
+from gridctl.model.security.attestation import MODES, Attestation, Attestations
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.operations.base import DetailedList, column
 

@@ -8,10 +8,10 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import Static
 
+from gridctl.common.visible import visible
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.fetched import FetchedView
 from gridctl.tui.widgets.table import Column, Table
-from gridctl.visible import visible
 
 
 def column(key: str, width: int, value: Callable[[Any], Any] | None = None, **more: Any) -> Column[Any]:

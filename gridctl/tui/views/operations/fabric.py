@@ -5,7 +5,7 @@ from typing import Any
 
 from gridctl.actions.fabric import paths
 from gridctl.client.api import Client
-from gridctl.model.fabric import Fabric, FabricQuery, bandwidth_text, latency_text
+from gridctl.model.cluster.fabric import Fabric, FabricQuery, bandwidth_text, latency_text
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.operations.base import DetailedList, column
 

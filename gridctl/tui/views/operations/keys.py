@@ -3,7 +3,7 @@
 from operator import attrgetter
 
 from gridctl.client.api import Client
-from gridctl.model.keys import KeyStatus
+from gridctl.model.security.keys import KeyStatus
 from gridctl.tui.views.columns import several
 from gridctl.tui.views.operations.base import DetailedList, column
 

@@ -3,8 +3,8 @@
 from operator import attrgetter
 
 from gridctl.client.api import Client
-from gridctl.model.hostlist import compress
-from gridctl.model.kubernetes import KubeJobRow, KubeNodeRow
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
 from gridctl.tui.views.columns import several
 from gridctl.tui.views.operations.base import DetailedList, column
 

@@ -7,10 +7,10 @@ from msgspec.structs import asdict
 
 from gridctl.actions.checkpoints import remarks
 from gridctl.client.api import Client
-from gridctl.model import units
-from gridctl.model.checkpoints import Catalog, Checkpoint, CheckpointRequest
+from gridctl.model.display import units
+from gridctl.model.display.live import Picture, Saved
 from gridctl.model.fleet import Job, Spare
-from gridctl.model.live import Picture, Saved
+from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.columns import several, tone

@@ -5,9 +5,9 @@ from operator import attrgetter
 from typing import Any
 
 from gridctl.client.api import Client
-from gridctl.model.notices import NotifyStatus, format_matchers
-from gridctl.model.team import Approval, Member
-from gridctl.model.topology import Latency, Place
+from gridctl.model.cluster.topology import Latency, Place
+from gridctl.model.display.notices import NotifyStatus, format_matchers
+from gridctl.model.security.team import Approval, Member
 from gridctl.tui.data.times import utc
 from gridctl.tui.views.columns import several
 from gridctl.tui.views.operations.base import DetailedList, column

@@ -1,7 +1,7 @@
 """The slots of the pool of spares."""
 
 from gridctl.client.api import Client
-from gridctl.model.pool import NO_SLOTS, SlotRow
+from gridctl.model.recovery.pool import NO_SLOTS, SlotRow
 from gridctl.tui.views.operations.base import DetailedList, column
 
 

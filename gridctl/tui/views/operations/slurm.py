@@ -5,8 +5,8 @@ from typing import Any
 
 from gridctl.actions import slurm
 from gridctl.client.api import Client
-from gridctl.model.hostlist import compress
-from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
 from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 from gridctl.tui.data.times import utc

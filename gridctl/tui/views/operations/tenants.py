@@ -4,8 +4,8 @@ from operator import attrgetter
 
 from gridctl.actions.tenants import TENANT, tenants
 from gridctl.client.api import Client
-from gridctl.model.hostlist import compress
-from gridctl.model.tenants import TenantRow
+from gridctl.model.cluster.hostlist import compress
+from gridctl.model.security.tenants import TenantRow
 from gridctl.tui.views.columns import several
 from gridctl.tui.views.operations.base import DetailedList, column
 

@@ -8,7 +8,7 @@ from textual.containers import Horizontal
 from textual.geometry import Region
 
 from gridagent.wire import StepEntry
-from gridctl.model.live import JobRow
+from gridctl.model.display.live import JobRow
 from gridctl.tui.data.series import JobPoint, JobPoints
 from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.views.fleet_colours import groups

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 
-from gridctl.model.live import LETTERS, NodeRow
+from gridctl.model.display.live import LETTERS, NodeRow
 from gridctl.tui.widgets.heatmap import Group
 from gridctl.tui.widgets.lines import Line
 from gridctl.tui.widgets.text import fitted

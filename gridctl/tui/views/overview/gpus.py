@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from itertools import chain, zip_longest
 from operator import attrgetter
 
-from gridctl.model.live import NodeRow
+from gridctl.model.display.live import NodeRow
 from gridctl.tui.views.overview.fleet_map import MARKS, node_state
 from gridctl.tui.widgets.lines import Line
 from gridctl.tui.widgets.plotting import sparkline

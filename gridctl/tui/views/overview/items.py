@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
-from gridctl.model import units
-from gridctl.model.findings import SEVERITIES
+from gridctl.model.display import units
+from gridctl.model.display.live import IncidentRow, JobRow, Picture, without_members
 from gridctl.model.fleet import loss_text
-from gridctl.model.live import IncidentRow, JobRow, Picture, without_members
+from gridctl.model.health.findings import SEVERITIES
 from gridctl.tui.data.series import JobPoint
 from gridctl.tui.views.base import Subject
 from gridctl.tui.views.overview.fleet_map import MARKS

@@ -4,10 +4,10 @@ import math
 from collections import Counter
 from typing import NamedTuple
 
-from gridagent.plural import plural
-from gridctl.model import units
+from gridagent.common.plural import plural
+from gridctl.model.display import units
+from gridctl.model.display.live import LETTERS, JobRow, Picture
 from gridctl.model.fleet import NOT_FINITE, loss_text
-from gridctl.model.live import LETTERS, JobRow, Picture
 
 #: Each verdict's colour, worst first.
 TONES = {

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from gridagent import command_progress, wire
+from gridagent import wire
+from gridagent.local import command_progress
 from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase

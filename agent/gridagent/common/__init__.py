@@ -1,0 +1,1 @@
+"""Parsers and formats that the agent and gridctl share."""

@@ -1,0 +1,1 @@
+"""The machine's files, memory, disk space and reachability."""

@@ -1,0 +1,64 @@
+"""The `Surroundings` of a job's process: seal them there, and start a spare in them elsewhere."""
+
+import os
+import re
+import resource
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gridagent.checkpoint.keys import wrap
+from gridagent.local.environment import JOB_VARIABLES, LENT_BY, LENT_TO, initial_environment
+from gridagent.users.names import own_uid
+from gridagent.wire.loans import Seal, Surroundings, purpose_of
+
+#: The pool's job says which devices the spare has, and where it runs.
+_OF_THE_POOL = re.compile(
+    r"\w+_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|GPU_DEVICE_ORDINAL|CUDA_MPS_\w+|HOSTNAME"
+    r"|SLURM_JOB_?ID|SLURM_SHARDS_ON_NODE|SLURMD_NODENAME|SLURM_(JOB|STEP)_GPUS"
+)
+#: A spare gets these with its rank, or from its own node.
+_OF_THE_RANK = re.compile(r"GRIDAGENT_\w+|RANK|WORLD_SIZE|LOCAL_RANK|PMIX?_\w+|TORCHELASTIC_\w+")
+_LIMITS = sorted({getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")})
+
+
+def seal(job: str, args: dict[str, Any]) -> str:
+    """Handle the command `seal`."""
+    umask = re.search(
+        r"^Umask:\s*([0-7]+)", Path("/proc/self/status").read_text(errors="replace"), re.MULTILINE
+    )
+    variables = initial_environment() or os.environ
+    own = Surroundings(
+        python=sys.executable,
+        cwd=os.fsencode(variables.get("PWD", "/")),
+        environment={os.fsencode(name): os.fsencode(value) for name, value in variables.items()},
+        limits={number: resource.getrlimit(number) for number in _LIMITS},
+        umask=int(umask[1], 8) if umask else 0o022,
+    )
+    return wrap(msgspec.convert(args, Seal).offer, msgspec.msgpack.encode(own), purpose_of(job, own_uid()))
+
+
+def describe_pool() -> dict[str, Any]:
+    """Handle the command `pool`."""
+    limits_max = {str(number): resource.getrlimit(number)[1] for number in _LIMITS}
+    return {"variables": of_the_pool(os.environ), "limits_max": limits_max}
+
+
+def of_the_pool(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that a process of the pool passes on to the spares that run on its GPU."""
+    return {name: value for name, value in environ.items() if _OF_THE_POOL.fullmatch(name)}
+
+
+def for_a_spare(job: Surroundings, pool: Mapping[str, str], lent_by: str, lent_to: str) -> dict[bytes, bytes]:
+    """Return a spare's environment. Nothing else of the pool's, or of the agent's, is in it."""
+    own = {**of_the_pool(pool), LENT_BY: lent_by, LENT_TO: lent_to}
+    kept = {
+        name: value
+        for name, value in job.environment.items()
+        if (text := os.fsdecode(name)) not in JOB_VARIABLES
+        if not (_OF_THE_POOL.fullmatch(text) or _OF_THE_RANK.fullmatch(text))
+    }
+    return kept | {os.fsencode(name): os.fsencode(value) for name, value in own.items()}

@@ -1,0 +1,631 @@
+"""The agent's end of the Unix socket: track the node's ranks and spares and send them commands.
+
+A session outlives its connection: a process that reconnects, even to a new agent, keeps its id. It counts as
+lost once its process is gone, or after `RECONNECT_S` without a connection.
+"""
+
+import asyncio
+import contextlib
+import math
+import os
+import socket
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from io import FileIO
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gridagent.errors import OpFailed, SessionLost
+from gridagent.exits.notes import Note, folder_of, remove
+from gridagent.launcher.spec import LaunchError, Launches
+from gridagent.local.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
+from gridagent.local.names import SESSION_ID, job_name_error
+from gridagent.sessions.state import Session, sessionless_rank, with_restarts
+from gridagent.telemetry.spool import Spool
+from gridagent.users import allowance
+from gridagent.users.accounts import Account, Accounts
+from gridagent.users.claims import flaw_in
+from gridagent.users.rights import guest_uid, peer_of
+from gridagent.wire import (
+    WIRE_VERSION,
+    Advanced,
+    Answer,
+    Ask,
+    Command,
+    Farewell,
+    Gpu,
+    Hello,
+    Message,
+    Owner,
+    Phase,
+    Progress,
+    RankStatus,
+    Reply,
+    SpareStatus,
+    allowed_s,
+    plain,
+)
+from gridagent.wire.rehearsal import is_rehearsal
+from gridagent.wire.runner import RunnerStatus
+from gridagent.wire.session import DESCRIPTOR
+
+HELLO_S = 10.0
+RECONNECT_S = 10.0
+SWEEP_S = 0.5
+READ_BYTES = 64 << 10
+#: How long after its deadline a session's reply is still accepted.
+GRACE_S = 2.0
+#: The most ended sessions of one user that the status shows.
+ENDED_MAX = 64
+#: How long the status shows a runner that has exited.
+GONE_RUNNER_S = 900.0
+#: Between two warnings about one guest.
+GUEST_WARNING_S = 10.0
+#: What a process may ask without a session.
+_OPEN_ASKS = ("status", "start")
+
+
+AskHandler = Callable[[Session, Ask], Awaitable[Any]]
+
+
+class Sessions:
+    """All sessions of the node.
+
+    Args:
+        on_request: Handles a session's requests to the agent.
+        successor: Whether an earlier agent used this home, whose sessions may reconnect.
+        about_node: Returns what every user may know of the node's status.
+        on_start: Answers the request `start` of a guest, or of anyone else.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        spool: Spool,
+        launches: Launches,
+        on_request: AskHandler,
+        *,
+        successor: bool,
+        about_node: Callable[[], dict[str, Any]] = dict,
+        on_start: Callable[[dict[str, Any], int | None], Any] = lambda _args, _guest: None,
+    ) -> None:
+        self._on_start = on_start
+        self._path = path
+        self._about_node = about_node
+        self.accounts = Accounts(path)
+        self._spool = spool
+        self._launches = launches
+        self._on_request = on_request
+        self._server: asyncio.Server | None = None
+        self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
+        self._by_id: dict[str, Session] = {}
+        # Not from 1: a late reply to a dead agent must not match a command of its successor.
+        self._next_id = time.time_ns()
+        self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
+        self._advancing: dict[tuple[str, int], Callable[[str], None]] = {}  #: by session and command
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._last_warning = ""
+        self._warned_s: dict[int, float] = {}  #: by guest
+
+    async def start(self) -> None:
+        """Delete stale marks and listen: for all users if the agent is root, else only for its own."""
+        self.marks()
+        mask = os.umask(0o177)
+        try:
+            self._server = await asyncio.start_unix_server(self._serve, self._path)
+        finally:
+            os.umask(mask)
+        if os.geteuid() == 0:
+            self._path.chmod(0o666)
+
+    async def stop(self) -> None:
+        """Close all connections. The processes keep running and reconnect to the next agent."""
+        if self._server:
+            self._server.close()
+        for session in self._by_id.values():
+            if session.writer:
+                session.writer.close()
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._path.unlink(missing_ok=True)
+
+    @property
+    def complete(self) -> bool:
+        """Whether the sessions of an earlier agent have had time to reconnect."""
+        return time.monotonic() >= self._complete_at_s
+
+    def locate_gpus(self, index_of: Callable[[str, str], int | None]) -> None:
+        """Replace the sessions' guesses by the driver's indices: in a cgroup, every job counts from 0."""
+        for session in self._by_id.values():
+            if (gpu := session.seat.gpu) and (index := index_of(gpu.uuid, gpu.pci)) is not None:
+                session.gpus = [index]
+
+    def last_user(self, gpus: list[int], guest: int | None = None) -> Gpu | None:
+        """Return how a user's latest process on these GPUs saw its own."""
+        return next((s.seat.gpu for s in reversed(self._of(guest)) if s.gpus == gpus), None)
+
+    def _of(self, guest: int | None) -> list[Session]:
+        return [session for session in self._by_id.values() if session.guest == guest]
+
+    def ranks(self) -> list[RankStatus]:
+        """Return this node's live and ended ranks, sorted by job and rank."""
+        found = [
+            session.as_rank() if session.connected else self._with_mark(session.as_rank())
+            for session in self._by_id.values()
+            if session.role == "rank"
+        ]
+        live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
+        runners = self.runners()
+        by_process = {runner.process: runner for runner in runners}
+        found = [with_restarts(r, by_process[r.session]) if r.session in by_process else r for r in found]
+        others = filter(None, map(sessionless_rank, runners))
+        found += [rank for rank in others if (rank.job, rank.rank) not in live]
+        return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
+
+    def runners(self) -> list[RunnerStatus]:
+        """Return the runners, with those that have exited lately."""
+        since_s = time.monotonic() - GONE_RUNNER_S
+        found = (s for s in self._by_id.values() if s.role == "runner")
+        return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
+
+    def _with_mark(self, rank: RankStatus) -> RankStatus:
+        return msgspec.structs.replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
+
+    def marks(self) -> dict[str, str]:
+        """Return session -> last fingerprint for the newest sessions that this agent does not know."""
+        return {name: mark for account in self.accounts for name, mark in account.marks(self._by_id).items()}
+
+    def spares(self) -> list[SpareStatus]:
+        """Return the live spares."""
+        found = [s.as_spare() for s in self._by_id.values() if s.role == "spare" and not s.ended]
+        return sorted(found, key=lambda spare: spare.session)
+
+    def get(self, session: str) -> Session:
+        """Return a session that has not ended. Raises `SessionLost`."""
+        found = self._by_id.get(session)
+        if found is None or found.ended:
+            raise SessionLost(f"session {session} is not running on this node; check the node's status")
+        return found
+
+    def parked_by(self, pid: int) -> Session | None:
+        """Return the live spare with this pid, if any."""
+        found = (s for s in self._by_id.values() if s.pid == pid and s.role == "spare" and not s.ended)
+        return next(found, None)
+
+    def forget_rehearsed(self) -> bool:
+        """Drop the sessions of a rehearsal, and their files; return False while one is still connected."""
+        found = [s for s in self._by_id.values() if is_rehearsal(s.job) or is_rehearsal(s.seat.slot_of)]
+        if any(session.connected for session in found):
+            return False
+        for session in found:
+            if not session.ended:
+                self._end(session, "finished", "its rehearsal has ended it")
+            del self._by_id[session.id]
+            (self.accounts.of(None).marks_folder / session.id).unlink(missing_ok=True)
+            remove(folder_of(self._path), session.id)
+        return True
+
+    async def command(
+        self,
+        session: str,
+        kind: str,
+        args: dict[str, Any],
+        deadline_s: float,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> Any:
+        """Send a command to a session and return the value of its reply.
+
+        With `on_progress`, the session's progress extends the deadline, and is passed on.
+        Raises `SessionLost` if its process ends first, `OpFailed` if it refuses, fails or times out.
+        """
+        target = self.get(session)
+        self._next_id += 1
+        command = Command(
+            id=self._next_id, kind=kind, args=args, deadline_s=deadline_s, extends=bool(on_progress)
+        )
+        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._waiting[command.id] = (session, kind, future)
+        loop = asyncio.get_running_loop()
+        began_s, limit_s = loop.time(), deadline_s
+
+        def advanced(text: str) -> None:
+            nonlocal limit_s
+            if on_progress and not timeout.expired():
+                limit_s = allowed_s(deadline_s, loop.time() - began_s)
+                timeout.reschedule(began_s + limit_s + GRACE_S)
+                on_progress(text)
+
+        self._advancing[session, command.id] = advanced
+        try:
+            async with asyncio.timeout(deadline_s + GRACE_S) as timeout:
+                while target.writer is None and not future.done():  # until it reconnects or is marked lost
+                    await asyncio.wait([future], timeout=SWEEP_S / 5)
+                if target.writer and not future.done():
+                    await _send(target.writer, command)
+                reply = await future
+        except ConnectionError:
+            raise OpFailed(f"the connection to session {session} broke while sending {kind}") from None
+        except TimeoutError:
+            raise OpFailed(f"session {session} did not answer {kind} within {limit_s:.1f} s") from None
+        finally:
+            del self._waiting[command.id], self._advancing[session, command.id]
+        if not reply.ok:
+            raise OpFailed(reply.error or f"session {session} failed at {kind} and gave no reason")
+        try:
+            return _builtin(reply.value)
+        except WireError as error:
+            raise OpFailed(f"session {session} answered {kind} with {error}") from None
+
+    async def sweep(self) -> None:
+        """Mark disconnected sessions as lost once that is certain. Runs until cancelled."""
+        while True:
+            now_s = time.monotonic()
+            for session in list(self._by_id.values()):
+                if session.connected and not session.ended:
+                    self._follow(session)
+                    is_stopped = session.role == "rank" and _state(session.pid) == "T"
+                    session.stopped_unix_s = (session.stopped_unix_s or time.time()) if is_stopped else 0.0
+                if session.connected or session.ended:
+                    continue
+                if not _alive(session.pid):
+                    self._end(session, "lost", "its process is gone")
+                elif now_s - session.lost_since_s > RECONNECT_S:
+                    self._end(session, "lost", f"disconnected for {RECONNECT_S:.0f} s")
+            self.accounts.sweep(self._by_id.keys())
+            await asyncio.sleep(SWEEP_S)
+
+    def _follow(self, session: Session) -> None:
+        if session.role == "rank" and not is_rehearsal(session.job):  # whose end is no job's death
+            self.accounts.of(session.guest).exits.see(session.as_rank())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        guest = None
+        try:
+            pid, owner = peer_of(writer.get_extra_info("socket"))
+            account = self._welcome(guest := guest_uid(owner))
+            account.allowance.connections += 1
+            try:
+                await self._read(reader, writer, pid, owner, account)
+            finally:
+                account.allowance.connections -= 1
+        except TimeoutError:
+            self._log("a process connected but did not identify itself", guest)
+        except ConnectionError:
+            pass  # the same as an end of the stream
+        except (WireError, OSError) as error:
+            self._log(f"a session's connection was closed: {error}", guest)
+            if guest is not None:  # who cannot read the agent's log
+                writer.write(frame(Answer(id=0, ok=False, error=str(error))))
+        finally:
+            writer.transport.abort()  # `close` would wait for a peer that does not read
+
+    def _welcome(self, guest: int | None) -> Account:
+        """Return the account of a user who may open another connection. Raises `WireError` or `OSError`."""
+        if guest is None:
+            return self.accounts.of(None)
+        if os.geteuid() != 0:
+            raise WireError("only an agent that runs as root serves other users")
+        used = {account.uid: account.allowance.connections for account in self.accounts if account.uid}
+        if used.get(guest, 0) >= allowance.CONNECTIONS_MAX:
+            raise WireError(f"this user has {allowance.CONNECTIONS_MAX} connections: end some processes")
+        if sum(used.values()) >= allowance.ALL_CONNECTIONS_MAX:
+            raise WireError(f"users have {allowance.ALL_CONNECTIONS_MAX} connections: end some processes")
+        return self.accounts.open(guest)
+
+    async def _read(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        pid: int,
+        owner: Owner,
+        account: Account,
+    ) -> None:
+        session: Session | None = None
+        bytes_max = FRAME_BYTES_MAX if account.uid is None else allowance.FRAME_BYTES_MAX
+        unframer = Unframer(at_agent=True, bytes_max=bytes_max)
+        async with _turn(account):
+            account.exits.starts.read()  # `gridagent exec` connects, and may be gone before the next sweep
+        try:
+            async with asyncio.timeout(HELLO_S) as hello_timeout:
+                while data := await reader.read(READ_BYTES):
+                    async with _turn(account, len(data)):
+                        messages = unframer.feed(data)
+                    for message in messages:
+                        async with _turn(account):
+                            if session is None and isinstance(message, Ask) and message.kind in _OPEN_ASKS:
+                                writer.write(frame(Answer(message.id, True, self._tell(account, message))))
+                                break
+                            checked = _checked(message, account.uid)
+                            session = self._admit(session, checked, pid, owner, writer)
+                            hello_timeout.reschedule(None)
+                            # The script's next run may have said hello on another connection already.
+                            if session.writer is writer or not isinstance(checked, Farewell):
+                                self._handle_message(session, checked)
+                    if session is None:
+                        await writer.drain()
+        finally:
+            if session and session.writer is writer:
+                session.writer, session.lost_since_s = None, time.monotonic()
+                self._follow(session)
+
+    def _tell(self, account: Account, ask: Ask) -> Any:
+        if ask.kind == "start":
+            return self._on_start(ask.args, account.uid)
+        own = self._of(account.uid)
+        return {
+            **self._about_node(),
+            "ranks": [plain(s.as_rank()) for s in own if s.role == "rank"],
+            "spares": [plain(s.as_spare()) for s in own if s.role == "spare" and not s.ended],
+            "exits": [plain(ended) for ended in account.exits.recent()],
+        }
+
+    def _log(self, text: str, guest: int | None) -> None:
+        """Warn once about a process that keeps retrying, and let no guest fill the log."""
+        if guest is not None:
+            if time.monotonic() - self._warned_s.get(guest, float("-inf")) < GUEST_WARNING_S:
+                return
+            self._warned_s[guest], text = time.monotonic(), f"uid {guest}: {text[:500]}"
+        if text != self._last_warning:
+            self._last_warning = text
+            _warn(text)
+
+    def _admit(
+        self, session: Session | None, message: Message, pid: int, owner: Owner, writer: asyncio.StreamWriter
+    ) -> Session:
+        """Return this connection's session. Raises `WireError` without a valid `Hello`."""
+        if not isinstance(message, Hello):
+            if session is None:
+                raise WireError(f"expected Hello as the first message, got {type(message).__name__}")
+            if session.guest is not None and session.ended and isinstance(message, Farewell):
+                raise WireError(f"session {session.id} has ended already")
+            return session
+        if message.wire != WIRE_VERSION:
+            raise WireError(f"process {pid} uses wire version {message.wire}, this agent uses {WIRE_VERSION}")
+        known = self._by_id.get(message.session)
+        roles = ("runner",) if message.runner else ("rank", "spare")
+        if message.role not in roles or (session and session is not known):
+            raise WireError(f"process {pid} changed its session or has the unknown role {message.role!r}")
+        if not SESSION_ID.fullmatch(message.session):
+            raise WireError(f"process {pid} has an invalid session id {message.session!r}")
+        if message.role != "spare":
+            _check_job(message.job, pid)
+        if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
+            raise WireError(f"process {pid} claims the session of process {known.pid}")
+        if (guest := guest_uid(owner)) is not None:
+            live = {other.id for other in self._of(guest) if not other.ended}
+            if not self.accounts.of(guest).admit(message.session, pid, live):
+                raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
+        return self._attach(known, message, pid, owner, writer)
+
+    def _attach(
+        self, known: Session | None, hello: Hello, pid: int, owner: Owner, writer: asyncio.StreamWriter
+    ) -> Session:
+        before = known.runner if known and known.writer is writer else None
+        if known is None or known.ended:
+            session = self._by_id[hello.session] = Session(hello, pid, owner)
+            session.gpus = session.gpus or (known.gpus if known else [])
+            if session.role == "spare" and self._launches.is_assigned(session.id):
+                session.state = "specialising"  # an earlier agent gave it a rank
+            self._forget_ended(session.guest)
+        else:
+            session = known
+            session.apply_hello(hello)
+        if session.writer and session.writer is not writer:
+            session.writer.close()
+        session.writer = writer
+        if hello.runner and before and hello.runner.state == before.state:  # it says hello every few seconds
+            return session
+        self._follow(session)
+        state = hello.runner.state if hello.runner else session.state
+        self._spool.append("session", {"event": "hello", "state": state, **_session_fields(session)})
+        if state in ("standing", "failed", "finished"):
+            self._spool.flush_now()
+        if session.role == "rank" or state == "running":
+            self._register_launch(session)
+        return session
+
+    def _handle_message(self, session: Session, message: Message) -> None:
+        match message:
+            case Progress():
+                self._progress(session, message)
+            case Phase():
+                detail = {"handover": message.handover, "phase": message.phase}
+                detail["detail"] = _builtin(message.detail)
+                self._spool.append("phase", {**_session_fields(session), **detail}, message.t_unix_s)
+            case Advanced() if advanced := self._advancing.get((session.id, message.id)):
+                advanced(message.text)
+            case Reply():
+                waiting = self._waiting.get(message.id)
+                if waiting and waiting[0] == session.id and not waiting[2].done():
+                    waiting[2].set_result(message)
+            case Ask():
+                used = self.accounts.of(session.guest).allowance
+                if session.guest is not None and used.requests >= allowance.REQUESTS_MAX:
+                    raise WireError(f"this user has {allowance.REQUESTS_MAX} unanswered requests")
+                used.requests += 1
+                task = asyncio.ensure_future(self._answer(session, message))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+                task.add_done_callback(lambda _: used.answered())
+            case Farewell():
+                self._farewell(session, message)
+
+    def _progress(self, session: Session, message: Progress) -> None:
+        _check_job(message.job, session.pid)
+        if session.role == "spare":  # it has taken over a rank
+            session.role, session.state = "rank", "training"
+        moved = (session.job, session.rank) != (message.job, message.rank)
+        session.job, session.rank = message.job, message.rank
+        session.epoch = max(session.epoch, message.epoch)  # an older generation's steps may follow a hello
+        session.advance(message.entries)
+        if moved:
+            self._register_launch(session)
+        for entry in message.entries:
+            values = {
+                "job": message.job,
+                "rank": message.rank,
+                "epoch": message.epoch,
+                "step": entry.step,
+                "loss": entry.loss,
+                "step_s": entry.step_s,
+                "grad_norm": entry.grad_norm,
+                "world_size": session.world_size,
+            }
+            if entry.loss is not None and not math.isfinite(entry.loss):  # in JSON it is null, as no loss is
+                values["no_loss"] = str(entry.loss)
+            if entry.checkpoint_s:
+                values["checkpoint_s"] = entry.checkpoint_s
+            if entry.startup_s:
+                values["startup_s"] = entry.startup_s
+            self._spool.append("progress", values, entry.t_unix_s)
+
+    def _register_launch(self, session: Session) -> None:
+        """Register the rank's launch spec on this node, including that of a former spare."""
+        try:
+            if session.owner and session.guest is not None:
+                folder = self.accounts.of(session.guest).launch_folder
+                self._launches.adopt(folder, session.job, session.rank, session.owner)
+            spec = self._launches.take(session.id, session.gpus) or self._launches.get(
+                session.job, session.rank
+            )
+        except (LaunchError, OSError) as error:
+            self._log(f"cannot register the launch spec of rank {session.rank}: {error}", session.guest)
+            return
+        if spec:
+            session.gpus = session.gpus or spec.gpus
+            session.world_size = session.world_size or spec.world_size
+
+    def _farewell(self, session: Session, message: Farewell) -> None:
+        session.epoch, session.digests = message.epoch or session.epoch, message.digests
+        session.step = message.step or session.step
+        self._follow(session)
+        self.accounts.of(session.guest).exits.note(session.id, Note(message.reason, time.time()))
+        self._end(session, "lost" if message.reason == "failed" else "finished", message.reason)
+        if message.reason in ("released", "retired"):  # it holds no rank any more
+            self._by_id.pop(session.id, None)
+
+    def _end(self, session: Session, state: str, reason: str) -> None:
+        session.state = state
+        event = {"event": state, "reason": reason, "step": session.step, "digests": session.digests}
+        self._spool.append("session", {**_session_fields(session), **event})
+        try:
+            if state == "finished" or not _alive(session.pid):  # else it may come back with its rank
+                self._launches.forget(session.id)
+            live_ranks = {
+                (other.job, other.rank)
+                for other in self._by_id.values()
+                if other.role == "rank" and not other.ended
+            }
+            # Keep the spec if the rank has only moved to another device of this node.
+            if reason == "released" and (session.job, session.rank) not in live_ranks:
+                self._launches.drop(session.job, session.rank)
+        except (LaunchError, OSError) as error:
+            self._log(
+                f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}", session.guest
+            )
+        for command, (owner, kind, future) in self._waiting.items():
+            if owner != session.id or future.done():
+                continue
+            if (kind, reason) in (("release", "released"), ("retire", "retired")):
+                future.set_result(Reply(id=command, ok=True, value={}))  # it exited before replying
+            else:
+                future.set_exception(SessionLost(f"session {session.id} ended: {reason}"))
+
+    def _forget_ended(self, guest: int | None) -> None:
+        ended = [session for session in self._of(guest) if session.ended]
+        for session in ended[: max(len(ended) - ENDED_MAX, 0)]:
+            del self._by_id[session.id]
+
+    async def _answer(self, session: Session, ask: Ask) -> None:
+        try:
+            answer = Answer(id=ask.id, ok=True, value=await self._on_request(session, ask))
+            if isinstance(answer.value, FileIO):
+                with answer.value as file:
+                    if session.writer:
+                        _send_file(session.writer, ask.id, file)
+                return
+        except (OpFailed, OSError) as error:
+            answer = Answer(id=ask.id, ok=False, error=str(error))
+        if session.writer:
+            with contextlib.suppress(ConnectionError):  # it will retry, or is gone
+                await _send(session.writer, answer)
+
+
+@contextlib.asynccontextmanager
+async def _turn(account: Account, size_bytes: int = 0) -> AsyncIterator[None]:
+    """Let others go first, wait until a guest is within its allowance, and charge it for what follows."""
+    if account.uid is not None:
+        await asyncio.sleep(0)
+        while wait_s := account.allowance.wait_s(time.monotonic()):
+            await asyncio.sleep(wait_s)
+    began_s = time.monotonic()
+    try:
+        yield
+    finally:
+        account.allowance.spend(time.monotonic() - began_s + size_bytes * allowance.BYTE_S, began_s)
+
+
+def _checked(message: Message, guest: int | None) -> Message:
+    """Return as much of a message as the agent takes. Raises `WireError` if a guest may not say it."""
+    if guest is None:
+        return message
+    if isinstance(message, Progress):
+        message = msgspec.structs.replace(message, entries=message.entries[-allowance.STEPS_MAX :])
+    if flaw := flaw_in(message, guest):
+        raise WireError(flaw)
+    return message
+
+
+def _check_job(job: str, pid: int) -> None:
+    if flaw := job_name_error(job):
+        raise WireError(f"process {pid} trains without this agent: {flaw}")
+
+
+def _builtin(value: Any) -> Any:
+    """Convert a session's value to JSON-compatible builtins. Raises `WireError`."""
+    try:
+        return msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise WireError(f"an unsupported value: {error}") from None
+
+
+def _session_fields(session: Session) -> dict[str, Any]:
+    keys = ("role", "job", "rank", "epoch", "pid")
+    guest = {} if session.guest is None else {"uid": session.guest}
+    return {"session": session.id, **guest, **{key: getattr(session, key) for key in keys}}
+
+
+def _send_file(writer: asyncio.StreamWriter, number: int, file: FileIO) -> None:
+    """Answer a request with a descriptor, which a stream cannot carry. Raises `OSError`."""
+    if writer.transport.get_write_buffer_size():  # the frame would overtake what waits there
+        raise BlockingIOError("this process has not read the agent's earlier messages")
+    data = frame(Answer(id=number, ok=True, value=DESCRIPTOR))
+    with writer.get_extra_info("socket").dup() as line:
+        writer.write(data[socket.send_fds(line, [data], [file.fileno()]) :])
+
+
+async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
+    writer.write(frame(message))
+    await writer.drain()
+
+
+def _alive(pid: int) -> bool:
+    """Return whether the process is running; a zombie is not."""
+    return _state(pid) not in ("Z", "X")
+
+
+def _state(pid: int) -> str:
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    except OSError:
+        return "X"
+    return stat.rpartition(")")[2].split()[0]
+
+
+def _warn(text: str) -> None:
+    with contextlib.suppress(OSError):  # the log may be on a full disk
+        print(f"gridagent: {ascii(text)[1:-1]}", file=sys.stderr, flush=True)

@@ -1,0 +1,46 @@
+"""Read the TOML files that users write, with `gridagent.common.toml_file`. Errors are gridctl's `ConfigError`s."""
+
+import copy
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+from gridagent.common import toml_file
+from gridagent.common.toml_file import Document, TomlError
+from gridctl.errors import ConfigError
+
+T = TypeVar("T")
+
+
+def document(path: Path, text: str | None = None) -> Document:
+    """Parse a file, or `text` as its content. `FileNotFoundError` is left to the caller."""
+    try:
+        return Document(path, text)
+    except TomlError as error:
+        raise ConfigError(str(error)) from None
+
+
+def checked(file: Document, kind: type[T], elsewhere: Mapping[str, str] | None = None) -> tuple[T, list[str]]:
+    """Return a file as a `kind`, and its warnings. `elsewhere`: where keys of other files belong."""
+    try:
+        return toml_file.convert(file, kind, elsewhere)
+    except TomlError as error:
+        raise ConfigError(str(error)) from None
+
+
+def read(path: Path) -> tuple[str, dict[str, Any]]:
+    """Return a file's text and its table. `FileNotFoundError` is left to the caller."""
+    file = document(path)
+    return file.text, copy.deepcopy(file.table)
+
+
+def convert(path: Path, table: dict[str, Any], kind: type[T]) -> T:
+    """Return the table that was read from `path` as a `kind`."""
+    file = document(path, "")
+    file.table = table
+    return checked(file, kind)[0]
+
+
+def load(path: Path, kind: type[T]) -> T:
+    """Return a file as a `kind`. `FileNotFoundError` is left to the caller."""
+    return checked(document(path), kind)[0]

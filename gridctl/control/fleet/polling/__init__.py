@@ -1,0 +1,1 @@
+"""Keep every node's status and read its stream."""

@@ -1,0 +1,181 @@
+"""Read the stream of every reachable node: its records and, unless its agent is older, its status."""
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol
+
+from gridagent.wire import StreamRecord
+from gridagent.wire.batches import Unpacked
+from gridctl.control.fleet.polling.backlog import Backlog
+from gridctl.control.fleet.polling.cursors import Cursor, first_position
+from gridctl.control.fleet.polling.pacing import Pacer
+from gridctl.control.fleet.polling.poller import Poll
+from gridctl.detect.standing import Standing
+from gridctl.errors import Refused
+from gridctl.model.fleet import Node
+from gridctl.ports.agents import AgentError, Agents, Position
+
+#: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
+YIELD_S = 0.05
+#: From this fleet size on, agents send routine samples every `HOLD_MAX_S`, and they give way to events.
+HOLD_NODES = 100
+HOLD_MAX_S = 1.0
+#: A batch with more records catches up with the past, and is too long to process in one piece.
+_ROUTINE_MAX = 100
+#: The most by which the rates of two hosts' clocks are taken to differ.
+_DRIFT = 1e-3
+
+log = logging.getLogger("gridctl.control")
+
+
+class Detection(Protocol):
+    """What cursors need of the incident monitor."""
+
+    rereading: set[str]
+
+    def standing(self, node: str) -> Standing: ...
+
+    def restore(self, node: str, standing: Standing) -> None: ...
+
+
+class NodeStreams:
+    """Passes every record to `feed` once. `feed` may raise `Refused` if the journal cannot be written.
+
+    `on_shed` is called with a node, its last seq and the number of its samples that were left out.
+    """
+
+    def __init__(
+        self,
+        agents: Agents,
+        feed: Callable[[StreamRecord], None],
+        poll: Poll,
+        detection: Detection,
+        stored: Mapping[str, Cursor],
+        on_shed: Callable[[str, int, int], None],
+    ) -> None:
+        self._agents, self._feed, self._poll, self._detection = agents, feed, poll, detection
+        self._on_shed = on_shed
+        self._pacer, self._backlog = Pacer(), Backlog()
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
+        self._cursors = dict(stored)
+        self._ahead = dict(stored)  #: the stored cursors that the streams have not reached yet
+        self._unjournaled: set[str] = set()  #: nodes whose cursor stays before a record that was refused
+        self._latest_unix_s: dict[str, float] = {}
+        self._thin_until: dict[str, int] = {}
+        self.seqs: dict[str, int] = {}  #: node -> seq of the last record received
+
+    def sync(self, nodes: Mapping[str, Node]) -> None:
+        """Resume the streams that ended, except those of unreachable nodes. Call periodically."""
+        wanted = {(node.name, node.url): node for node in nodes.values()}
+        for key in self._tasks.keys() - wanted.keys():
+            self._tasks.pop(key).cancel()
+            self._backlog.discard(key[0])
+            self.seqs.pop(key[0], None)
+        for name in self._cursors.keys() - nodes.keys():
+            del self._cursors[name]
+        due = [
+            (key, node.status.stream_seq)
+            for key, node in wanted.items()
+            if node.reachable and node.status and (key not in self._tasks or self._tasks[key].done())
+        ]
+        for (name, url), newest in due:
+            position = self._position(name, newest, len(nodes))
+            hold_s = HOLD_MAX_S * min(1.0, len(nodes) / HOLD_NODES)
+            following = self._follow(name, url, position, hold_s)
+            self._tasks[name, url] = asyncio.create_task(following)
+
+    def cursors(self) -> dict[str, Cursor]:
+        """Return each node's cursor as of now."""
+        for name in self.seqs.keys() - self._ahead.keys() - self._unjournaled:
+            latest_unix_s = self._latest_unix_s.get(name, 0.0)
+            self._cursors[name] = Cursor(self.seqs[name], latest_unix_s, self._detection.standing(name))
+        return self._cursors
+
+    async def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    def _position(self, name: str, newest: int, nodes: int) -> Position:
+        if (seq := self.seqs.get(name)) is not None:
+            return Position(seq, seq, self._thin_until[name] if seq < self._thin_until[name] <= newest else 0)
+        position = first_position(self._ahead.get(name), newest, nodes)
+        self._thin_until[name] = position.thin_until
+        return position
+
+    async def _follow(self, name: str, url: str, position: Position, hold_s: float) -> None:
+        lag, offset_s, last_s = self._poll.lag, math.inf, time.monotonic()
+        stream = self._agents.stream(url, name, position, hold_s, lambda: bool(lag.lag_s))
+        try:
+            with contextlib.suppress(AgentError):  # the poll finds out why
+                async with contextlib.aclosing(stream), self._pacer.slot() as free:
+                    async for batch in stream:
+                        free()
+                        now_s, sent_s = time.monotonic(), None
+                        if batch.sent_s is not None:
+                            # The quickest batch so far gives the offset between the two monotonic clocks.
+                            offset_s = min(offset_s + (now_s - last_s) * _DRIFT, now_s - batch.sent_s)
+                            sent_s = batch.sent_s + offset_s
+                            if batch.status:
+                                self._poll.streamed(name, url, batch.status, now_s - sent_s)
+                        last_s = now_s
+                        if hold_s >= HOLD_MAX_S and batch.routine and len(batch.records) <= _ROUTINE_MAX:
+                            self._backlog.add(name, partial(self._feed_routine, name, batch, sent_s))
+                        else:
+                            self._backlog.flush(name)
+                            await self._feed_all(name, batch.records)
+                            self._finish(name, batch, sent_s)
+            self._backlog.flush(name)
+        finally:
+            self._backlog.discard(name)  # the cursor is before it, so it will be read again
+            self._poll.resume(name)
+
+    def _feed_routine(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
+        for record in batch.records:
+            self._feed_one(name, record)
+        self._finish(name, batch, sent_s)
+
+    async def _feed_all(self, name: str, records: list[StreamRecord]) -> None:
+        until_s = time.monotonic() + YIELD_S
+        for record in records:
+            self._feed_one(name, record)
+            if time.monotonic() > until_s:
+                self.seqs[name] = record.seq
+                await asyncio.sleep(0)
+                until_s = time.monotonic() + YIELD_S
+
+    def _feed_one(self, name: str, record: StreamRecord) -> None:
+        try:
+            if name in self._ahead:
+                self._approach_cursor(record)
+            self._feed(record)
+        except Refused as error:
+            self._unjournaled.add(name)
+            log.warning("cannot journal a record from %s: %s", name, error)
+        except Exception:
+            log.exception("cannot process a record from %s", name)
+        if record.t_unix_s > self._latest_unix_s.get(name, 0.0):
+            self._latest_unix_s[name] = record.t_unix_s
+
+    def _finish(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
+        lag = self._poll.lag
+        if sent_s is not None:
+            lag.batch_ages_s[name] = time.monotonic() - sent_s
+        if batch.seq:
+            self.seqs[name] = batch.seq
+        if batch.shed:
+            lag.samples_shed += batch.shed
+            self._on_shed(name, batch.seq, batch.shed)
+
+    def _approach_cursor(self, record: StreamRecord) -> None:
+        cursor = self._ahead[record.node]
+        if record.seq <= cursor.seq and record.t_unix_s <= cursor.t_unix_s:
+            self._detection.rereading.add(record.node)
+        else:
+            del self._ahead[record.node]
+            self._detection.restore(record.node, cursor.standing)

@@ -1,0 +1,1 @@
+"""Assign nodes, ranks and spares to tenants."""

@@ -1,0 +1,1 @@
+"""Which nodes and people the controller trusts: certificates, attestation, exposures."""

@@ -1,0 +1,1 @@
+"""The cluster around the fleet: its schedulers, host names and network."""

@@ -1,0 +1,1 @@
+"""What the CLI, the console and notifications show, and its formats."""

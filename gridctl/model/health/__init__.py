@@ -1,0 +1,1 @@
+"""Devices, and what detection and diagnosis find in them."""

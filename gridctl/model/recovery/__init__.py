@@ -1,0 +1,1 @@
+"""What keeps a job going: spares, checkpoints, restarts, and the proofs of them."""
