@@ -4,7 +4,7 @@
         [--keep DIR] [--docs] [--seed N]
 
 `--times` multiplies all rates, of faults and of noise alike: more events in fewer days. `--docs` writes the
-table into docs/detection.md. Each seed has its own process; `--at-a-time` of them run in parallel.
+table into docs/internals/detection.md. Each seed has its own process; `--at-a-time` of them run in parallel.
 `--seed N --keep DIR` runs one seed only, on any machine; a later run with `--keep DIR` merges the files.
 """
 
@@ -33,7 +33,7 @@ from gridctl.simulate.layout import fleet
 from gridctl.simulate.plan import life
 from gridctl.simulate.story import Story
 
-DOCS = Path(__file__).parents[1] / "docs" / "detection.md"
+DOCS = Path(__file__).parents[1] / "docs" / "internals/detection.md"
 BEGIN, END = "<!-- begin of the table -->", "<!-- end of the table -->"
 
 

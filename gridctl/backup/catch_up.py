@@ -47,7 +47,9 @@ def catch_up(home: Home, backup: Summary, who: str) -> list[str]:
         state.append("audit", {"what": "freeze", "scope": "fleet", "who": who, "reason": why})
     with contextlib.suppress(ConfigError):
         if store := load_policy(home).history.store:
-            notes.append(f"the history in {store} may be ahead of this journal: see docs/backup.md")
+            notes.append(
+                f"the history in {store} may be ahead of this journal: see docs/deploy/availability.md"
+            )
     start = "start the controller with its old --listen address"
     if backup.listen:
         start = f"run `gridctl controller start --listen {backup.listen}` (its old address)"

@@ -104,7 +104,7 @@ root = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     help="Keep long GPU training runs alive.\n\nMove a live job off a degraded node without losing a step.",
-    epilog="Exit codes: gridctl help exit-codes. Full reference: docs/cli.md.",
+    epilog="Exit codes: gridctl help exit-codes. Full reference: docs/reference/commands.md.",
 )
 
 
@@ -203,6 +203,8 @@ def run(words: list[str], shown: set[str] | None = None) -> NoReturn:
         )
         sys.exit(Exit.ERROR)
     except MemoryError:
-        print_notice("gridctl: out of memory: ask for less at once, or allow more memory (docs/limits.md)")
+        print_notice(
+            "gridctl: out of memory: ask for less at once, or allow more memory (docs/reference/limits.md)"
+        )
         sys.exit(Exit.ERROR)
     sys.exit(Exit.OK)

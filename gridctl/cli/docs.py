@@ -1,4 +1,4 @@
-"""Generate docs/cli.md and docs/history-views.md from the commands and SQL: `python -m gridctl.cli.docs`."""
+"""Generate docs/reference/ from the commands and SQL: `python -m gridctl.cli.docs`."""
 
 import inspect
 from collections.abc import Iterator
@@ -92,7 +92,7 @@ from the end of the queried period.
 
 
 def document() -> str:
-    """Return the text of docs/cli.md."""
+    """Return the text of docs/reference/commands.md."""
     rows = "".join(f"| {int(code)} | {meaning} |\n" for code, meaning in MEANINGS.items())
     sections = "".join(f"\n## {path}\n\n```text\n{text}\n```\n" for path, text in _commands())
     _, _, grammar = inspect.cleandoc(parser.__doc__ or "").partition("\n\n")
@@ -119,7 +119,7 @@ def _walk(command: Any, context: Any) -> Iterator[tuple[str, str]]:
 
 
 def history() -> str:
-    """Return the text of docs/history-views.md."""
+    """Return the text of docs/reference/sql-views.md."""
     descriptions = meanings()
     views = "".join(_columns(view, descriptions[view][0], descriptions[view][1]) for view in VIEWS)
     sections = "".join(_question(question) for question in questions(Path()).values())
@@ -137,5 +137,5 @@ def _columns(name: str, text: str, columns: dict[str, str]) -> str:
 
 
 if __name__ == "__main__":
-    Path("docs/history-views.md").write_text(history(), encoding="utf-8")
-    Path("docs/cli.md").write_text(document(), encoding="utf-8")
+    Path("docs/reference/sql-views.md").write_text(history(), encoding="utf-8")
+    Path("docs/reference/commands.md").write_text(document(), encoding="utf-8")

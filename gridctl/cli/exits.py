@@ -6,7 +6,7 @@ from gridctl.errors import ConfigError, GridctlError, NoResponse, Refused, Usage
 
 
 class Exit(enum.IntEnum):
-    """Stable exit codes. `gridctl help exit-codes` and docs/cli.md are generated from them."""
+    """Stable exit codes. `gridctl help exit-codes` and docs/reference/commands.md are generated from them."""
 
     OK = 0
     ERROR = 1

@@ -1,4 +1,4 @@
-"""Read the TOML files that users write, with `gridagent.common.toml_file`. Errors are gridctl's `ConfigError`s."""
+"""Read the TOML files that users write, with the agent's loader. Errors are gridctl's `ConfigError`s."""
 
 import copy
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Render the systemd units of agent and controller, and the scripts that install them (docs/deploy.md)."""
+"""Render the systemd units of agent and controller, and the scripts that install them."""
 
 import os
 import re

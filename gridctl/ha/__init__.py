@@ -1,1 +1,1 @@
-"""High availability: what several controllers share in PostgreSQL (docs/high-availability.md)."""
+"""High availability: what several controllers share in PostgreSQL (docs/deploy/availability.md)."""

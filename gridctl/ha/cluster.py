@@ -145,4 +145,4 @@ class Cluster:
 
     def unusable(self, why: str) -> NoDatabase:
         where = self.database.where
-        return NoDatabase(f"the database at {where} is unusable: {why}; see docs/high-availability.md")
+        return NoDatabase(f"the database at {where} is unusable: {why}; see docs/deploy/availability.md")

@@ -188,7 +188,7 @@ FROM row_decisions;
 -- plans: one row per plan
 --   plan            plan id
 --   incident        incident id
---   runbook         hot-swap, reset, or one of docs/recovery.md
+--   runbook         hot-swap, reset, or one of docs/operate/recover.md
 --   node            node that is evacuated or reset
 --   job             job whose ranks move
 --   who             who requested the plan

@@ -1,4 +1,4 @@
-"""The client for the nodes' agents, over HTTPS with client certificates (docs/api.md)."""
+"""The client for the nodes' agents, over HTTPS with client certificates (docs/internals/formats.md)."""
 
 import asyncio
 import ssl

@@ -256,7 +256,7 @@ def _off_the_bus(story: Story, chance: random.Random) -> Counts:
     return {"incidents_max": 1}
 
 
-#: In the order in which they were found. See "Public incidents" in docs/detection.md.
+#: In the order in which they were found. See "Public incidents" in docs/internals/detection.md.
 INCIDENTS: dict[str, Incident] = {
     "crash-churn": Incident(
         "672 teardowns (Xid 45) on 3 nodes within 3 h, nothing else", 3.2, 12, _crash_churn

@@ -440,7 +440,9 @@ class Authority:
     def _signer(self) -> tuple[x509.Certificate, certificates.Key]:
         issuer, key = self._issuer()
         if issuer.not_valid_after_utc.timestamp() < time.time():
-            raise TrustError("the fleet's issuer has expired: renew it with the root key (docs/trust.md)")
+            raise TrustError(
+                "the fleet's issuer has expired: renew it with the root key (docs/security/threat-model.md)"
+            )
         return issuer, key
 
     @contextmanager

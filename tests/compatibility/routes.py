@@ -27,7 +27,7 @@ def choices(segment):
 
 def paths(template):
     if template == "/v1/view/{what}":  # its handler knows the names, and the docs promise them
-        docs = (Path(gridctl.__file__).parents[1] / "docs/api.md").read_text()
+        docs = (Path(gridctl.__file__).parents[1] / "docs/internals/formats.md").read_text()
         template = "/v1/view/{what:" + re.search("/v1/view/{(.*?)}", docs)[1].replace(",", "|") + "}"
     parts = [choices(part) if part.startswith("{") else [part] for part in template.split("/")]
     return map("/".join, itertools.product(*parts))

@@ -1,4 +1,4 @@
-"""The whole crash matrix with real processes. A run of all cells writes docs/crash-matrix.md."""
+"""The whole crash matrix with real processes. A run of all cells writes docs/reference/crash-matrix.md."""
 
 import time
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ import pytest
 from support.fleets.crash import AGENTS, POINTS, PREPARING, Cell, Point
 from support.fleets.crash_fleet import CrashFleet
 
-TABLE = Path(__file__).parents[2] / "docs" / "crash-matrix.md"
+TABLE = Path(__file__).parents[2] / "docs" / "reference/crash-matrix.md"
 EVERYWHERE = ("source", "target", *AGENTS, "controller")
 BACK = "controller, rolled back"
 COLUMNS = (*EVERYWHERE, BACK, "chair", "survivor")

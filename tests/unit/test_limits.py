@@ -1,4 +1,4 @@
-"""docs/limits.md states the limits that the code has."""
+"""docs/reference/limits.md states the limits that the code has."""
 
 import re
 from importlib import import_module
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/limits.md"
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "GB": 10**9, "minutes": 60}
 READER = "gridctl.ports.recording.reader"
 

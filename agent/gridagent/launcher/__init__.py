@@ -1,1 +1,1 @@
-"""Run ranks under torchrun, `accelerate launch` and srun: see docs/launchers.md."""
+"""Run ranks under torchrun, `accelerate launch` and srun: see docs/train/launchers.md."""

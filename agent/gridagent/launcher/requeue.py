@@ -106,7 +106,7 @@ def _own_job() -> squeue.Row | None:
         if job and (job.state, str(job.requeues)) == ("RUNNING", os.environ.get("SLURM_RESTART_COUNT", "0")):
             return job
     if failed > 0:
-        _log(f"cannot ask Slurm about job {number} ({said.strip()}); see RequeueExit in docs/slurm.md")
+        _log(f"cannot ask Slurm about job {number} ({said.strip()}); see RequeueExit in docs/deploy/slurm.md")
     return None
 
 

@@ -106,7 +106,7 @@ class Session:
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
-        # Attributes that docs/training-scripts.md does not name are for the framework adapters.
+        # Attributes that docs/train/own-loop.md does not name are for the framework adapters.
         self.state = state_of(objects if model is None else {"model": model, **objects})
         _bind_device(self.state)
         self._ddp = self.state.replicas

@@ -1,4 +1,4 @@
-# Two pods with eight ranks each, and one spare pod. See docs/launchers.md.
+# Two pods with eight ranks each, and one spare pod. See docs/train/launchers.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -39,7 +39,8 @@ def diagnose(
 
     Reads kernel logs, job logs and the output of GPU, network, drive, BMC, Slurm and Kubernetes tools, also
     compressed, in archives or with the prefixes of pdsh, srun and kubectl. Applies the watchdog's rules,
-    including policy.toml. What it does not understand is reported as missing_data. See docs/diagnose.md.
+    including policy.toml. What it does not understand is reported as missing_data.
+    See docs/operate/diagnose.md.
     """
     from gridctl.cli.verdicts import verdicts
     from gridctl.config.files import detect_policy

@@ -235,7 +235,7 @@ def grant(
     print_notice(
         f"{folder}: {role} {name}, valid until {end}. Install it as the colleague's ~/.config/gridctl/trust,"
         f" next to a copy of {console.home.fleet_file}, then delete it here."
-        " For Prometheus, see docs/deploy.md."
+        " For Prometheus, see docs/deploy/systemd.md."
         f" To revoke it: `gridctl revoke {role}/{name}`."
     )
     emit(f"{serial}\n")

@@ -1,4 +1,4 @@
-"""Serve the controller's own metrics, and the list of agents, to Prometheus (docs/deploy.md)."""
+"""Serve the controller's own metrics, and the list of agents, to Prometheus (docs/deploy/systemd.md)."""
 
 import shutil
 import ssl

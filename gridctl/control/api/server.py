@@ -1,4 +1,4 @@
-"""The controller's HTTP API, served to clients on a Unix socket and over HTTPS (docs/api.md)."""
+"""The controller's HTTP API, served to clients on a Unix socket and over HTTPS."""
 
 import asyncio
 import logging

@@ -160,7 +160,7 @@ def _how_to_sign() -> str:
     try:
         keyrings.backend()
     except TrustError as error:
-        return f"signing needs a keyring on the controller's machine ({error}); see docs/audit.md"
+        return f"signing needs a keyring on the controller's machine ({error}); see docs/operate/history.md"
     return "run `gridctl audit checkpoint`"
 
 
@@ -180,7 +180,7 @@ def _people(home: Home) -> Iterator[Check]:
     if config.route:
         text = f"{plural(len(config.receiver), 'receiver')}, {plural(len(config.route), 'route')} in {file}"
     else:
-        text = f"no incident notifications are sent: no route in {file} (see docs/notify.md)"
+        text = f"no incident notifications are sent: no route in {file} (see docs/deploy/paging.md)"
     is_unheard = False
     with contextlib.suppress(GridctlError):  # another check reports it
         is_unheard = not config.route and load_policy(home).unattended

@@ -30,7 +30,9 @@ async def hold(
 ) -> Change:
     """Fill the spare pool, healthiest idle nodes first. A job whose spare became a rank does not count."""
     if not (script := slurm.access.spare_job):
-        raise ConfigError("[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/slurm.md)")
+        raise ConfigError(
+            "[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/deploy/slurm.md)"
+        )
     nodes, pool = await fleet.survey(set()), await pool_of(slurm)
     group = {n.name: nodes[n.name].rack * request.per_rack for n in targets if n.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not active_ranks(nodes[name])}

@@ -44,7 +44,7 @@ class SlurmManager:
             raise Refused(
                 "not-possible",
                 "on Kubernetes a Job holds its own spares until it ends: submit it with more pods and"
-                " `gridagent pod --spares` (docs/launchers.md)",
+                " `gridagent pod --spares` (docs/train/launchers.md)",
             )
         slurm = self.slurm()
         try:
@@ -65,7 +65,8 @@ class SlurmManager:
         """Return a Slurm client. Raises `ConfigError` if Slurm is not configured."""
         if self._fleet.config.slurm is None:
             raise ConfigError(
-                "fleet.toml has no [slurm] table; add an empty one to use Slurm's commands (docs/slurm.md)"
+                "fleet.toml has no [slurm] table; add an empty one to use Slurm's commands"
+                " (docs/deploy/slurm.md)"
             )
         return Slurm(self._fleet.config.slurm)
 

@@ -1,1 +1,1 @@
-"""The container image and the Helm chart (docs/kubernetes.md)."""
+"""The container image and the Helm chart (docs/deploy/kubernetes.md)."""

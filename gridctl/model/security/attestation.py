@@ -23,7 +23,7 @@ MODES = {
 }
 #: Any program can reset PCRs 16 and 23, so they prove nothing.
 USABLE_PCRS = frozenset(range(23)) - {16}
-#: Why a node is not attested; docs/attestation.md explains each.
+#: Why a node is not attested; docs/security/keys-and-attestation.md explains each.
 CAUSES = (
     "unverified no-ca unreachable no-tpm timeout unknown-ek unbound wrong-tpm malformed replayed rebooted"
     " unmeasured no-reference pcr version"

@@ -1,4 +1,4 @@
-"""The people who share a controller: their roles, invitations and approvals (docs/team.md)."""
+"""The people who share a controller: their roles, invitations and approvals."""
 
 from typing import Annotated
 

@@ -1,7 +1,7 @@
 """Read recordings: agents' records, in order, as JSON lines; plain or compressed.
 
 Reading is line by line, so memory does not depend on the length. A truncated last line ends the recording;
-any other unreadable line is counted and skipped. docs/limits.md lists the limits.
+any other unreadable line is counted and skipped. docs/reference/limits.md lists the limits.
 """
 
 import gzip

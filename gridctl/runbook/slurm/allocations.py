@@ -1,4 +1,4 @@
-"""What happens to Slurm jobs that lose a node, as observed with Slurm 22.05 (docs/slurm.md). Pure."""
+"""What happens to Slurm jobs that lose a node, as observed with Slurm 22.05 (docs/deploy/slurm.md). Pure."""
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,4 +1,4 @@
-"""What a job's launcher forbids, with the launch line that works: see docs/launchers.md. Pure."""
+"""What a job's launcher forbids, with the launch line that works: see docs/train/launchers.md. Pure."""
 
 from collections.abc import Iterator
 

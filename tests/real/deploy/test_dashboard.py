@@ -67,7 +67,9 @@ ANSWERS = {
 
 def exported():
     """Return metric -> labels as Prometheus stores them. test_monitored_fleet.py checks the guide's."""
-    guide = (Path(__file__).parents[3] / "docs/deploy.md").read_text().partition("| About | Metrics |")[2]
+    guide = (
+        (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text().partition("| About | Metrics |")[2]
+    )
     own = dict(re.findall(r"`(\w+)\{([\w,]+)\}`", guide))
     found = {f"gridctl_{name}": {"fleet", "instance", *own.get(name, "").split(",")} for name in METRICS}
     for family in _rank_families(status("n1", ranks=[replace(rank(0), loss=1.0)])):

@@ -66,7 +66,9 @@ def stack() -> Iterator[ExitStack]:
 
 def check_labels(page: str) -> None:
     """The dashboard's test takes the labels from the guide."""
-    guide = (Path(__file__).parents[3] / "docs/deploy.md").read_text().partition("| About | Metrics |")[2]
+    guide = (
+        (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text().partition("| About | Metrics |")[2]
+    )
     documented = dict(re.findall(r"`(\w+)\{([\w,]+)\}`", guide))
     for name, labels in re.findall(r"^gridctl_(\w+)\{(.*)\}", page, re.M):
         assert set(re.findall(r'(\w+)="', labels)) == {"fleet", *documented.get(name, "fleet").split(",")}

@@ -21,7 +21,7 @@ pytestmark = [
     ),
 ]
 TESTS = Path(__file__).parents[2]
-GUIDE = (TESTS.parent / "docs/deploy.md").read_text()
+GUIDE = (TESTS.parent / "docs/deploy/systemd.md").read_text()
 ODD = "a b%n${HOME}'\"\\é"
 PARK = """
 import os, pathlib

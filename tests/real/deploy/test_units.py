@@ -60,7 +60,7 @@ def test_the_unit_finds_a_home_in_the_xdg_folders() -> None:
 
 
 def test_the_agent_has_no_setting_that_the_guide_warns_of() -> None:
-    guide = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/deploy/systemd.md").read_text()
     harmful = set(re.findall(r"`([A-Z]\w+)`", guide.split("Do not add these:")[1].split("\n\n")[1]))
     for user in ("root", "ann"):
         settings = dict(re.findall(r"^(\w+)=(.*)", systemd.agent("/bin/python", "/a", user).unit, re.M))

@@ -1,4 +1,4 @@
-"""The training image of docs/kubernetes.md, on a base whose Python belongs to its distribution."""
+"""The training image of docs/deploy/kubernetes.md, on a base whose Python belongs to its distribution."""
 
 import re
 import subprocess
@@ -13,7 +13,7 @@ def test_pip_accepts_the_documented_command(tmp_path: Path) -> None:
     if not (Path("/usr/bin/pip").exists() and any(Path("/usr/lib").glob("python3*/EXTERNALLY-MANAGED"))):
         pytest.skip("needs an externally managed Python with pip: apt-get install python3-pip")
     (command,) = re.findall(
-        r"RUN (.*pip install.*) /tmp/agent", (REPOSITORY / "docs/kubernetes.md").read_text()
+        r"RUN (.*pip install.*) /tmp/agent", (REPOSITORY / "docs/deploy/kubernetes.md").read_text()
     )
     # Nothing is installed: pip looks for the package only after it has accepted the environment.
     argv = ["sh", "-c", f"{command} --no-index {tmp_path}/absent"]

@@ -1,4 +1,4 @@
-"""The script printed in docs/training-scripts.md stays bit-identical when a rank moves."""
+"""The script printed in docs/train/own-loop.md stays bit-identical when a rank moves."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
 
-GUIDE = Path(__file__).parents[3] / "docs" / "training-scripts.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "train/own-loop.md"
 SEED = "torch.manual_seed(100 + rank)"
 LOOP = "    for batch in session.batches(loader):"
 

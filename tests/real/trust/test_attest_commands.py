@@ -1,4 +1,4 @@
-"""`gridctl attest`, doctor and the console, as docs/attestation.md leads through them."""
+"""`gridctl attest`, doctor and the console, as docs/security/keys-and-attestation.md leads through them."""
 
 from gridctl.actions.attestation import RECORD, VERIFY, status
 from gridctl.actions.verb import Answers

@@ -1,4 +1,4 @@
-"""Load exports without gridctl, as docs/backup.md shows. argv: PARALLELISM TRUTH DCP SAFETENSORS."""
+"""Load exports without gridctl, as the manual shows. argv: PARALLELISM TRUTH DCP SAFETENSORS."""
 
 import sys
 

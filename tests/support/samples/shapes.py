@@ -16,7 +16,7 @@ from support.samples.runbook_world import NOW, launch, report
 
 GB = 10**9
 HOST_BYTES, LINKS_GBIT = 2000 * GB, (25, 100, 400)
-#: Encrypted TCP on one core, from docs/benchmarks.md.
+#: Encrypted TCP on one core, from docs/internals/benchmarks.md.
 CORE_BYTES_PER_S = 1.4e9
 
 

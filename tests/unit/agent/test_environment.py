@@ -83,7 +83,8 @@ def test_gridagents_job_settings_are_carried() -> None:
 def test_a_script_cannot_change_what_its_process_was_started_with() -> None:
     script = (
         "import json, os; os.environ['LOSS_SCALE'] = '1'; os.environ['LATER'] = '1'\n"
-        "from gridagent.local.environment import initial_environment; print(json.dumps(initial_environment()))"
+        "from gridagent.local.environment import initial_environment;"
+        " print(json.dumps(initial_environment()))"
     )
     environ = {**os.environ, "LOSS_SCALE": "0.7"}
     done = subprocess.run([sys.executable, "-c", script], env=environ, capture_output=True, check=True)

@@ -46,7 +46,7 @@ def test_records_come_back_and_the_chain_runs_over_segments(tmp_path: Path) -> N
 
 
 def test_the_hash_is_over_the_line_without_it(tmp_path: Path) -> None:
-    """The contract of docs/api.md, checked with nothing but json and hashlib."""
+    """The contract of docs/internals/formats.md, checked with nothing but json and hashlib."""
 
     for path in filled(tmp_path):
         for line in path.read_text().splitlines():

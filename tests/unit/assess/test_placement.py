@@ -74,7 +74,7 @@ def test_spares_are_ranked_best_first_each_with_its_drawback() -> None:
 
 
 def reference_order(one: Candidate, other: Candidate) -> int:
-    """Compare two candidates criterion by criterion, as docs/placement.md describes."""
+    """Compare two candidates criterion by criterion, as docs/operate/swap.md describes."""
     for better in (
         lambda c: c.verdict == "healthy",
         lambda c: c.verdict == "blind",

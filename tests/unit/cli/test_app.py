@@ -56,8 +56,10 @@ def test_every_expected_command_is_there() -> None:
 
 
 def test_the_document_is_current() -> None:
-    assert (ROOT / "docs/cli.md").read_text(encoding="utf-8") == document(), "run: python -m gridctl.cli.docs"
-    assert (ROOT / "docs/history-views.md").read_text(encoding="utf-8") == history()
+    assert (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8") == document(), (
+        "run: python -m gridctl.cli.docs"
+    )
+    assert (ROOT / "docs/reference/sql-views.md").read_text(encoding="utf-8") == history()
 
 
 def test_the_document_names_every_command_of_the_agent() -> None:

@@ -41,7 +41,7 @@ def test_every_dialect_gives_the_same_prices(tmp_path: Path) -> None:
 
 
 def test_the_manuals_example(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs/finops.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operate/costs.md").read_text()
     figures = read(tmp_path, manual.split("```csv\n")[1].split("```")[0]).figures
     assert [one.value for one in figures.values()] == [4.1, 1.75, 265_000, 50]
     assert (figures[SPOT].low, figures[SPOT].high, figures[SPOT].source) == (1.2, 2.9, "configured")

@@ -95,7 +95,7 @@ def test_config_validate_names_a_mistake(tmp_path: Path, text: str, cause: str) 
 
 
 def test_config_show_lists_the_manuals_example(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs/finops.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operate/costs.md").read_text()
     (tmp_path / "finops.toml").write_text(
         re.findall(r"### Scenario files.*?```toml\n(.*?)```", manual, re.S)[0]
     )

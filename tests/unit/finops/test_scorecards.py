@@ -106,7 +106,7 @@ def test_losses_around_swaps(classes: list[Evidence], tmp_path: Path) -> None:
 
 
 def test_the_manuals_candidates_however_they_are_saved(tmp_path: Path) -> None:
-    manual = (Path(__file__).parents[3] / "docs/scorecards.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operate/costs.md").read_text()
     plain = offers(tmp_path, manual.split("```csv")[1].split("```")[0])
     cards = nodes.compute(Scenario(), [], plain).cards
     assert [(c.score.value, c.score.high, c.process_checkpointing) for c in cards] == [

@@ -409,7 +409,7 @@ def test_only_the_views_that_a_question_names_are_created() -> None:
 
 
 def test_the_document_s_example_is_a_question(history: History) -> None:
-    text = (Path(__file__).parents[3] / "docs/history.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[3] / "docs/operate/history.md").read_text(encoding="utf-8")
     question = parse("example", text.partition("```sql\n")[2].partition("```")[0])
     names, rows = history.query(
         compose(history, question, QueryOptions(until_unix_s=T0 + 100 * HOUR), Policy())

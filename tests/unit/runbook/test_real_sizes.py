@@ -123,4 +123,4 @@ def row(shape):
 
 
 def test_the_docs_have_these_predictions():
-    assert "\n".join(map(row, SHAPES)) in (Path(__file__).parents[3] / "docs/gpus.md").read_text()
+    assert "\n".join(map(row, SHAPES)) in (Path(__file__).parents[3] / "docs/train/gpus.md").read_text()

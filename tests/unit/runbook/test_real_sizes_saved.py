@@ -147,4 +147,4 @@ def row(shape):
 
 def test_the_docs_have_these_predictions():
     table = "\n".join(map(row, SHAPES))
-    assert table in (Path(__file__).parents[3] / "docs/checkpoints.md").read_text(), table
+    assert table in (Path(__file__).parents[3] / "docs/train/checkpoints.md").read_text(), table

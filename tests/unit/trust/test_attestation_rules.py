@@ -26,7 +26,7 @@ from support.services.swtpm import ENDORSEMENT, IS_CA, MAKER_NAME, Maker, measur
 
 ROOT = Maker("Root")
 KEY = Maker("any").key.public_key()
-GUIDE = (Path(__file__).parents[3] / "docs/attestation.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs/security/keys-and-attestation.md").read_text()
 ONLY_SIGNS = x509.KeyUsage(True, *[False] * 8)
 
 

@@ -1,1 +1,1 @@
-"""`gridagent pod`: the launcher in each pod of an Indexed Job. See docs/launchers.md."""
+"""`gridagent pod`: the launcher in each pod of an Indexed Job. See docs/train/launchers.md."""

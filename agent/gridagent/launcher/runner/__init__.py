@@ -1,1 +1,1 @@
-"""`gridagent exec --max-restarts`: restart any command in place. See docs/restarts.md."""
+"""`gridagent exec --max-restarts`: restart any command in place. See docs/train/launchers.md."""

@@ -44,8 +44,8 @@ def enable() -> None:
     def stepped(*_: Any) -> None:
         if CONTEXT.session is None and not NOTICES.given:
             NOTICES.warn_no_handover(
-                "this script trains with neither transformers.Trainer nor Lightning (see docs/frameworks.md"
-                " for other loops)"
+                "this script trains with neither transformers.Trainer nor Lightning"
+                " (see docs/train/frameworks.md for other loops)"
             )
 
     register_optimizer_step_post_hook(stepped)

@@ -1,1 +1,1 @@
-"""Quorum steps: a step commits without the replicas that are slow or dead. See docs/quorum.md."""
+"""Quorum steps: a step commits without the replicas that are slow or dead. See docs/train/quorum.md."""

@@ -1,1 +1,1 @@
-"""The API for people who are limited to a tenant (docs/team.md)."""
+"""The API for people who are limited to a tenant (docs/security/people-and-tenants.md)."""

@@ -1,4 +1,4 @@
-# See docs/kubernetes.md.
+# See docs/deploy/kubernetes.md.
 image: ""  # required: NAME:TAG, built from ../Containerfile
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
