@@ -64,7 +64,7 @@ def main(count: int) -> None:
         made = plan(
             "m", terms, FleetView(NOW, nodes, Policy(), scheduling=seen, workloads=[*map(workload, jobs)]), []
         )
-        assert sum(bool(visit.at_unix_s) for visit in made.visits) == count
+        assert sum(bool(entry.at_unix_s) for entry in made.entries) == count
         return made
 
     cases = {

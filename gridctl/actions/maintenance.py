@@ -57,7 +57,7 @@ def swap_doubt(client: "Client", plan: Maintenance) -> str:
     """Preview one swap of each job, and return why the first would not be made unattended, or ""."""
     from gridctl.runbook.engine.gates import for_a_person
 
-    nodes = {job: visit.node for visit in reversed(plan.visits) if not visit.blocked for job in visit.jobs}
+    nodes = {job: entry.node for entry in reversed(plan.entries) if not entry.blocked for job in entry.jobs}
     for job, node in sorted(nodes.items()):
         try:
             why = for_a_person(client.preview(Request(node=node, job=job, who="")))
@@ -71,7 +71,7 @@ def swap_doubt(client: "Client", plan: Maintenance) -> str:
 def phase_counts(maintenance: Maintenance) -> str:
     """Return how many nodes are in each phase."""
     return ", ".join(
-        f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.visits).items()
+        f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.entries).items()
     )
 
 
@@ -93,7 +93,7 @@ def _change(verb: str, key: str, text: str, level: str) -> Verb[Maintenance]:
             raise Refused("not-now", f"{name} is {found.state}: there is nothing to {verb}")
         if found.state != "planned":
             return [_state(name, found)]
-        nodes, jobs = [v.node for v in found.visits], {job for v in found.visits for job in v.jobs}
+        nodes, jobs = [v.node for v in found.entries], {job for v in found.entries for job in v.jobs}
         return [
             f"{plural(len(nodes), 'node')} ({join_names(nodes)}) in {found.terms.window}",
             f"work: {WORKS[found.terms.work]}",

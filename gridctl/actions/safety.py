@@ -44,11 +44,11 @@ def _answering(verb: str, text: str, level: str) -> Verb[Approval]:
         return answer(client, name, verb, gate)
 
     def unless(picture: Picture, name: str) -> str:
-        seat = picture.seat
-        if seat is None or (found := seat.find(name)) is None:
+        team = picture.team
+        if team is None or (found := team.find(name)) is None:
             return f"{name} does not wait for approval"
         return (
-            "another operator must approve it" if (verb, found.who) == ("approve", seat.caller.name) else ""
+            "another operator must approve it" if (verb, found.who) == ("approve", team.caller.name) else ""
         )
 
     return Verb(

@@ -35,15 +35,18 @@ class MaintenanceRecords:
             case "maintenance":
                 current = self.maintenances[data["id"]]
                 gate = current.gate or msgspec.convert(data.get("gate"), Gate | None)
-                visits = [*msgspec.convert(data.get("adopted", []), list[MaintenanceEntry]), *current.visits]
+                entries = [
+                    *msgspec.convert(data.get("adopted", []), list[MaintenanceEntry]),
+                    *current.entries,
+                ]
                 self.maintenances[current.id] = replace(
-                    current, state=data["state"], why=data["why"], gate=gate, visits=visits
+                    current, state=data["state"], why=data["why"], gate=gate, entries=entries
                 )
             case "visit":
-                visits = self.maintenances[data["id"]].visits
-                at = [visit.node for visit in visits].index(data["node"])
+                entries = self.maintenances[data["id"]].entries
+                at = [entry.node for entry in entries].index(data["node"])
                 now = msgspec.convert(data["visit"], MaintenanceEntry)
-                visits[at] = replace(now, entered=[*visits[at].entered, (now.phase, now.at_unix_s)])
+                entries[at] = replace(now, entered=[*entries[at].entered, (now.phase, now.at_unix_s)])
             case "quarantine" if data["case"]:
                 self.cases[data["node"]] = msgspec.convert(data["case"], QuarantineCase)
             case "quarantine":

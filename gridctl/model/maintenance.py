@@ -108,13 +108,13 @@ class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
-    """A maintenance. `digest` covers the terms, the window and `visits` as they were planned."""
+    """A maintenance. `digest` covers the terms, the window and `entries` as they were planned."""
 
     id: str
     terms: Terms
     start_unix_s: float
     end_unix_s: float
-    visits: list[MaintenanceEntry]
+    entries: list[MaintenanceEntry] = msgspec.field(name="visits")
     notes: list[str] = []
     replaces: str = ""
     digest: str = ""
@@ -130,7 +130,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def untouched(self) -> set[str]:
         """The nodes that nothing was done to."""
-        return {visit.node for visit in self.visits if visit.phase in ("waiting", "left")}
+        return {entry.node for entry in self.entries if entry.phase in ("waiting", "left")}
 
 
 class QuarantineCase(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridctl.assess.decide import LEAVING
 from gridctl.detect.job import dead_ranks, troubles
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, active_ranks, join_names, state_of
@@ -51,7 +51,7 @@ class Scene:
 
     nodes: Mapping[str, Node]
     policy: Policy
-    sights: Mapping[str, Sight]  #: of the jobs that have a live process
+    observations: Mapping[str, JobObservation]  #: of the jobs that have a live process
     incidents: Collection[Incident] = ()  #: the open ones
     runs: Collection[Run] = ()  #: the unfinished ones that give way to no other
     is_faulty: Callable[[str], bool] = lambda _: False  #: of a node
@@ -68,7 +68,9 @@ class Scene:
     @cached_property
     def stalls(self) -> dict[str, Stall]:
         """By job, the one that exits first in front."""
-        found = (_stall(self, name, sight) for name, sight in self.sights.items() if self.may_see(name))
+        found = (
+            _stall(self, name, observed) for name, observed in self.observations.items() if self.may_see(name)
+        )
         ordered = sorted(filter(None, found), key=lambda stall: stall.exit_unix_s or float("inf"))
         return {stall.job: stall for stall in ordered}
 
@@ -102,38 +104,42 @@ class Scene:
 # ------------------------------------------------------------------------------------------ stalled jobs
 
 
-def _stall(scene: Scene, name: str, sight: Sight) -> Stall | None:
-    trouble = troubles.find(sight, scene.policy.hangs)
-    is_stalled = sight.is_stalled and not troubles.is_ending(sight)
+def _stall(scene: Scene, name: str, observed: JobObservation) -> Stall | None:
+    trouble = troubles.find(observed, scene.policy.hangs)
+    is_stalled = observed.is_stalled and not troubles.is_ending(observed)
     own = [i for i in scene.incidents if i.job == name and i.kind in _OF_STALLS]
-    stepped_unix_s = max((r.t_step_unix_s - sight.nodes[r.node].skew_s for r in sight.ranks), default=0.0)
+    stepped_unix_s = max(
+        (r.t_step_unix_s - observed.nodes[r.node].skew_s for r in observed.ranks), default=0.0
+    )
     if hung := [
         i for i in own if i.kind == _HANG and 0 < stepped_unix_s < i.opened_unix_s and not is_stalled
     ]:
         text = "no rank finishes a step, although its GPUs are busy"
         trouble = trouble or Trouble(kind="hang", text=text, since_unix_s=hung[0].opened_unix_s)
-    if not (trouble or is_stalled) or troubles.is_cancelled(sight):
+    if not (trouble or is_stalled) or troubles.is_cancelled(observed):
         return None
     node = trouble.node if trouble else ""
-    fix = _obstacle(scene, name) or _of_stall(scene, name, sight, trouble)
+    fix = _obstacle(scene, name) or _of_stall(scene, name, observed, trouble)
     if trouble and trouble.kind == "stopped" and fix.action != FOLLOW:
-        fix = replace(fix, hint=_to_continue(node, _stopped_pid(sight, trouble.rank)))
-    exit_unix_s, estimated = _exit_of(sight, stepped_unix_s)
-    unknown = "too few replicas are left" if sight.job and sight.job.quorum else "the cause is not known yet"
+        fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, trouble.rank)))
+    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s)
+    unknown = (
+        "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
+    )
     return Stall(
         job=name,
         cause=trouble.text if trouble else unknown,
         fix=_about(fix, min(own, key=lambda i: i.node != node).id if own else "", name),
         node=node,
-        since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else sight.now_unix_s)),
+        since_unix_s=round(stepped_unix_s or (trouble.since_unix_s if trouble else observed.now_unix_s)),
         exit_unix_s=round(exit_unix_s),
         exit_estimated=estimated,
     )
 
 
-def _stopped_pid(sight: Sight, number: int) -> int:
+def _stopped_pid(observed: JobObservation, number: int) -> int:
     """Return 0 if only a runner has seen it: any of the processes below that may be the stopped one."""
-    return next((rank.pid for rank in sight.ranks if rank.rank == number and rank.stopped_unix_s), 0)
+    return next((rank.pid for rank in observed.ranks if rank.rank == number and rank.stopped_unix_s), 0)
 
 
 def _to_continue(node: str, pid: int) -> str:
@@ -141,20 +147,20 @@ def _to_continue(node: str, pid: int) -> str:
     return f"`kill -CONT {pid or 'PID'}` on {node} also resumes the stopped process{which}"
 
 
-def _exit_of(sight: Sight, stepped_unix_s: float) -> tuple[float, bool]:
+def _exit_of(observed: JobObservation, stepped_unix_s: float) -> tuple[float, bool]:
     """Return when the first process stops waiting, or 0; and whether that is an estimate."""
     ends = []
-    for rank in sight.ranks:
+    for rank in observed.ranks:
         if rank.state == "standing" and (until_unix_s := rank.protection.waits_until_unix_s):
-            ends.append((until_unix_s - sight.nodes[rank.node].skew_s, False))
-    if not ends and stepped_unix_s and any(rank.state == "standing" for rank in sight.ranks):
+            ends.append((until_unix_s - observed.nodes[rank.node].skew_s, False))
+    if not ends and stepped_unix_s and any(rank.state == "standing" for rank in observed.ranks):
         ends.append((stepped_unix_s + _HOLD_S, True))
-    for runner in sight.holders.values():
+    for runner in observed.holders.values():
         if runner.answers and runner.of.state in ("failed", "stopped"):
             hold_s = runner.of.hold_s
             ends.append((runner.local(runner.of.changed_unix_s) + (hold_s or _HOLD_S), not hold_s))
     first = min(ends, default=(0.0, False))
-    return (0.0, False) if sight.now_unix_s > first[0] + OVERDUE_S else first
+    return (0.0, False) if observed.now_unix_s > first[0] + OVERDUE_S else first
 
 
 def _obstacle(scene: Scene, job: str) -> Fix | None:
@@ -175,16 +181,16 @@ def _of_run(run: Run) -> Fix:
     return Fix(action=FOLLOW, text=text, command=f"gridctl run attach {run.id}", run=run.id)
 
 
-def _of_stall(scene: Scene, name: str, sight: Sight, trouble: Trouble | None) -> Fix:
-    if sight.job and sight.job.quorum:
-        return _of_replicas(scene, sight.job)
+def _of_stall(scene: Scene, name: str, observed: JobObservation, trouble: Trouble | None) -> Fix:
+    if observed.job and observed.job.quorum:
+        return _of_replicas(scene, observed.job)
     if trouble is None:
         return Fix(action=WAIT, text="wait a few seconds: the cause is not known yet")
     if doubts := scene.doubts(name):
         return Fix(
             action=PERSON, text=f"{doubts[0]}; to go on anyway", command=f"gridctl recover rank {quote(name)}"
         )
-    rungs = list(_rungs(scene, name, sight, trouble))
+    rungs = list(_rungs(scene, name, observed, trouble))
     if sum(scene.failures(i) for i in scene.incidents if i.job == name and i.kind in _OF_STALLS) > 1:
         rungs.sort(key=lambda fix: fix.action != RESTART)  # once it may have been the spare
     if possible := [fix for fix in rungs if fix.plans]:
@@ -196,18 +202,18 @@ def _of_stall(scene: Scene, name: str, sight: Sight, trouble: Trouble | None) ->
     return rungs[0] if rungs else Fix(action=PERSON, text=text)
 
 
-def _rungs(scene: Scene, name: str, sight: Sight, trouble: Trouble) -> Iterator[Fix]:
+def _rungs(scene: Scene, name: str, observed: JobObservation, trouble: Trouble) -> Iterator[Fix]:
     """Yield for each of the ladder's ways its plan, or what a person must do to open it."""
-    job, node = sight.job, trouble.node
-    is_lost = trouble.kind == "lost" and not sight.nodes[node].reachable
+    job, node = observed.job, trouble.node
+    is_lost = trouble.kind == "lost" and not observed.nodes[node].reachable
     leaves = node if is_lost or (node and scene.is_faulty(node)) else ""
-    dead = [r for r in sight.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
-    for way in troubles.ways(trouble, sight):
+    dead = [r for r in observed.ranks if r.state in GIVEN_UP or (r.node == node and trouble.kind == "lost")]
+    for way in troubles.ways(trouble, observed):
         if way == "fence":
             how = f"stop waiting for {node}" if is_lost else f"kill the frozen rank {trouble.rank} on {node}"
             yield Fix(action=FENCE, text=f"{how}, then replace it", job=name, node=node, rank=trouble.rank)
         elif way == "restart":
-            yield from _restart(scene, name, sight, leaves)
+            yield from _restart(scene, name, observed, leaves)
         elif way == "shrink" and is_lost and job:  # on a node that answers, a spare can be parked
             staying = [rank for rank in job.ranks if rank not in dead]
             if not any(blocker.fatal for blocker in shrinking.blockers(job, staying, scene.policy)):
@@ -229,8 +235,8 @@ def _live(scene: Scene, job: Job, dead: list[Rank], leaves: str, *, is_lost: boo
     return _park(scene, job, [len(r.gpus) for r in dead], also_on="" if leaves else dead[0].node)
 
 
-def _restart(scene: Scene, name: str, sight: Sight, leaves: str) -> Iterator[Fix]:
-    if (launch := sight.launch) is None:
+def _restart(scene: Scene, name: str, observed: JobObservation, leaves: str) -> Iterator[Fix]:
+    if (launch := observed.launch) is None:
         return
     here = [runner for runner in launch.holders.values() if runner.node.name == leaves]
     parked = [
@@ -239,12 +245,12 @@ def _restart(scene: Scene, name: str, sight: Sight, leaves: str) -> Iterator[Fix
         if n.reachable and n.status and n.name != leaves
         for s in n.status.spares
     ]
-    if len(parked) < len(here) and not sight.nodes[leaves].reachable:
-        yield _park(scene, sight.job, [len(runner.gpus) for runner in here])
+    if len(parked) < len(here) and not observed.nodes[leaves].reachable:
+        yield _park(scene, observed.job, [len(runner.gpus) for runner in here])
         return
     leaves = leaves * (0 < len(here) <= len(parked))  # a doubtful node is better than none
     text = f"restart {name} from its checkpoint" + f", without {leaves}" * bool(leaves)
-    without = leaves if leaves and sight.nodes[leaves].reachable else ""  # a lost node is left anyway
+    without = leaves if leaves and observed.nodes[leaves].reachable else ""  # a lost node is left anyway
     yield Fix(action=RESTART, text=text, job=name, node=without, at_once=True)
 
 
@@ -326,7 +332,7 @@ def _by_kind(scene: Scene, incident: Incident) -> Fix | None:
         job = scene.jobs.get(incident.job)
         if kind == LEFT_OUT and job and job.quorum and job.quorum.left_out:
             return _of_replicas(scene, job)
-        if incident.job not in scene.sights:
+        if incident.job not in scene.observations:
             return _advised(advice.READ_LOG, incident)
         if not incident.decision.get("preempt_job"):
             return Fix(action=NOTHING, text=f"nothing to do: {incident.job} is not stalled now")

@@ -64,37 +64,37 @@ class FleetView:
         return allocations_in(self.nodes.values()).union(*pods)
 
 
-def skip_reason(fleet: FleetView, visit: MaintenanceEntry) -> str:
+def skip_reason(fleet: FleetView, entry: MaintenanceEntry) -> str:
     """Return why this maintenance must skip the node, or ""."""
-    if (node := fleet.nodes.get(visit.node)) is None:
+    if (node := fleet.nodes.get(entry.node)) is None:
         return "it is no longer in the fleet"
     if (status := node.status) is None:
         return ""
     if status.cordon_owner not in ("", "gridctl"):
         return f"cordoned by {status.cordon_owner}: {status.cordon_reason}"
-    if visit.work == "none":  # whoever drained the node wants it tested
+    if entry.work == "none":  # whoever drained the node wants it tested
         return ""
-    if visit.work != "evict" and (why := must_stay_up(status)):
+    if entry.work != "evict" and (why := must_stay_up(status)):
         return why
     if status.quarantined:
         return f"it is in quarantine: `gridctl quarantine return {node.name}`"
-    for command in (_COMMANDS.get(visit.work), "renew" * visit.renews):
+    for command in (_COMMANDS.get(entry.work), "renew" * entry.renews):
         if command and command not in status.resets:
             return f"its agent.toml has no command `{command}`"
     return fleet.scheduling.taken(node.name)
 
 
 def delays(
-    fleet: FleetView, visit: MaintenanceEntry, terms: Terms, at_unix_s: float, end_unix_s: float
+    fleet: FleetView, entry: MaintenanceEntry, terms: Terms, at_unix_s: float, end_unix_s: float
 ) -> Iterator[str]:
     """Yield the temporary reasons why the work on a node cannot start at `at_unix_s`."""
-    node = fleet.nodes[visit.node]
+    node = fleet.nodes[entry.node]
     if not node.reachable:
         yield "it is unreachable: its state is unknown"
     theirs = fleet.scheduling.reserved(node.name, at_unix_s, at_unix_s + terms.per_node_s)
-    if theirs and visit.work != "none":
+    if theirs and entry.work != "none":
         yield f"it is in someone else's reservation {theirs.name}"
-    yield from _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
+    yield from _late_job_reasons(fleet, entry, end_unix_s - terms.per_node_s)
     # The restart that moves any other job waits for its next checkpoint anyway.
     moved_live = {rank.job for rank in active_ranks(node) if not rank.protection.sessionless}
     for name in sorted(moved_live) if terms.checkpoint_age_s else ():
@@ -105,33 +105,33 @@ def delays(
             yield f"{name} has no checkpoint from the last {age_min:g} min (--checkpoint-age)"
 
 
-def _late_job_reasons(fleet: FleetView, visit: MaintenanceEntry, until_unix_s: float) -> list[str]:
+def _late_job_reasons(fleet: FleetView, entry: MaintenanceEntry, until_unix_s: float) -> list[str]:
     return [
         f"it drains at job end, which may be after the window: {job.title}, {why}"
-        for job, why in blocking_jobs(fleet, visit)
+        for job, why in blocking_jobs(fleet, entry)
         if (job.end_unix_s or math.inf) > until_unix_s
     ]
 
 
-def blocking_jobs(fleet: FleetView, visit: MaintenanceEntry) -> Iterator[tuple[Workload, str]]:
+def blocking_jobs(fleet: FleetView, entry: MaintenanceEntry) -> Iterator[tuple[Workload, str]]:
     """Yield the jobs and pods that the work must wait for, with the reason."""
-    for job in fleet.jobs_on[visit.node]:
-        if job.pool or job.ending or visit.work == "evict":
+    for job in fleet.jobs_on[entry.node]:
+        if job.pool or job.ending or entry.work == "evict":
             continue
         is_pod = job.scheduler == KUBERNETES  # it leaves the node for any work
-        if job.id not in fleet.ours and job.id not in (*visit.allocations, *visit.pods):
+        if job.id not in fleet.ours and job.id not in (*entry.allocations, *entry.pods):
             yield job, "which gridctl does not evict: move it yourself" if is_pod else "which cannot be moved"
-        elif (is_pod or visit.work in POWERS_OFF) and (why := job.needs.get(visit.node)):
+        elif (is_pod or entry.work in POWERS_OFF) and (why := job.needs.get(entry.node)):
             yield job, why
 
 
-def rejoins_pool(fleet: FleetView, visit: MaintenanceEntry) -> bool:
+def rejoins_pool(fleet: FleetView, entry: MaintenanceEntry) -> bool:
     """Return whether a reopened node joins the spare pool: it was in it, or left a job that still runs."""
-    if not (visit.allocations and fleet.holds) or fleet.jobs_on[visit.node]:
+    if not (entry.allocations and fleet.holds) or fleet.jobs_on[entry.node]:
         return False
     training = {rank.job for node in fleet.nodes.values() for rank in active_ranks(node)}
     live = {job.id for job in fleet.workloads}
-    return visit.pooled or bool(training.intersection(visit.jobs) or live.intersection(visit.allocations))
+    return entry.pooled or bool(training.intersection(entry.jobs) or live.intersection(entry.allocations))
 
 
 def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, MaintenanceEntry]]:
@@ -152,8 +152,8 @@ def deferred(fleet: FleetView, terms: Terms) -> dict[str, tuple[float, Maintenan
         work: Work = "reboot" if reboot_fixes else "evict"
         trade = f"{units.gpu_time(cost_gpu_h)} to save {units.gpu_time(saved_gpu_h)}"
         why = f"deferred ({incident.title}): {trade}"
-        visit = replace(_entry(node, work), incident=incident.id, why=why)
-        found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)
+        entry = replace(_entry(node, work), incident=incident.id, why=why)
+        found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, entry)
     return found
 
 
@@ -171,20 +171,20 @@ def plan(
     sooner = pending(m for m in others if m.start_unix_s < end_unix_s)
     wanted = {node: entry for node, entry in deferred(fleet, terms).items() if node not in sooner}
     for node in _named(terms.nodes, fleet):
-        cost, visit = wanted.get(node, (math.inf, _entry(fleet.nodes[node], terms.work)))
+        cost, entry = wanted.get(node, (math.inf, _entry(fleet.nodes[node], terms.work)))
         if terms.work in ("repair", "replace"):  # only manual work also covers the deferred work
-            visit = replace(visit, work=terms.work)
-        wanted[node] = (cost, replace(visit, renews=(visit.work, terms.work) == ("reboot", "command")))
+            entry = replace(entry, work=terms.work)
+        wanted[node] = (cost, replace(entry, renews=(entry.work, terms.work) == ("reboot", "command")))
     if not wanted:
         raise Refused("nothing-to-move", "no nodes given (--nodes), and the watchdog has no deferred work")
-    visits = list(_schedule(wanted, terms, fleet, max(start_unix_s, fleet.now_unix_s), end_unix_s))
-    visits.sort(key=lambda v: v.at_unix_s or math.inf)
+    entries = list(_schedule(wanted, terms, fleet, max(start_unix_s, fleet.now_unix_s), end_unix_s))
+    entries.sort(key=lambda v: v.at_unix_s or math.inf)
     maintenance = Maintenance(
         id=name,
         terms=terms,
         start_unix_s=start_unix_s,
         end_unix_s=end_unix_s,
-        visits=visits,
+        entries=entries,
         replaces=replaces,
     )
     maintenance = replace(maintenance, notes=[*_notes(maintenance, fleet), *overlaps(maintenance, others)])
@@ -193,30 +193,30 @@ def plan(
 
 def reassessed(maintenance: Maintenance, fleet: FleetView) -> dict[str, MaintenanceEntry]:
     """Return the waiting nodes that were blocked when they were planned, as a plan would have them now."""
-    waiting = [visit for visit in maintenance.visits if visit.phase == "waiting"]
-    whys = {node: visit.why for node, (_, visit) in deferred(fleet, maintenance.terms).items()}
+    waiting = [entry for entry in maintenance.entries if entry.phase == "waiting"]
+    whys = {node: entry.why for node, (_, entry) in deferred(fleet, maintenance.terms).items()}
     wanted = {
-        visit.node: (float(place), replace(visit, why=whys.get(visit.node, ""), at_unix_s=0.0))
-        for place, visit in enumerate(waiting)
+        entry.node: (float(place), replace(entry, why=whys.get(entry.node, ""), at_unix_s=0.0))
+        for place, entry in enumerate(waiting)
     }
     start_unix_s = max(maintenance.start_unix_s, fleet.now_unix_s)
-    visits = _schedule(wanted, maintenance.terms, fleet, start_unix_s, maintenance.end_unix_s)
-    return {visit.node: visit for visit in visits if wanted[visit.node][1].blocked}
+    entries = _schedule(wanted, maintenance.terms, fleet, start_unix_s, maintenance.end_unix_s)
+    return {entry.node: entry for entry in entries if wanted[entry.node][1].blocked}
 
 
-def with_visits(maintenance: Maintenance, visits: list[MaintenanceEntry]) -> Maintenance:
-    """Replace the visits, and the note on those that have no place in the window."""
-    before = list(_unlikely(maintenance.visits))
-    if before == list(_unlikely(visits)):
-        return replace(maintenance, visits=visits)
+def with_entries(maintenance: Maintenance, entries: list[MaintenanceEntry]) -> Maintenance:
+    """Replace the entries, and the note on those that have no place in the window."""
+    before = list(_unlikely(maintenance.entries))
+    if before == list(_unlikely(entries)):
+        return replace(maintenance, entries=entries)
     others = [note for note in maintenance.notes if note not in before]
-    return replace(maintenance, visits=visits, notes=[*_unlikely(visits), *others])
+    return replace(maintenance, entries=entries, notes=[*_unlikely(entries), *others])
 
 
 def pending(maintenances: Iterable[Maintenance]) -> set[str]:
     """Return the nodes that these maintenances have taken out or will take out."""
     active = (m for m in maintenances if m.state in ACTIVE)
-    return {visit.node for m in active for visit in m.visits if visit.phase in ("waiting", *OUT)}
+    return {entry.node for m in active for entry in m.entries if entry.phase in ("waiting", *OUT)}
 
 
 def overlaps(maintenance: Maintenance, others: Iterable[Maintenance]) -> list[str]:
@@ -228,7 +228,7 @@ def overlaps(maintenance: Maintenance, others: Iterable[Maintenance]) -> list[st
             and other.start_unix_s < maintenance.end_unix_s
             and maintenance.start_unix_s < other.end_unix_s
         ):
-            if both := pending([other]).intersection(visit.node for visit in maintenance.visits):
+            if both := pending([other]).intersection(entry.node for entry in maintenance.entries):
                 raise Refused("busy", f"{other.id} covers {compress(both)} at that time: replan or cancel it")
             notes.append(
                 f"{other.id} runs at the same time: the nodes of both count against the limits of each"
@@ -264,18 +264,18 @@ def _schedule(
     parked = [s for s in spares(fleet.nodes.values()) if s.state == "parked"]
     parked = [s for s in parked if not fleet.scheduling.why_barred(s.node, start_unix_s)]
     on, racks, stops = Counter(s.node for s in parked), {s.rack for s in parked}, []
-    for cost, visit in wanted.values():
-        if why := skip_reason(fleet, visit) or "; ".join(
-            _late_job_reasons(fleet, visit, end_unix_s - terms.per_node_s)
+    for cost, entry in wanted.values():
+        if why := skip_reason(fleet, entry) or "; ".join(
+            _late_job_reasons(fleet, entry, end_unix_s - terms.per_node_s)
         ):
-            yield replace(visit, why=why, blocked=True)
+            yield replace(entry, why=why, blocked=True)
         else:
-            stops.append(_due_node(fleet, visit, cost, on[visit.node]))
+            stops.append(_due_node(fleet, entry, cost, on[entry.node]))
     pool = Counter(_kind(fleet, s.node) for s in parked)
     for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
-        visit, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.per_node_s
-        delayed = [f"as of now: {why}" for why in delays(fleet, visit, terms, at_unix_s, end_unix_s)]
-        notes = [visit.why, *delayed]
+        entry, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.per_node_s
+        delayed = [f"as of now: {why}" for why in delays(fleet, entry, terms, at_unix_s, end_unix_s)]
+        notes = [entry.why, *delayed]
         if number is None:
             at_unix_s, notes = (
                 0.0,
@@ -288,30 +288,30 @@ def _schedule(
         if at_unix_s and stop.ranks + stop.spares and not stop.parks:
             notes.append("no spare is parked on it afterwards: jobs have fewer spares")
         why = "; ".join(filter(None, notes))
-        yield replace(visit, at_unix_s=at_unix_s, why=why, blocked=bool(delayed) or not at_unix_s)
+        yield replace(entry, at_unix_s=at_unix_s, why=why, blocked=bool(delayed) or not at_unix_s)
 
 
-def _due_node(fleet: FleetView, visit: MaintenanceEntry, cost: float, parked: int) -> DueNode:
-    status, jobs = fleet.nodes[visit.node].status, fleet.jobs_on[visit.node]
-    ranks = active_ranks(fleet.nodes[visit.node])
+def _due_node(fleet: FleetView, entry: MaintenanceEntry, cost: float, parked: int) -> DueNode:
+    status, jobs = fleet.nodes[entry.node].status, fleet.jobs_on[entry.node]
+    ranks = active_ranks(fleet.nodes[entry.node])
     seats = [p.seat for p in ranks] + [p.seat for p in (status.spares if status else [])]
-    freed = visit.work in POWERS_OFF or all(job.pool for job in jobs)
+    freed = entry.work in POWERS_OFF or all(job.pool for job in jobs)
     parks = (
         not seat.managed
         or seat.pod
-        or (seat.slot_of and visit.work not in POWERS_OFF)
+        or (seat.slot_of and entry.work not in POWERS_OFF)
         or (freed and fleet.holds)
         for seat in seats
     )
     return DueNode(
-        node=visit.node,
-        rack=visit.rack,
-        kind=_kind(fleet, visit.node),
+        node=entry.node,
+        rack=entry.rack,
+        kind=_kind(fleet, entry.node),
         ranks=len(ranks),
         spares=parked,
         priority=max((job.priority for job in jobs), default=0),
         cost_per_gpu_h_saved=cost,
-        parks=visit.work != "evict" and all(parks),
+        parks=entry.work != "evict" and all(parks),
     )
 
 
@@ -324,26 +324,26 @@ def _kind(fleet: FleetView, name: str) -> Hashable:
     )
 
 
-def _unlikely(visits: list[MaintenanceEntry]) -> Iterator[str]:
-    if late := [v.node for v in visits if not v.at_unix_s]:
-        yield f"{len(late)} of {plural(len(visits), 'node')} unlikely to be serviced: {join_names(late)}"
+def _unlikely(entries: list[MaintenanceEntry]) -> Iterator[str]:
+    if late := [v.node for v in entries if not v.at_unix_s]:
+        yield f"{len(late)} of {plural(len(entries), 'node')} unlikely to be serviced: {join_names(late)}"
 
 
 def _notes(maintenance: Maintenance, fleet: FleetView) -> Iterator[str]:
-    yield from _unlikely(maintenance.visits)
-    if any(v.jobs and v.at_unix_s for v in maintenance.visits):
+    yield from _unlikely(maintenance.entries)
+    if any(v.jobs and v.at_unix_s for v in maintenance.entries):
         yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
         ranks = (
-            r for v in maintenance.visits if v.node in fleet.nodes for r in active_ranks(fleet.nodes[v.node])
+            r for v in maintenance.entries if v.node in fleet.nodes for r in active_ranks(fleet.nodes[v.node])
         )
         if any(rank.protection.sessionless for rank in ranks):
             yield "a job that cannot move live is restarted without the node, after its next checkpoint"
-    powered_off = (v.node for v in maintenance.visits if v.work in POWERS_OFF)
+    powered_off = (v.node for v in maintenance.entries if v.work in POWERS_OFF)
     if any(job.scheduler == SLURM for name in powered_off for job in fleet.jobs_on[name]):
         yield "once its ranks have moved, a node is permanently removed from their Slurm job"
         if fleet.holds:
             yield "if that job is still training, the node is then a spare until `gridctl spares release`"
-    emptied = (v.node for v in maintenance.visits if v.at_unix_s and v.work != "evict")
+    emptied = (v.node for v in maintenance.entries if v.at_unix_s and v.work != "evict")
     if any(job.scheduler == KUBERNETES for name in emptied for job in fleet.jobs_on[name]):
         yield "training pods are evicted once their ranks have moved; their successors park as spares"
     if maintenance.terms.deferred:

@@ -61,7 +61,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
     Args:
         listen: Yields the controller's updates; see `Feed`.
         client: Creates a controller client for use in one thread.
-        themes: Themes by name; `seat` selects one.
+        themes: Themes by name; `preferences` selects one.
         player: A replay to show at start instead of the live fleet.
         clock: Returns seconds.
     """
@@ -80,21 +80,21 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         listen: Callable[[], Iterator[Live]],
         client: "Callable[[], Client]",
         themes: Mapping[str, Theme],
-        seat: Preferences | None = None,
+        preferences: Preferences | None = None,
         player: Player | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        super().__init__(listen, client, seat or Preferences(), player, clock)
-        self.action_flow = ActionFlow(self, self.seat.who, self.seat.why_not)
+        super().__init__(listen, client, preferences or Preferences(), player, clock)
+        self.action_flow = ActionFlow(self, self.preferences.who, self.preferences.why_not)
         self.commands = Commands(self, self.action_flow)
         self._tabs, self._footer = Tabs(self.action_view), Footer(id="foot")
         self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
         self._trail = Trail((HOME, ""))
-        self._message = self.seat.saved_layouts.problem
+        self._message = self.preferences.saved_layouts.problem
         self.themes = themes  #: Textual's own have no colours for states
         for theme in themes.values():
             self.register_theme(theme)
-        self.theme = self.seat.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
+        self.theme = self.preferences.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
         self.views: Mapping[str, View] = Views()
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
@@ -119,10 +119,12 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         # Exit cleanly to restore the terminal. Not in a browser: it has none, and its driver would not end.
         for number in () if self.is_web else (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self.exit, return_code=128 + number))
-        self.set_keymap(dict(self.seat.keys))
-        View.ascii = self.seat.ascii
+        self.set_keymap(dict(self.preferences.keys))
+        View.ascii = self.preferences.ascii
         await self._mount_current()
-        self.call_after_refresh(in_thread, self, self.seat.problems, self._say_problems, self._show_error)
+        self.call_after_refresh(
+            in_thread, self, self.preferences.problems, self._say_problems, self._show_error
+        )
         self._feed.start()
         self.set_interval(1.0, self.show_age)
         self.show_age()
@@ -155,7 +157,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
     def _show_tabs(self) -> None:
         """Mark the visible view's tab, or that of the view from which its subject was opened."""
         names = (name for name, _ in reversed(self._trail.crumbs) if not PLACES[name].about)
-        self._tabs.show(next(names, ""), self.seat.keys)
+        self._tabs.show(next(names, ""), self.preferences.keys)
 
     def show_footer(self) -> None:
         """Update the footer and the view's frame."""
@@ -171,9 +173,9 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
             for name, about in self._trail.crumbs
         )
         first = REPLAY_HINTS if self.player else {"replay.pause": "resume"} if self.paused else {}
-        (help_key, _), *keys = hints({**self._stage.keys, **self.seat.keys}, first, view.hints)
+        (help_key, _), *keys = hints({**self._stage.keys, **self.preferences.keys}, first, view.hints)
         if self._editing and not self._line.display:
-            help_key = f"{key_word(self.seat.keys.get('console.back', 'escape'))} {help_key}"
+            help_key = f"{key_word(self.preferences.keys.get('console.back', 'escape'))} {help_key}"
         self._footer.show(Status(self._message, crumbs, view.notes(), view.cli_label(), keys, help_key))
 
     def say(self, text: str) -> None:
@@ -279,7 +281,7 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
             return action == "return"
         if self.player and action in ("pause", "pace", "event"):
             return True
-        return not taken_by_view(self.screen, action, parameters, self.seat.keys)
+        return not taken_by_view(self.screen, action, parameters, self.preferences.keys)
 
     def action_type(self, begin: str) -> None:
         """Open the prompt: `:` for a command, `/` for a filter."""

@@ -30,12 +30,12 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
         self,
         listen: Callable[[], Iterator[Live]],
         client: "Callable[[], Client]",
-        seat: Preferences,
+        preferences: Preferences,
         player: Player | None,
         clock: Callable[[], float],
     ) -> None:
         super().__init__()
-        self.client, self.seat, self.player, self.clock = client, seat, player, clock
+        self.client, self.preferences, self.player, self.clock = client, preferences, player, clock
         self.picture = Picture()  #: what the views show
         self.lost = ""  #: why updates have stopped
         self._withheld: Picture | None = None  #: the latest state, while the views are paused
@@ -124,7 +124,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
                 self.on_lost(Lost(self._feed, "no updates from the controller"))
             paused_s = self.clock() - self._paused_at_s if self.paused else None
             self._header.show_live(
-                self.seat, age_s=self.age_s, lost=self.lost, armed_s=armed_s, paused_s=paused_s
+                self.preferences, age_s=self.age_s, lost=self.lost, armed_s=armed_s, paused_s=paused_s
             )
 
     def ask(
@@ -191,7 +191,7 @@ class LiveApp(ScreenDiffApp, inherit_bindings=False):
             elif isinstance(answer, Player):
                 answer.close()
 
-        in_thread(self, lambda: self.seat.play(what), opened, opened)
+        in_thread(self, lambda: self.preferences.play(what), opened, opened)
 
     def live(self) -> None:
         """Return to the live fleet, and drop a replay that is still opening."""

@@ -24,7 +24,7 @@ def runner(rank, **changes):
     return replace(status, **{"connected": True, "activity": Activity(NOW, NOW), **changes})
 
 
-def sight(*runners, silent=(), down=(), gpu=""):
+def observation(*runners, silent=(), down=(), gpu=""):
     required = {field.name: field.type() for field in fields(NodeStatus) if field.required}
     nodes = {}
     for at, status in enumerate(runners):
@@ -34,13 +34,13 @@ def sight(*runners, silent=(), down=(), gpu=""):
             name=found.node, url="", reachable=at not in silent, seen_unix_s=seen_unix_s, status=found
         )
     launch = launches(nodes.values())["lm"]
-    return troubles.Sight(
+    return troubles.JobObservation(
         job=None, launch=launch, nodes=nodes, now_unix_s=NOW, down=down, gpu_state=lambda _: gpu
     )
 
 
 def cause(*runners, **how):
-    found = troubles.find(sight(*runners, **how), Hangs())
+    found = troubles.find(observation(*runners, **how), Hangs())
     return found and (found.kind, found.node)
 
 
@@ -90,7 +90,7 @@ def test_a_hang_needs_silence_and_no_work(quiet_s, busy, gpu, waits, hangs):
 
 
 def test_without_visible_devices_the_local_rank_selects_the_gpu():
-    node = sight(runner(0)).nodes["n0"]
+    node = observation(runner(0)).nodes["n0"]
     eight = replace(node, status=replace(node.status, gpus=8))
     assert [Runner(on, runner(5, local_rank=5)).gpus for on in (node, eight)] == [[], [5]]
 
@@ -149,6 +149,6 @@ def test_in_the_ring_each_node_is_asked_by_those_it_asks(count):
 
 def test_only_the_lost_rank_moves_and_the_jobs_own_spare_goes_first():
     idle = [runner(-1, state="idle", id=name, borrowed=name == "lent") for name in ("lent", "own")]
-    seen = sight(runner(0), runner(1), runner(2), *idle, silent=[1])
+    seen = observation(runner(0), runner(1), runner(2), *idle, silent=[1])
     found = place(Request(job="lm"), seen.launch, Fleet(nodes=seen.nodes, policy=Policy(), tenant=""))
     assert {rank: held.of.id for rank, held in found.runners.items()} == {0: "r0", 1: "own", 2: "r2"}

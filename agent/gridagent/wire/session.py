@@ -93,7 +93,7 @@ class Ask(Message, tag="ask"):
     damage    {}                           {} if a drill may corrupt the transfer, else a refusal
     saved     a checkpoint just written    {}
     shelf     {series}                     the in-memory folder of the series' snapshots
-    draft     `Snapshot`                   a descriptor of its new file there, if the folder is out of sight
+    draft     `Snapshot`                   a descriptor of its new file there, if it cannot see the folder
     wanted    `Snapshot`                   likewise, of the file that was fetched for it, once
     snapshot  `Snapshot`, written there    {}
     snapshot_key  {}                       the key of the snapshot that it was told to load, once

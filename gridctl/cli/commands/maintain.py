@@ -112,7 +112,7 @@ def page(maintenance: Maintenance) -> Page:
         ("nodes", phase_counts(maintenance)),
         *(("note", note) for note in maintenance.notes if maintenance.state in ("planned", "scheduled")),
     ]
-    return Page(data=to_full_builtins(maintenance), columns=NODES, items=maintenance.visits, facts=facts)
+    return Page(data=to_full_builtins(maintenance), columns=NODES, items=maintenance.entries, facts=facts)
 
 
 def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: bool) -> None:
@@ -128,18 +128,18 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
         "The maintenance continues after Ctrl-C."
         f" To manage it: gridctl maintain show|pause|cancel {maintenance.id}"
     )
-    reported = {(visit.node, visit.phase, visit.why) for visit in maintenance.visits}
+    reported = {(entry.node, entry.phase, entry.why) for entry in maintenance.entries}
     while maintenance.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
         maintenance = maintain(console.controller, "show", id=maintenance.id)
         for update in sorted(
-            {(visit.node, visit.phase, visit.why) for visit in maintenance.visits} - reported
+            {(entry.node, entry.phase, entry.why) for entry in maintenance.entries} - reported
         ):
             reported.add(update)
             print_notice(": ".join(update))
     present(page(maintenance), form)
     if maintenance.state != "done":
-        if any(visit.phase in ("waiting", "left", *OUT) for visit in maintenance.visits):
+        if any(entry.phase in ("waiting", "left", *OUT) for entry in maintenance.entries):
             verb = "resume" if maintenance.state == "paused" else "replan"
             print_notice(f"For the remaining nodes: gridctl maintain {verb} {maintenance.id}")
         raise typer.Exit(Exit.RUN_ABORTED)

@@ -18,7 +18,7 @@ from gridctl.model.security.team import (
     Approval,
     ApprovalRequest,
     Caller,
-    Seat,
+    TeamStatus,
 )
 from gridctl.runbook.engine import gates
 from gridctl.trust import people
@@ -56,14 +56,14 @@ class Approvals:
             Route("POST", item + "/{verb:approve|deny}", OPERATOR, self._answer),
         ]
 
-    def seat(self, person: Caller) -> Seat | None:
+    def team(self, person: Caller) -> TeamStatus | None:
         """Return what a console shows of the team; None on a single machine."""
         if not person.remote and not people.members(self._controller.fleet.home.trust):
             return None
         if person.tenant:  # approvals guard the fleet, on which they cannot act
-            return Seat(caller=person, second_person=False)
+            return TeamStatus(caller=person, second_person=False)
         pending = [approval for approval in self._open() if approval.state == "pending"]
-        return Seat(caller=person, second_person=self._required(person), pending=pending)
+        return TeamStatus(caller=person, second_person=self._required(person), pending=pending)
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:

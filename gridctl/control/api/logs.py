@@ -12,7 +12,7 @@ from gridagent.journal import Tail
 from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.common.visible import visible
-from gridctl.control.api.limited.sight import BATCH, SIGHT, Sight
+from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW, TenantView
 from gridctl.control.api.routes import Route, any_segment, json_response, read_body, shielded
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
@@ -46,8 +46,8 @@ class LogRoutes:
         await shielded(self._catch_up())
         if query.cursor is None:
             await self._fleet.survey(set())
-        job, sight = request.match_info["id"], request.get(SIGHT)
-        stream = _Stream(self._fleet, job, query, self._stays.by_job, sight)
+        job, view = request.match_info["id"], request.get(TENANT_VIEW)
+        stream = _Stream(self._fleet, job, query, self._stays.by_job, view)
         return json_response(await stream.gather())
 
     async def _catch_up(self) -> None:
@@ -61,7 +61,7 @@ class LogRoutes:
 
 
 class _Stream:
-    """One answer. With a `sight`, it has only the processes that the journal shows to be that tenant's."""
+    """One answer. With a `view`, it has only the processes that the journal shows to be that tenant's."""
 
     def __init__(
         self,
@@ -69,12 +69,12 @@ class _Stream:
         job: str,
         query: LogQuery,
         jobs: Mapping[str, dict[int, dict[str, list[RankStay]]]],
-        sight: Sight | None,
+        view: TenantView | None,
     ) -> None:
-        self._fleet, self._job, self._query, self._sight = fleet, job, query, sight
+        self._fleet, self._job, self._query, self._view = fleet, job, query, view
         self._jobs, ranks = jobs, jobs.get(job, {})
         self._stays = ranks.get(query.rank, {})
-        self._live = JobIndex(sight.nodes() if sight else fleet.nodes.values()).get(job)
+        self._live = JobIndex(view.nodes() if view else fleet.nodes.values()).get(job)
         self._world_size = self._live.world_size if self._live else 0
         self._is_known = bool(ranks or self._live)
         self._cursor = {node: dict(read) for node, read in (query.cursor or {}).items()}
@@ -82,9 +82,9 @@ class _Stream:
         self._expected = {
             node: own[0].from_unix_s
             for node, stays in self._stays.items()
-            if (own := [stay for stay in stays if not sight or stay.tenant == sight.tenant])
+            if (own := [stay for stay in stays if not view or stay.tenant == view.tenant])
         }
-        for rank in self._live.ranks if self._live and not sight else ():
+        for rank in self._live.ranks if self._live and not view else ():
             if rank.rank == query.rank:
                 self._expected.setdefault(rank.node, time.time())
         self._gaps: list[LogLine] = []
@@ -110,7 +110,7 @@ class _Stream:
 
     def _nodes_to_ask(self) -> list[str]:
         nodes, names = self._fleet.nodes, set(self._expected)
-        if not self._sight:
+        if not self._view:
             names |= self._cursor.keys() & nodes.keys()
             if self._query.cursor is None and (len(nodes) <= _ASK_ALL_MAX or not names):
                 names |= nodes.keys()
@@ -122,7 +122,7 @@ class _Stream:
             silent = sum(not node.reachable for node in self._fleet.nodes.values())
             unasked = f" ({silent} did not answer)" * bool(silent)
             # Output outlives a job's row in `gridctl jobs`, where a guest would look up the full name.
-            guests = [one for one in self._jobs if not self._sight and job_of(uid_in(one), self._job) == one]
+            guests = [one for one in self._jobs if not self._view and job_of(uid_in(one), self._job) == one]
             what_next = f"give its full name ({join_names(guests)})" if guests else "see `gridctl jobs`"
             raise Refused("unknown-job", f"no node has output of rank {rank} of {job}{unasked}: {what_next}")
         if rank >= self._world_size:
@@ -155,10 +155,10 @@ class _Stream:
                 why = "has an agent that keeps no output (upgrade it)" if older else f"refused ({error})"
             self._gap(name, why)
             return []
-        if self._sight:
+        if self._view:
             starts = pairwise([*(segment.started_unix_s - node.skew_s for segment in segments), inf])
             owners = [tenants_of(self._stays.get(name, ()), *times) for times in starts]
-            segments = [one for one, of in zip(segments, owners, strict=True) if of == {self._sight.tenant}]
+            segments = [one for one, of in zip(segments, owners, strict=True) if of == {self._view.tenant}]
         if segments:
             self._cursor.get(name, {}).pop(_GAP, None)
         else:
@@ -200,9 +200,9 @@ class _Stream:
 
     def _cause(self, node: str, t_unix_s: float) -> tuple[str, str]:
         """Return the node that the rank left, and the reason, from the run that was under way."""
-        state, sight = self._fleet.state, self._sight
+        state, view = self._fleet.state, self._view
         for run in sorted(state.all_runs(), key=lambda run: -run.started_unix_s):
-            if run.job != self._job or (sight and run.id not in sight.share.runs):
+            if run.job != self._job or (view and run.id not in view.share.runs):
                 continue
             plan = state.plans.get(run.plan)
             is_then = run.started_unix_s - 1 <= t_unix_s <= (run.ended_unix_s or inf) + _LATE_S
@@ -210,9 +210,9 @@ class _Stream:
                 origins = [
                     m.origin for m in plan.moves if (m.rank, m.target.node) == (self._query.rank, node)
                 ]
-                incident = (sight.incidents if sight else state.incidents).get(run.incident)
+                incident = (view.incidents if view else state.incidents).get(run.incident)
                 why = f"{f': {incident.title}' if incident else ''} (run {run.id} by {run.who})"
-                return "".join(origins[:1]), sight.masked(why) if sight else why
+                return "".join(origins[:1]), view.masked(why) if view else why
         return "", ""
 
 

@@ -283,7 +283,7 @@ class Service:
                 next_s = time.monotonic() + LIVE_S
                 now = await self._guard.picture(request, self._pictures.current())
                 line = msgspec.structs.replace(
-                    update_between(sent, now), seat=self._approvals.seat(caller(request))
+                    update_between(sent, now), team=self._approvals.team(caller(request))
                 )
                 await response.write(msgspec.json.encode(line) + b"\n")
                 sent = now

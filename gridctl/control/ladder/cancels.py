@@ -9,7 +9,7 @@ from gridagent.wire.preemption import Preempt
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder.endings import end_job
-from gridctl.control.ladder.sights import Sights
+from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.preempt import preempt
@@ -40,17 +40,17 @@ class Cancel:
         fleet: FleetState,
         monitor: IncidentMonitor,
         runs: RunManager,
-        sights: Sights,
+        observer: JobObserver,
         allocations: Allocations,
     ) -> None:
         self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
-        self._runs, self._sights, self._allocations = runs, sights, allocations
+        self._runs, self._observer, self._allocations = runs, observer, allocations
         self._ordered_s: dict[str, float] = {}  #: session -> when it was told to stop
         self._broken_s = 0.0  #: since when not all ranks train
 
     async def run(self, name: str) -> None:
         """Raises `GridctlError`; the next tick then begins another."""
-        job = self._sights.of(name).job
+        job = self._observer.of(name).job
         if job is None or (end := await self._allocations.ask(job)) is None:
             return
         self._fleet.check_may_start(name)
@@ -60,8 +60,8 @@ class Cancel:
         await asyncio.gather(*(self._abort(run, end) for run in runs))
         ours = {rank.session for rank in job.ranks} | set(self._targets(runs))
         while True:
-            await self._sights.refresh(name)
-            now = self._sights.of(name).job
+            await self._observer.refresh(name)
+            now = self._observer.of(name).job
             # Any other rank is of the job's next start.
             if now is None or not (ranks := lifetimes.live(now)) or any(r.session not in ours for r in ranks):
                 break
@@ -110,11 +110,11 @@ class Cancel:
 
     async def _clear(self, name: str, ours: set[str], end: End) -> None:
         """Kill what no scheduler will: ranks on borrowed spares, frozen ones, standbys and used spares."""
-        sight = self._sights.of(name)
-        runners = sight.launch.answering if sight.launch else []
+        observed = self._observer.of(name)
+        runners = observed.launch.answering if observed.launch else []
         if runners and all(runner.of.borrowed for runner in runners):
-            await end_job(self._fleet, name, sight, EXIT_CANCELLED, end.why)
-        await self._fleet.poll_now(self._sights.nodes_of(name, with_spares=True))
+            await end_job(self._fleet, name, observed, EXIT_CANCELLED, end.why)
+        await self._fleet.poll_now(self._observer.nodes_of(name, with_spares=True))
         calls = []
         for node in self._fleet.nodes.values():
             if not (node.reachable and node.status):

@@ -12,15 +12,15 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.ladder import records
 from gridctl.control.ladder.endings import end_job
+from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, rung_of
-from gridctl.control.ladder.sights import Sights
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import repeats, troubles
 from gridctl.detect.job.dead_ranks import KINDS as DEAD_RANKS
 from gridctl.detect.job.dead_ranks import RESUMED
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
@@ -54,10 +54,12 @@ _HELD_BACK = (
 _Rung = Callable[[Trouble], Awaitable[Plan]]
 
 
-def is_armed(fleet: FleetState, job: str, sight: Sight, nodes: set[str]) -> bool:
+def is_armed(fleet: FleetState, job: str, observed: JobObservation, nodes: set[str]) -> bool:
     """Return whether the ladder may act. `auto = true` arms only the restart of a job that cannot wait."""
-    waits = bool(sight.job and sight.job.attempts) and any(r.state in ACTIVE_STATES for r in sight.ranks)
-    may_act = fleet.policy.unattended or (sight.launch is not None and not waits)
+    waits = bool(observed.job and observed.job.attempts) and any(
+        r.state in ACTIVE_STATES for r in observed.ranks
+    )
+    may_act = fleet.policy.unattended or (observed.launch is not None and not waits)
     return may_act and not fleet.state.rollout.why_not_armed(fleet.policy, job, nodes - {""})
 
 
@@ -69,12 +71,12 @@ class Climb:
         fleet: FleetState,
         monitor: IncidentMonitor,
         runs: RunManager,
-        sights: Sights,
+        observer: JobObserver,
         allocations: Allocations,
         job: str,
     ) -> None:
         self._fleet, self._state, self._monitor = fleet, fleet.state, monitor
-        self._runs, self._sights, self._allocations, self._job = runs, sights, allocations, job
+        self._runs, self._observer, self._allocations, self._job = runs, observer, allocations, job
         self._refused_s: dict[str, float] = {}  #: way -> since when it is refused
         self._stuck_s = 0.0  #: since when all are
         self._troubled_s = 0.0  #: since when a trouble is seen beside a run that does not address it
@@ -92,44 +94,44 @@ class Climb:
         if run := self._state.run_holding(self._job):
             await self._follow(run)
             return True
-        await self._sights.refresh(self._job)
-        sight = self._sights.of(self._job)
+        await self._observer.refresh(self._job)
+        observed = self._observer.of(self._job)
         recovery, trouble = (
             self._state.recoveries.open.get(self._job),
-            troubles.find(sight, self._fleet.policy.hangs),
+            troubles.find(observed, self._fleet.policy.hangs),
         )
         if trouble is None:
-            is_open = sight.is_stalled and not troubles.is_ending(sight)
+            is_open = observed.is_stalled and not troubles.is_ending(observed)
             if recovery and not is_open:
-                self._close(recovery, sight)
-            return is_open and is_armed(self._fleet, self._job, sight, set())
-        if await self._is_over(sight):
+                self._close(recovery, observed)
+            return is_open and is_armed(self._fleet, self._job, observed, set())
+        if await self._is_over(observed):
             return False
-        armed = is_armed(self._fleet, self._job, sight, {trouble.node})
+        armed = is_armed(self._fleet, self._job, observed, {trouble.node})
         if recovery and recovery.trouble.launch != trouble.launch:
-            self._close(recovery, sight)
+            self._close(recovery, observed)
         elif recovery and recovery.gave_up and not self._holds_node(trouble):
             return False
         if self._job not in self._state.recoveries.open:
-            if not (armed or _is_unreported(sight, trouble)):
+            if not (armed or _is_unreported(observed, trouble)):
                 return False
             records.begin(self._state, self._job, trouble)
         recovery = self._state.recoveries.open[self._job]
-        verdict = self._script_failure(recovery, sight)
+        verdict = self._script_failure(recovery, observed)
         if verdict and 0 <= time.time() - recovery.began_unix_s < _LAST_CHECKPOINT_S:
             return True
-        if await self._ended_by_script(recovery, sight, verdict, armed=armed):
+        if await self._ended_by_script(recovery, observed, verdict, armed=armed):
             return False
         if not armed:
-            await self._propose(recovery, sight)
+            await self._propose(recovery, observed)
             return False
-        return await self._next_rung(recovery, trouble, sight)
+        return await self._next_rung(recovery, trouble, observed)
 
-    async def _is_over(self, sight: Sight) -> bool:
+    async def _is_over(self, observed: JobObservation) -> bool:
         """Return whether the launcher or scheduler has ended the job, or may have. A tick looks again."""
-        if troubles.is_cancelled(sight):
+        if troubles.is_cancelled(observed):
             return True
-        job = sight.job
+        job = observed.job
         return job is not None and bool(
             await self._allocations.ask(job) or self._allocations.is_in_doubt(job)
         )
@@ -139,9 +141,9 @@ class Climb:
     async def _follow(self, name: str) -> None:
         """Wait for a run, and end it if it keeps a stalled job from its recovery."""
         await self._runs.wait(name, _PAUSE_S)
-        run, sight = self._state.run(name), self._sights.of(self._job)
-        plan, trouble = self._state.plan(run.plan), troubles.find(sight, self._fleet.policy.hangs)
-        if run.state in ENDS or not trouble or not is_armed(self._fleet, self._job, sight, {trouble.node}):
+        run, observed = self._state.run(name), self._observer.of(self._job)
+        plan, trouble = self._state.plan(run.plan), troubles.find(observed, self._fleet.policy.hangs)
+        if run.state in ENDS or not trouble or not is_armed(self._fleet, self._job, observed, {trouble.node}):
             self._troubled_s = 0.0
             return
         step = next((step.name for step in run.steps if step.state == "started"), "")
@@ -191,12 +193,12 @@ class Climb:
                     close_incident(self._state, recovery.incident, f"{self._job}: {RESUMED}")
                 return
 
-    def _close(self, recovery: Recovery, sight: Sight) -> None:
+    def _close(self, recovery: Recovery, observed: JobObservation) -> None:
         """End a recovery that is no longer needed. After a failure, the incident waits for the next run."""
-        runs_now = any(r.answers and r.of.state == "running" for r in sight.holders.values())
-        stepped = [r.t_step_unix_s > recovery.began_unix_s for r in sight.ranks if r.state == "training"]
+        runs_now = any(r.answers and r.of.state == "running" for r in observed.holders.values())
+        stepped = [r.t_step_unix_s > recovery.began_unix_s for r in observed.ranks if r.state == "training"]
         runs_now |= any(stepped)
-        is_new = sight.launch is not None and sight.launch.id not in ("", recovery.trouble.launch)
+        is_new = observed.launch is not None and observed.launch.id not in ("", recovery.trouble.launch)
         if recovery.trouble.kind == "stopped" and stepped and not (any(stepped) or is_new):
             return  # the frozen rank was killed or continued, and the others have yet to notice
         is_open = self._state.incident(recovery.incident).state == "open"
@@ -209,19 +211,26 @@ class Climb:
 
     # ------------------------------------------------------------------------------------------ rungs
 
-    def _script_failure(self, recovery: Recovery, sight: Sight) -> tuple[str, Trouble] | None:
+    def _script_failure(self, recovery: Recovery, observed: JobObservation) -> tuple[str, Trouble] | None:
         trouble = recovery.trouble
         if trouble.node and self._monitor.verdict(trouble.node) == "faulty":
             return None
-        saved_unix_s = max(trouble.checkpoint_unix_s, sight.launch.checkpoint_unix_s if sight.launch else 0.0)
+        saved_unix_s = max(
+            trouble.checkpoint_unix_s, observed.launch.checkpoint_unix_s if observed.launch else 0.0
+        )
         return repeats.script_failure(replace(trouble, checkpoint_unix_s=saved_unix_s), recovery.earlier)
 
     async def _ended_by_script(
-        self, recovery: Recovery, sight: Sight, verdict: tuple[str, Trouble] | None, *, armed: bool
+        self,
+        recovery: Recovery,
+        observed: JobObservation,
+        verdict: tuple[str, Trouble] | None,
+        *,
+        armed: bool,
     ) -> bool:
         """End a job that would only fail again, and return whether it is one."""
-        trouble, launch = recovery.trouble, sight.launch
-        is_spent = launch and launch.restarts >= launch.restarts_max and not troubles.may_go_on_live(sight)
+        trouble, launch = recovery.trouble, observed.launch
+        is_spent = launch and launch.restarts >= launch.restarts_max and not troubles.may_go_on_live(observed)
         if not (verdict or is_spent):
             return False
         first = verdict[1] if verdict else trouble
@@ -235,20 +244,20 @@ class Climb:
             self._fleet.check_may_start(self._job)
         records.give_up(self._state, self._job, lines, by_script=bool(verdict))
         if ends:
-            await end_job(self._fleet, self._job, sight, first.status or 1, f"{why}: {first.text}")
+            await end_job(self._fleet, self._job, observed, first.status or 1, f"{why}: {first.text}")
         return True
 
-    async def _propose(self, recovery: Recovery, sight: Sight) -> None:
+    async def _propose(self, recovery: Recovery, observed: JobObservation) -> None:
         """Keep a restart planned, for a person to confirm."""
         if (
-            sight.launch is None
-            or troubles.may_go_on_live(sight)
+            observed.launch is None
+            or troubles.may_go_on_live(observed)
             or self._state.open_plan(recovery.incident, time.time())
         ):
             return
         request = Request(runbook=RESTART, job=self._job, incident=recovery.incident, who=PROPOSER)
         try:
-            await self._runs.plan(request, poll_only=self._sights.nodes_of(self._job, with_spares=True))
+            await self._runs.plan(request, poll_only=self._observer.nodes_of(self._job, with_spares=True))
         except Refused as error:
             self._note_refusal(recovery, RESTART, error)
             return
@@ -264,7 +273,7 @@ class Climb:
             self._evicted.add(trouble.node)
         return why
 
-    async def _next_rung(self, recovery: Recovery, trouble: Trouble, sight: Sight) -> bool:
+    async def _next_rung(self, recovery: Recovery, trouble: Trouble, observed: JobObservation) -> bool:
         self._fleet.check_may_start(self._job)
         if why := self._holds_node(trouble):  # the ranks may well go on once the network is back
             self._stuck_s = self._stuck_s or time.monotonic()
@@ -275,12 +284,12 @@ class Climb:
         rungs = Rungs(
             self._fleet,
             self._runs,
-            self._sights,
+            self._observer,
             self._job,
             recovery.incident,
-            self._bad_node(recovery, sight),
+            self._bad_node(recovery, observed),
         )
-        for way, rung in self._ways(rungs, trouble, sight):
+        for way, rung in self._ways(rungs, trouble, observed):
             tried = [self._state.run(run) for name, run in recovery.tried if _way_of(name) == way]
             if len(tried) >= _TRIES_MAX[way] or sum(run.code == "not-possible" for run in tried) > 1:
                 continue  # it may have been the spare once, but twice it is the script
@@ -300,10 +309,10 @@ class Climb:
         if time.monotonic() - self._stuck_s < _LAST_CHANCE_S:
             await asyncio.sleep(_RETRY_S)
             return True
-        await self._requeue(recovery, sight)
+        await self._requeue(recovery, observed)
         return False
 
-    def _ways(self, rungs: Rungs, trouble: Trouble, sight: Sight) -> list[tuple[str, _Rung]]:
+    def _ways(self, rungs: Rungs, trouble: Trouble, observed: JobObservation) -> list[tuple[str, _Rung]]:
         named: dict[str, tuple[str, _Rung]] = {
             "fence": ("fence", rungs.fence),
             "live": ("live", rungs.live),
@@ -314,17 +323,17 @@ class Climb:
         unattended = self._fleet.policy.unattended
         return [
             named[way]
-            for way in troubles.ways(trouble, sight, is_fenced=self._is_fenced(), may_be_live=unattended)
+            for way in troubles.ways(trouble, observed, is_fenced=self._is_fenced(), may_be_live=unattended)
         ]
 
     def _is_fenced(self) -> bool:
         return any(rung == FENCE for rung, _ in self._state.recoveries.open[self._job].tried)
 
-    def _bad_node(self, recovery: Recovery, sight: Sight) -> str:
+    def _bad_node(self, recovery: Recovery, observed: JobObservation) -> str:
         trouble = recovery.trouble
         if not trouble.node or trouble.kind == "lost" or not self._fleet.nodes[trouble.node].reachable:
             return ""
-        nodes = len({rank.node for rank in (sight.job.ranks if sight.job else ())})
+        nodes = len({rank.node for rank in (observed.job.ranks if observed.job else ())})
         if crashes := repeats.crashes_in_a_row(trouble, recovery.earlier, nodes):
             records.blame(self._state, self._job, trouble.node, crashes)
         return trouble.node if crashes or self._monitor.verdict(trouble.node) == "faulty" else ""
@@ -349,7 +358,7 @@ class Climb:
             text = f"no {'live recovery' if way == 'live' else way}: {error.text} ({error.code})"
             records.note(self._state, self._job, "refused", text, rung=rung)
 
-    async def _requeue(self, recovery: Recovery, sight: Sight) -> None:
+    async def _requeue(self, recovery: Recovery, observed: JobObservation) -> None:
         failed = [self._state.run(run) for _, run in recovery.tried]
         lines = [recovery.trouble.text, "no rung is left, so its ranks exit with status 75 to be requeued"]
         lines += [
@@ -358,20 +367,20 @@ class Climb:
         ]
         records.give_up(self._state, self._job, lines)
         with contextlib.suppress(GridctlError):  # they then give up by themselves
-            await end_job(self._fleet, self._job, sight, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
+            await end_job(self._fleet, self._job, observed, EXIT_REQUEUE, f"no rung is left: {lines[0]}")
 
 
 def _way_of(rung: str) -> str:
     return rung if rung in _TRIES_MAX else "live"
 
 
-def _is_unreported(sight: Sight, trouble: Trouble) -> bool:
+def _is_unreported(observed: JobObservation, trouble: Trouble) -> bool:
     """Return whether detection opens no incident of its own for this trouble."""
     if trouble.kind in ("stopped", "hang"):
         return True
-    is_standing = sight.job is not None and sight.job.state == "standing"
+    is_standing = observed.job is not None and observed.job.state == "standing"
     return (
-        sight.launch is not None
+        observed.launch is not None
         and not is_standing
-        and (trouble.kind == "lost" or not troubles.may_go_on_live(sight))
+        and (trouble.kind == "lost" or not troubles.may_go_on_live(observed))
     )

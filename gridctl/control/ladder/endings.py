@@ -7,7 +7,7 @@ from gridagent.wire import plain
 from gridagent.wire.runner import End
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import Call
@@ -15,12 +15,12 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.scope import Scope
 
 
-async def end_job(fleet: FleetState, job: str, sight: Sight, status: int, why: str) -> None:
+async def end_job(fleet: FleetState, job: str, observed: JobObservation, status: int, why: str) -> None:
     """Have the runners exit with `status`, and other ranks with 75. Raises `Refused`.
 
     A runner that is not reached learns it from its peers, and a rank gives up by itself later.
     """
-    runners = sight.launch.answering if sight.launch else []
+    runners = observed.launch.answering if observed.launch else []
     node_ranks = sorted({runner.of.node_rank for runner in runners} - {-1})
     calls: list[Call] = []
     # The first checks in at torchrun's exit barrier for the launchers that are gone.
@@ -28,10 +28,12 @@ async def end_job(fleet: FleetState, job: str, sight: Sight, status: int, why: s
         order = plain(End(status, why, [] if calls else node_ranks))
         calls.append(to_node(runner.node, "runner.end", job, {**order, "session": runner.of.id}, 45.0))
     watched = {runner.of.process for runner in runners}
-    for rank in sight.ranks if status else ():
+    for rank in observed.ranks if status else ():
         if rank.state in ACTIVE_STATES and rank.session not in watched:
             kind, args = ("rank.kill", {"step": -1}) if rank.stopped_unix_s else ("job.requeue", {"why": why})
-            calls.append(to_node(sight.nodes[rank.node], kind, job, {**args, "session": rank.session}, 15.0))
+            calls.append(
+                to_node(observed.nodes[rank.node], kind, job, {**args, "session": rank.session}, 15.0)
+            )
     fleet.check_may_start(job)
     user = f"o-{secrets.token_hex(8)}"
     await fleet.take_lease(user, Scope.of_nodes(call.node for call in calls))

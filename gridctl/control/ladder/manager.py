@@ -15,12 +15,12 @@ from gridctl.control.ladder import records
 from gridctl.control.ladder.cancels import EXIT_CANCELLED, Cancel
 from gridctl.control.ladder.climb import Climb, is_armed
 from gridctl.control.ladder.endings import end_job
-from gridctl.control.ladder.sights import Sights
+from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.detect.job import troubles
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import jobs_on
@@ -41,7 +41,7 @@ class Ladder:
         self, fleet: FleetState, monitor: IncidentMonitor, runs: RunManager, allocations: Allocations
     ) -> None:
         self._fleet, self._monitor, self._runs, self._allocations = fleet, monitor, runs, allocations
-        self._sights = Sights(fleet, monitor)
+        self._observer = JobObserver(fleet, monitor)
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
@@ -51,15 +51,15 @@ class Ladder:
         """Start what is due, without waiting for it."""
         if self._fleet.read_only:
             return
-        sights, state = dict(self._sights.all()), self._fleet.state
+        observations, state = dict(self._observer.all()), self._fleet.state
         in_runs = {state.run(run).job for run in state.unfinished_runs()}
         for known in self._monitor.jobs:
-            if (known.name in sights or known.name in in_runs) and self._allocations.end_of(known):
-                cancel = Cancel(self._fleet, self._monitor, self._runs, self._sights, self._allocations)
+            if (known.name in observations or known.name in in_runs) and self._allocations.end_of(known):
+                cancel = Cancel(self._fleet, self._monitor, self._runs, self._observer, self._allocations)
                 self._spawn(known.name, "cancel", partial(cancel.run, known.name))
-        for job, sight in sights.items():
-            self._keep_up(job, sight)
-            if sight.is_stalled or troubles.find(sight, self._fleet.policy.hangs):
+        for job, observed in observations.items():
+            self._keep_up(job, observed)
+            if observed.is_stalled or troubles.find(observed, self._fleet.policy.hangs):
                 self._climb(job)
         for job in self._fleet.state.recoveries.open:
             self._climb(job)
@@ -79,13 +79,15 @@ class Ladder:
         node = self._fleet.nodes.get(decision.node)
         if node is None or self._fleet.read_only or not self._fleet.policy.unattended:
             return False
-        sights = {job: self._sights.of(job) for job in ({decision.job} if decision.job else jobs_on(node))}
+        observations = {
+            job: self._observer.of(job) for job in ({decision.job} if decision.job else jobs_on(node))
+        }
         is_ours = decision.action == RECOVER or decision.kind == "peer_unreachable"
         taken = [
             job
-            for job, sight in sights.items()
-            if (is_ours or sight.is_stalled) and not (sight.job and sight.job.quorum)
-            if is_armed(self._fleet, job, sight, {node.name})
+            for job, observed in observations.items()
+            if (is_ours or observed.is_stalled) and not (observed.job and observed.job.quorum)
+            if is_armed(self._fleet, job, observed, {node.name})
         ]
         for job in taken:
             self._climb(job)
@@ -98,30 +100,30 @@ class Ladder:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _report_hang(self, job: str) -> None:
-        trouble = troubles.find(self._sights.of(job), self._fleet.policy.hangs)
+        trouble = troubles.find(self._observer.of(job), self._fleet.policy.hangs)
         if trouble and trouble.kind in ("stopped", "hang") and job not in self._fleet.state.recoveries.open:
             records.begin(self._fleet.state, job, trouble)
 
     def _climb(self, job: str) -> None:
-        parts = (self._fleet, self._monitor, self._runs, self._sights, self._allocations)
+        parts = (self._fleet, self._monitor, self._runs, self._observer, self._allocations)
         self._spawn(job, "recovery", lambda: Climb(*parts, job).run())
 
     async def _look(self, job: str) -> None:
-        await self._sights.refresh(job)
-        self._keep_up(job, self._sights.of(job))
+        await self._observer.refresh(job)
+        self._keep_up(job, self._observer.of(job))
 
-    def _keep_up(self, job: str, sight: Sight) -> None:
-        launch, fleet = sight.launch, self._fleet
+    def _keep_up(self, job: str, observed: JobObservation) -> None:
+        launch, fleet = observed.launch, self._fleet
         if launch is None or not launch.id or not launch.answering:
             return
-        absent = sight.job.absent if sight.job and sight.ranks else []
-        states = [runner.of.state for runner in sight.holders.values()]
+        absent = observed.job.absent if observed.job and observed.ranks else []
+        states = [runner.of.state for runner in observed.holders.values()]
         is_saving = (job, "cancel") in self._tasks
         if states.count("finished") + len(absent) == launch.world_size:
-            self._spawn(job, "end", lambda: end_job(fleet, job, sight, 0, "all ranks have finished"))
-        elif troubles.is_cancelled(sight) and not is_saving:
+            self._spawn(job, "end", lambda: end_job(fleet, job, observed, 0, "all ranks have finished"))
+        elif troubles.is_cancelled(observed) and not is_saving:
             why = "its launcher or scheduler has ended the job"
-            self._spawn(job, "end", lambda: end_job(fleet, job, sight, EXIT_CANCELLED, why))
+            self._spawn(job, "end", lambda: end_job(fleet, job, observed, EXIT_CANCELLED, why))
         elif changes := list(rosters.updates(launch, absent)):
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
 

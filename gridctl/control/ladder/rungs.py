@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from gridagent.wire import VARIABLES_LOST
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.ladder.sights import Sights
+from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import operate_all, operate_with_lease
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
@@ -37,9 +37,21 @@ class Rungs:
     """For one trouble of one job. `bad_node`: a node that is to be left, though it answers."""
 
     def __init__(
-        self, fleet: FleetState, runs: RunManager, sights: Sights, job: str, incident: str, bad_node: str
+        self,
+        fleet: FleetState,
+        runs: RunManager,
+        observer: JobObserver,
+        job: str,
+        incident: str,
+        bad_node: str,
     ) -> None:
-        self._fleet, self._runs, self._sights, self._job, self._bad_node = fleet, runs, sights, job, bad_node
+        self._fleet, self._runs, self._observer, self._job, self._bad_node = (
+            fleet,
+            runs,
+            observer,
+            job,
+            bad_node,
+        )
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def fence(self, trouble: Trouble) -> Plan:
@@ -50,7 +62,7 @@ class Rungs:
         """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(trouble)
         differences = [blocker.text for blocker in plan.blockers if blocker.code != NOT_PROVEN]
-        job, codes = self._sights.of(self._job).job, {blocker.code for blocker in plan.blockers}
+        job, codes = self._observer.of(self._job).job, {blocker.code for blocker in plan.blockers}
         helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST}
         if helps and job and job.replication and plan.request and not by_standbys(plan):
             with contextlib.suppress(Refused):  # a few steps are cheaper than a doubt
@@ -79,7 +91,7 @@ class Rungs:
 
     async def restart(self, _trouble: Trouble) -> Plan:
         """Start all ranks again."""
-        if (launch := self._sights.of(self._job).launch) is None:
+        if (launch := self._observer.of(self._job).launch) is None:
             raise Refused("not-possible", f"{self._job} was started without --max-restarts")
         if launch.restarts >= launch.restarts_max:
             raise Refused("restarts-used", f"all {launch.restarts_max} restarts of --max-restarts are used")
@@ -104,34 +116,34 @@ class Rungs:
         return await self._plan_request(replace(self._request, **fields))
 
     async def _plan_request(self, request: Request) -> Plan:
-        return await self._runs.plan(request, poll_only=self._sights.nodes_of(self._job, with_spares=True))
+        return await self._runs.plan(request, poll_only=self._observer.nodes_of(self._job, with_spares=True))
 
     async def _wait_for_stall(self) -> None:
         began_s = time.monotonic()
-        while (job := self._sights.of(self._job).job) and job.state != "standing":
+        while (job := self._observer.of(self._job).job) and job.state != "standing":
             step_s = max(rank.step_s_median for rank in job.ranks)
             running = [rank for rank in job.ranks if rank.state == "training"]
             is_stuck = any(rank.stopped_unix_s for rank in running) or job.sessionless
             if not running or is_stuck or time.monotonic() - began_s > max(_STALL_S, _STALL_STEPS * step_s):
                 raise Refused("rank-silent", "not all other ranks wait in the aborted step")
             await _pause(began_s)
-            await self._sights.refresh(self._job)
+            await self._observer.refresh(self._job)
 
     async def _park_in_place(self) -> None:
         """Get a spare on the GPU of each dead rank, and wait for it. Without one, the pool serves."""
         began_s, is_asked = time.monotonic(), False
         told: set[str] = set()
         while (waited_s := time.monotonic() - began_s) < _PARK_S:
-            sight = self._sights.of(self._job)
-            followed = standbys_of(sight.ranks, sight.nodes)
-            dead = [rank for rank in sight.ranks if rank.state == "lost" and rank.rank not in followed]
-            dead = [rank for rank in dead if state_of(sight.nodes[rank.node]) == "ready"]
-            parked = Counter(_parked_for(self._job, sight, {rank.node for rank in dead}))
+            observed = self._observer.of(self._job)
+            followed = standbys_of(observed.ranks, observed.nodes)
+            dead = [rank for rank in observed.ranks if rank.state == "lost" and rank.rank not in followed]
+            dead = [rank for rank in dead if state_of(observed.nodes[rank.node]) == "ready"]
+            parked = Counter(_parked_for(self._job, observed, {rank.node for rank in dead}))
             lacking = []
             for rank in dead:
                 parked[rank.node] -= 1
                 lacking += [rank] if parked[rank.node] < 0 else []
-            runners = {rank: r for rank, r in sight.holders.items() if r.answers}
+            runners = {rank: r for rank, r in observed.holders.items() if r.answers}
             idle = [runners[r.rank] for r in lacking if r.rank in runners]
             if idle := [r for r in idle if r.of.state == "failed" and r.of.id not in told]:
                 told.update(runner.of.id for runner in idle)
@@ -153,10 +165,10 @@ class Rungs:
 
     async def _park_for_runners(self) -> None:
         """Get a spare on the GPU of each runner that was killed, unless a scheduler owns that GPU."""
-        sight = self._sights.of(self._job)
-        gone = [r for r in sight.holders.values() if r.of.gone and state_of(r.node) == "ready"]
+        observed = self._observer.of(self._job)
+        gone = [r for r in observed.holders.values() if r.of.gone and state_of(r.node) == "ready"]
         gone = [r for r in gone if not (r.of.seat.allocation or r.of.seat.pod)]
-        served = set(_parked_for(self._job, sight, {runner.node.name for runner in gone}))
+        served = set(_parked_for(self._job, observed, {runner.node.name for runner in gone}))
         await self._park(
             [(r.node.name, park_args(r.gpus, r.of.owner)) for r in gone if r.node.name not in served]
         )
@@ -174,9 +186,9 @@ async def _pause(began_s: float) -> None:
     await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (time.monotonic() - began_s) / 8)))
 
 
-def _parked_for(job: str, sight: Sight, names: set[str]) -> list[str]:
+def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str]:
     """Return the node of each parked spare on these nodes that no other job owns."""
-    found = spares(sight.nodes[name] for name in names)
+    found = spares(observed.nodes[name] for name in names)
     return [spare.node for spare in found if spare.state == "parked" and spare.seat.slot_of in ("", job)]
 
 

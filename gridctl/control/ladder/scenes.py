@@ -7,7 +7,7 @@ from dataclasses import replace
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder.sights import Sights
+from gridctl.control.ladder.observer import JobObserver
 from gridctl.model.runs import Incident
 from gridctl.runbook.fixes import Scene
 
@@ -19,7 +19,7 @@ class Scenes:
     """One per controller."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
-        self._fleet, self._monitor, self._sights = fleet, monitor, Sights(fleet, monitor)
+        self._fleet, self._monitor, self._observer = fleet, monitor, JobObserver(fleet, monitor)
         self._last: Scene | None = None
         self._due_s = 0.0
 
@@ -36,10 +36,10 @@ class Scenes:
         return Scene(
             nodes=dict(fleet.nodes),
             policy=fleet.policy,
-            sights={
-                name: sight
-                for name, sight in self._sights.all()
-                if not (sight.job and sight.is_stalled and monitor.is_in_doubt(sight.job))
+            observations={
+                name: observed
+                for name, observed in self._observer.all()
+                if not (observed.job and observed.is_stalled and monitor.is_in_doubt(observed.job))
             },
             incidents=state.incidents.open(),
             runs=[state.run(run) for run in state.unfinished_runs() if not state.gives_way(run)],

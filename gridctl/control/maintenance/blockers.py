@@ -25,7 +25,7 @@ class Blockers:
 
     async def recheck(self, current: Maintenance) -> Rechecked:
         """Return the nodes that the plan has as blocked, as they are now; none if that is unknown."""
-        if current.state not in ("planned", *ACTIVE) or not any(visit.blocked for visit in current.visits):
+        if current.state not in ("planned", *ACTIVE) or not any(entry.blocked for entry in current.entries):
             return {}
         now_s = time.monotonic()
         self._checks = {
@@ -52,10 +52,10 @@ class Blockers:
             return {}
 
 
-def up_to_date(visit: MaintenanceEntry, rechecked: Rechecked) -> MaintenanceEntry:
-    """Return the visit with its present blocker, or else with the old one marked as old."""
-    if not visit.blocked:
-        return visit
-    return rechecked.get(visit.node) or replace(
-        visit, why=f"when planned: {visit.why.replace('as of now: ', '')}"
+def up_to_date(entry: MaintenanceEntry, rechecked: Rechecked) -> MaintenanceEntry:
+    """Return the entry with its present blocker, or else with the old one marked as old."""
+    if not entry.blocked:
+        return entry
+    return rechecked.get(entry.node) or replace(
+        entry, why=f"when planned: {entry.why.replace('as of now: ', '')}"
     )

@@ -93,11 +93,11 @@ class MaintenanceManager:
         rechecked = await self._blockers.recheck(self._all[name])
         current = self._all[name]
         active = (m for m in self._all.values() if m.state in ACTIVE)
-        out = join_names(visit.node for m in active for visit in m.visits if visit.phase in OUT)
+        out = join_names(entry.node for m in active for entry in m.entries if entry.phase in OUT)
         swaps = self._swaps(current)
-        visits = (up_to_date(visit, rechecked) for visit in current.visits)
-        return maintenance.with_visits(
-            current, [replace(self._with_reason(current, v, out), swaps=swaps[v.node]) for v in visits]
+        entries = (up_to_date(entry, rechecked) for entry in current.entries)
+        return maintenance.with_entries(
+            current, [replace(self._with_reason(current, v, out), swaps=swaps[v.node]) for v in entries]
         )
 
     async def tick(self) -> None:
@@ -106,9 +106,9 @@ class MaintenanceManager:
         for name in [m.id for m in self._all.values() if m.state in ACTIVE and not self._fleet.read_only]:
             self._apply_window(self._all[name])
             current = self._all[name]
-            for visit in current.visits:
-                if visit.phase in OUT:
-                    self._begin(current, visit)
+            for entry in current.entries:
+                if entry.phase in OUT:
+                    self._begin(current, entry)
             if current.state == "running":
                 self._admit(current)
             self._end_if_over(current)
@@ -126,23 +126,23 @@ class MaintenanceManager:
 
     async def _mark_done(self, current: Maintenance, request: MaintenanceRequest) -> None:
         await self._fleet.poll_now({request.node})
-        visit = next((v for v in self._all[current.id].visits if v.node == request.node), None)
-        if visit is None or not visit.awaits_person:
+        entry = next((v for v in self._all[current.id].entries if v.node == request.node), None)
+        if entry is None or not entry.awaits_person:
             raise Refused("not-now", f"{current.id} is not waiting for manual work on {request.node}")
-        if visit.work == "replace":
-            self._quarantine.check_replaced(visit.node, visit.hardware)
-        self._worker(current, visit).enter_phase(
+        if entry.work == "replace":
+            self._quarantine.check_replaced(entry.node, entry.hardware)
+        self._worker(current, entry).enter_phase(
             "testing", f"{request.gate.who} completed the work: {request.gate.reason}"
         )
 
     def _apply_window(self, current: Maintenance) -> None:
         fleet, now_unix_s = self._fleet, time.time()
         if current.state != "ending" and now_unix_s + current.terms.per_node_s > current.end_unix_s:
-            if now_unix_s > current.end_unix_s or not any(visit.phase in OUT for visit in current.visits):
+            if now_unix_s > current.end_unix_s or not any(entry.phase in OUT for entry in current.entries):
                 self._plans.record_change(current, "ending", "not enough time left in the window")
         elif current.state == "scheduled" and now_unix_s >= current.start_unix_s:
             scene = FleetView(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.state.incidents.open())
-            known = maintenance.pending(self._all.values()) | {visit.node for visit in current.visits}
+            known = maintenance.pending(self._all.values()) | {entry.node for entry in current.entries}
             deferred = sorted(maintenance.deferred(scene, current.terms).values(), key=lambda pair: pair[0])
             self._plans.record_change(
                 current,
@@ -157,56 +157,57 @@ class MaintenanceManager:
         Tests of quarantined nodes and of nodes that have come back are exempt: those are out already.
         """
         if is_automatic(current):
-            for visit in (visit for visit in current.visits if visit.phase == "waiting"):
-                self._begin(current, visit)
+            for entry in (entry for entry in current.entries if entry.phase == "waiting"):
+                self._begin(current, entry)
             return
         active = (m for m in self._all.values() if m.state in ACTIVE and not is_automatic(m))
         busy = [
-            (m.terms, v) for m in active for v in m.visits if v.phase in OUT or (m.id, v.node) in self._tasks
+            (m.terms, v) for m in active for v in m.entries if v.phase in OUT or (m.id, v.node) in self._tasks
         ]
-        taken, cases = {visit.node for _, visit in busy}, self._fleet.state.maintenance.cases
-        busy = [(terms, visit) for terms, visit in busy if not (terms.work == "none" and visit.node in cases)]
+        taken, cases = {entry.node for _, entry in busy}, self._fleet.state.maintenance.cases
+        busy = [(terms, entry) for terms, entry in busy if not (terms.work == "none" and entry.node in cases)]
         limits = [current.terms, *(terms for terms, _ in busy)]
         slots, per_rack = min(t.max_parallel for t in limits) - len(busy), min(t.per_rack for t in limits)
-        racks = Counter(visit.rack for _, visit in busy)
-        waiting = [visit for visit in current.visits if visit.phase == "waiting" and visit.node not in taken]
-        for visit in sorted(waiting, key=lambda v: self._worker(current, v).tries):
-            fits = (slots > 0 and racks[visit.rack] < per_rack) or (
-                visit.work == "none" and visit.node in cases
+        racks = Counter(entry.rack for _, entry in busy)
+        waiting = [entry for entry in current.entries if entry.phase == "waiting" and entry.node not in taken]
+        for entry in sorted(waiting, key=lambda v: self._worker(current, v).tries):
+            fits = (slots > 0 and racks[entry.rack] < per_rack) or (
+                entry.work == "none" and entry.node in cases
             )
-            if fits and self._begin(current, visit):
-                racks[visit.rack] += 1
+            if fits and self._begin(current, entry):
+                racks[entry.rack] += 1
                 slots -= 1
 
     def _end_if_over(self, current: Maintenance) -> None:
-        phases = Counter(visit.phase for visit in current.visits)
+        phases = Counter(entry.phase for entry in current.entries)
         if any(name == current.id for name, _ in self._tasks) or phases.keys() & OUT:
             return
         if phases["waiting"] and current.state != "ending":
             return
-        for visit in current.visits:
+        for entry in current.entries:
             if (
-                (worker := self._workers.pop((current.id, visit.node), None))
-                and visit.phase == "waiting"
+                (worker := self._workers.pop((current.id, entry.node), None))
+                and entry.phase == "waiting"
                 and worker.why
             ):
                 worker.enter_phase("left", worker.why)
         complete = all(
-            visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in current.visits
+            entry.phase == ("quarantined" if entry.work == "evict" else "renewed")
+            for entry in current.entries
         )
-        why = f"{phases['renewed']} of {len(current.visits)} serviced" + f"; {current.why}" * (
+        why = f"{phases['renewed']} of {len(current.entries)} serviced" + f"; {current.why}" * (
             current.state != "running"
         )
         self._plans.record_change(current, "done" if complete else "ended", why)
 
-    def _begin(self, current: Maintenance, visit: MaintenanceEntry) -> bool:
-        worker = self._worker(current, visit)
-        if due := (current.id, visit.node) not in self._tasks and time.monotonic() >= worker.retry_at_s:
-            self._tasks[current.id, visit.node] = asyncio.create_task(worker.advance())
+    def _begin(self, current: Maintenance, entry: MaintenanceEntry) -> bool:
+        worker = self._worker(current, entry)
+        if due := (current.id, entry.node) not in self._tasks and time.monotonic() >= worker.retry_at_s:
+            self._tasks[current.id, entry.node] = asyncio.create_task(worker.advance())
         return due
 
-    def _worker(self, current: Maintenance, visit: MaintenanceEntry) -> NodeMaintenance:
-        if (key := (current.id, visit.node)) not in self._workers:
+    def _worker(self, current: Maintenance, entry: MaintenanceEntry) -> NodeMaintenance:
+        if (key := (current.id, entry.node)) not in self._workers:
             self._workers[key] = self._new_worker(*key)
         return self._workers[key]
 
@@ -223,12 +224,12 @@ class MaintenanceManager:
                 )
         return found
 
-    def _with_reason(self, current: Maintenance, visit: MaintenanceEntry, out: str) -> MaintenanceEntry:
-        worker = self._workers.get((current.id, visit.node))
-        queued = (current.state, visit.phase) == ("running", "waiting") and out
+    def _with_reason(self, current: Maintenance, entry: MaintenanceEntry, out: str) -> MaintenanceEntry:
+        worker = self._workers.get((current.id, entry.node))
+        queued = (current.state, entry.phase) == ("running", "waiting") and out
         met = worker.why if worker and not worker.is_outdated else ""
-        if worker and worker.is_outdated and visit.phase in OUT:
+        if worker and worker.is_outdated and entry.phase in OUT:
             met = "trying again"
-        why = met or visit.why or (f"after {out}" if queued else "")
-        refused = (current.state, visit.phase) == ("running", "waiting") and bool(met)
-        return replace(visit, why=why, blocked=visit.blocked or refused)
+        why = met or entry.why or (f"after {out}" if queued else "")
+        refused = (current.state, entry.phase) == ("running", "waiting") and bool(met)
+        return replace(entry, why=why, blocked=entry.blocked or refused)

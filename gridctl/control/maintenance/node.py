@@ -141,24 +141,24 @@ class NodeMaintenance:
 
     def enter_phase(self, phase: str, why: str) -> None:
         """Journal the transition to `phase`. Raises `Refused`."""
-        visit = (
+        entry = (
             self._with_initial_state()
             if phase == "leaving" and self._entry.phase == "waiting"
             else self._entry
         )
         if phase == "quarantined":
-            if visit.work != "evict":
+            if entry.work != "evict":
                 self._pause(why)
             self._quarantine.enter(self._name, why, self._gate.who)
-        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time(), blocked=False, entered=[])
+        entry = replace(entry, phase=phase, why=why, at_unix_s=time.time(), blocked=False, entered=[])
         about = {
             "what": "visit",
             "id": self._id,
             "node": self._name,
-            "incident": visit.incident,
+            "incident": entry.incident,
             "state": phase,
         }
-        details = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
+        details = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(entry)}
         self._fleet.state.append("audit", about | details)
         self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
 
@@ -199,38 +199,38 @@ class NodeMaintenance:
         return "reopening", failure
 
     async def _drain(self) -> Next:
-        fleet, scene, visit = self._fleet, await self._scene(), self._entry
-        if why := skip_reason(scene, visit):
+        fleet, scene, entry = self._fleet, await self._scene(), self._entry
+        if why := skip_reason(scene, entry):
             return "reopening", why
         status = await self._status()
         if not status.cordoned:
             return "left", "its cordon was lifted"
         if self._jobs():
             return "leaving", "a new rank appeared on it"
-        if visit.work == "evict":
-            return "quarantined", f"{fleet.state.incident(visit.incident).title} ({visit.incident})"
+        if entry.work == "evict":
+            return "quarantined", f"{fleet.state.incident(entry.incident).title} ({entry.incident})"
         self._check_may_continue(scene, self._maintenance.terms.soak_s)
         for where in (seen.scheduler for seen in scene.scheduling.of(self._name) if not seen.closed):
             why = self._schedulers.problem(where) or f"a manual resume in {where} is not overridden"
             raise _not_yet(f"{where} does not show it as drained; {why}")
-        for job, why in blocking_jobs(scene, visit):
+        for job, why in blocking_jobs(scene, entry):
             raise _not_yet(f"it drains at job end: {job.title}, {why}")
         if pods := [job for job in scene.jobs_on[self._name] if job.scheduler == KUBERNETES]:
             await self._schedulers.evict_idle(
-                self._name, [pod.id for pod in pods], self._gate, visit.incident
+                self._name, [pod.id for pod in pods], self._gate, entry.incident
             )
             raise _not_yet(f"{pods[0].title} has not ended yet")
         for spare in status.spares:
             await self._operate("spare.end", {"session": spare.session})
         if any(job.pool for job in scene.jobs_on[self._name]):
             await self._slurm("release")
-        if visit.work in POWERS_OFF and any(
+        if entry.work in POWERS_OFF and any(
             job.scheduler == SLURM and not job.pool for job in scene.jobs_on[self._name]
         ):
             await self._slurm("shrink")
         await self._operate("node.clear", {})
-        purged = await self._purge(status.serial) if visit.work in ("repair", "replace") else ""
-        return ("testing" if visit.work == "none" else "working"), f"no longer in use{purged}"
+        purged = await self._purge(status.serial) if entry.work in ("repair", "replace") else ""
+        return ("testing" if entry.work == "none" else "working"), f"no longer in use{purged}"
 
     async def _purge(self, serial: str) -> str:
         """Purge the node, or flag it with a ticket. Returns a note to append."""
@@ -289,19 +289,19 @@ class NodeMaintenance:
         )
 
     async def _return(self) -> Next:
-        fleet, visit = self._fleet, self._entry
+        fleet, entry = self._fleet, self._entry
         if (case := fleet.state.maintenance.cases.get(self._name)) and case.test != self._id:
-            return "left", f"{visit.why}, but it is in quarantine: {case.reason}"
-        self._quarantine.release(self._name, visit.why, self._gate.who)
-        close_incident(fleet.state, visit.incident, f"{self._name} was serviced ({self._id})")
-        return "renewed", visit.why + await self._return_to_service()
+            return "left", f"{entry.why}, but it is in quarantine: {case.reason}"
+        self._quarantine.release(self._name, entry.why, self._gate.who)
+        close_incident(fleet.state, entry.incident, f"{self._name} was serviced ({self._id})")
+        return "renewed", entry.why + await self._return_to_service()
 
     async def _reopen(self) -> Next:
-        fleet, visit = self._fleet, self._entry
-        out = visit.cordoned or self._name in fleet.state.maintenance.cases
+        fleet, entry = self._fleet, self._entry
+        out = entry.cordoned or self._name in fleet.state.maintenance.cases
         if out or self._monitor.verdict(self._name) == "faulty":
-            return "left", f"{visit.why}; its cordon is unchanged"
-        return "left", visit.why + await self._return_to_service()
+            return "left", f"{entry.why}; its cordon is unchanged"
+        return "left", entry.why + await self._return_to_service()
 
     def _phase_after_timeout(self, phase: str, error: GridctlError) -> Next | None:
         """Return the next phase if the node cannot wait for `error` to clear any longer, else None."""
@@ -325,29 +325,29 @@ class NodeMaintenance:
 
     async def _return_to_service(self) -> str:
         """Lift gridctl's cordon and park spares where the node had processes. Returns a note to append."""
-        fleet, visit = self._fleet, self._entry
+        fleet, entry = self._fleet, self._entry
         if (await self._status()).cordon_owner == "gridctl":
             await self._manager.uncordon(
-                self._name, self._gate, repaired=visit.cordoned or bool(visit.incident)
+                self._name, self._gate, repaired=entry.cordoned or bool(entry.incident)
             )
         scene, status = await self._scene(), await self._status()
         for seen in scene.scheduling.of(self._name):
             if fleet.state.drains.get(seen.scheduler, self._name):
                 raise _not_yet(f"{seen.scheduler} has not been updated yet")
         if why := scene.scheduling.taken(self._name) or status.cordon_reason:
-            return "" if why == visit.why else f"; {why}"
-        if is_automatic(self._maintenance) and not visit.allocations:
+            return "" if why == entry.why else f"; {why}"
+        if is_automatic(self._maintenance) and not entry.allocations:
             return ""  # the pool parks them, once it has checked that their GPUs are free
         had = [process.gpus for process in status.spares] + [
             process.gpus for process in active_ranks(scene.nodes[self._name])
         ]
         try:
-            for number, (gpus, owner) in enumerate(zip_longest(visit.parks, visit.park_owners)):
+            for number, (gpus, owner) in enumerate(zip_longest(entry.parks, entry.park_owners)):
                 if gpus in had:
                     had.remove(gpus)
                 else:
                     await self._operate("spare.park", park_args(gpus, owner), f"park-{number}", 300.0)
-            if rejoins_pool(scene, visit):
+            if rejoins_pool(scene, entry):
                 await self._slurm("hold")
         except Refused as error:
             if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to show it idle
@@ -421,16 +421,16 @@ class NodeMaintenance:
 
     def _with_initial_state(self) -> MaintenanceEntry:
         node = self._fleet.nodes[self._name]
-        seated: list[RankStatus | SpareStatus] = [*active_ranks(node), *status_of(node).spares]
+        placed: list[RankStatus | SpareStatus] = [*active_ranks(node), *status_of(node).spares]
         return replace(
             self._entry,
             jobs=self._jobs(),
             ranks=len(active_ranks(node)),
             cordoned=status_of(node).cordoned,
             hardware=self._quarantine.hardware(self._name),
-            parks=[p.gpus for p in seated if not p.seat.managed],
-            park_owners=[p.owner for p in seated if not p.seat.managed],
-            allocations=sorted({p.seat.allocation for p in seated} - {""}),
+            parks=[p.gpus for p in placed if not p.seat.managed],
+            park_owners=[p.owner for p in placed if not p.seat.managed],
+            allocations=sorted({p.seat.allocation for p in placed} - {""}),
             pods=sorted(pods_of(status_of(node))),
             pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )
@@ -486,7 +486,7 @@ class NodeMaintenance:
 
     @property
     def _entry(self) -> MaintenanceEntry:
-        return next(visit for visit in self._maintenance.visits if visit.node == self._name)
+        return next(entry for entry in self._maintenance.entries if entry.node == self._name)
 
     @property
     def _gate(self) -> Gate:

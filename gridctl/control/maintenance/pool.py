@@ -140,9 +140,9 @@ class SparePool:
                 for gpu in (gpu for move in plan.moves for gpu in move.gpus):
                     survey.evacuated_unix_s[plan.node][gpu] = plan.created_unix_s
         for current in self._records.maintenances.values():
-            for visit in current.visits if current.state in ACTIVE else ():
-                if visit.phase in OUT or is_automatic(current):
-                    survey.busy[visit.node] = f"maintenance {current.id}: {visit.phase}"
+            for entry in current.entries if current.state in ACTIVE else ():
+                if entry.phase in OUT or is_automatic(current):
+                    survey.busy[entry.node] = f"maintenance {current.id}: {entry.phase}"
         return survey
 
     def _tend(self, node: Node, survey: _Survey) -> None:

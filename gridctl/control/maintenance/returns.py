@@ -88,7 +88,7 @@ class Returns:
         began_unix_s, test_id = state.maintenance.pool_tests.get(name, (0.0, ""))
         test = state.maintenance.maintenances.get(test_id)
         if test and test.state == "ended" and began_unix_s > (swapped_unix_s or lost_unix_s):
-            return partial(self._give_up, name, f"its test did not finish: {test.visits[0].why or test.why}")
+            return partial(self._give_up, name, f"its test did not finish: {test.entries[0].why or test.why}")
         if not (why := self._why_not_well(name, status) or why_not_idle(status, processes)):
             return partial(self._start_test, name, status)
         self._waiting_s[name] = waiting_s

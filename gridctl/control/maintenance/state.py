@@ -53,13 +53,13 @@ class MaintenancePlans:
         scene, hours = await self.scene(name), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
         test = self.plan(terms, scene)
-        blocker = test.visits[0].why if test.visits[0].blocked else ""
+        blocker = test.entries[0].why if test.entries[0].blocked else ""
         if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else blocker:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
         return test
 
     def write(self, planned: Maintenance, who: str) -> Maintenance:
-        nodes = compress(visit.node for visit in planned.visits)
+        nodes = compress(entry.node for entry in planned.entries)
         self.record_change(planned, "planned", f"{nodes} in {planned.terms.window}", who, maintenance=planned)
         return planned
 
@@ -75,7 +75,7 @@ class MaintenancePlans:
             )
         old = self._all.get(current.replaces)
         if old and (
-            begun := {visit.node for visit in current.visits} & {v.node for v in old.visits} - old.untouched
+            begun := {entry.node for entry in current.entries} & {v.node for v in old.entries} - old.untouched
         ):
             raise Refused(
                 "stale-plan", f"{old.id} has since started on {compress(begun)}: pause it and replan"

@@ -28,7 +28,7 @@ SETTLE_S = 3.0
 _PAUSE_FACTOR = 3.0
 
 
-class Sight(msgspec.Struct, frozen=True, kw_only=True):
+class JobObservation(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. `job` is None while it has no rank, and `launch` if it has no runners."""
 
     job: Job | None
@@ -65,15 +65,21 @@ class Sight(msgspec.Struct, frozen=True, kw_only=True):
         return bool(states & {"failed", "stopped"}) or any(rank.state == "standing" for rank in self.ranks)
 
 
-def find(sight: Sight, hangs: Hangs) -> Trouble | None:
-    """Return the first cause; None if all is well, or it is too early to say (see `Sight.is_stalled`)."""
-    launch, job = sight.launch, sight.job
-    if (launch and not launch.id) or (job and job.quorum) or is_ending(sight):
+def find(observed: JobObservation, hangs: Hangs) -> Trouble | None:
+    """Return the first cause; None if all is well, or it is too early to say (see `is_stalled`)."""
+    launch, job = observed.launch, observed.job
+    if (launch and not launch.id) or (job and job.quorum) or is_ending(observed):
         return None
-    causes = (_lost(sight), _failed(sight), _stopped(sight), _consequences(sight), _hung(sight, hangs))
+    causes = (
+        _lost(observed),
+        _failed(observed),
+        _stopped(observed),
+        _consequences(observed),
+        _hung(observed, hangs),
+    )
     if (found := next((trouble for cause in causes for trouble in cause), None)) is None:
         return None
-    if job and sight.ranks:
+    if job and observed.ranks:
         found = replace(found, epoch=job.epoch, step=job.step)
     if launch is None:
         return found
@@ -86,42 +92,44 @@ def find(sight: Sight, hangs: Hangs) -> Trouble | None:
     )
 
 
-def may_go_on_live(sight: Sight) -> bool:
+def may_go_on_live(observed: JobObservation) -> bool:
     """Return whether the job's surviving ranks can wait for a dead one's replacement."""
-    job = sight.job
+    job = observed.job
     return bool(
         job and job.attempts and not job.sessionless and any(r.state in ACTIVE_STATES for r in job.ranks)
     )
 
 
-def ways(trouble: Trouble, sight: Sight, *, is_fenced: bool = False, may_be_live: bool = True) -> list[str]:
+def ways(
+    trouble: Trouble, observed: JobObservation, *, is_fenced: bool = False, may_be_live: bool = True
+) -> list[str]:
     """Return the ways to get a job going, best first: fence, live, restart, differing (live too), shrink."""
-    if not (may_be_live and may_go_on_live(sight)) or trouble.kind == "hang":
+    if not (may_be_live and may_go_on_live(observed)) or trouble.kind == "hang":
         return ["restart"]
     is_waited_for = trouble.kind == "stopped" or (
         trouble.kind == "lost"
-        and bool(sight.job and sight.job.state != "standing")
-        and not (sight.is_stalled and is_fenced)
+        and bool(observed.job and observed.job.state != "standing")
+        and not (observed.is_stalled and is_fenced)
     )
-    shrinks = any(rank.protection.shrinks for rank in sight.ranks)
+    shrinks = any(rank.protection.shrinks for rank in observed.ranks)
     return [*["fence"] * is_waited_for, "live", "restart", "differing", *["shrink"] * shrinks]
 
 
-def is_ending(sight: Sight) -> bool:
+def is_ending(observed: JobObservation) -> bool:
     """Return whether a launcher has told a rank to end, and it is not known yet whether the job goes on."""
     return any(
         runner.of.state == "cancelled"
         and runner.node.reachable
-        and (not runner.of.gone or _age_s(sight, runner, runner.of.changed_unix_s) < SILENT_S)
-        for runner in sight.holders.values()
+        and (not runner.of.gone or _age_s(observed, runner, runner.of.changed_unix_s) < SILENT_S)
+        for runner in observed.holders.values()
     )
 
 
-def is_cancelled(sight: Sight) -> bool:
+def is_cancelled(observed: JobObservation) -> bool:
     """Return whether somebody has ended the job, and not merely a pod of it or a node's operating system."""
-    if sight.launch is None or is_ending(sight):
+    if observed.launch is None or is_ending(observed):
         return False
-    own = [r for r in sight.launch.runners if r.node.reachable and not r.of.borrowed]
+    own = [r for r in observed.launch.runners if r.node.reachable and not r.of.borrowed]
     cancelled = [runner for runner in own if runner.of.state == "cancelled"]
     # A launcher also ends its other tasks when one has been killed.
     broken = {r.node.name for r in own if r.of.gone and r.of.state not in ("cancelled", "finished")}
@@ -129,54 +137,60 @@ def is_cancelled(sight: Sight) -> bool:
     return bool(by_person or (cancelled and not any(runner.answers for runner in own)))
 
 
-def _age_s(sight: Sight, runner: Runner, t_unix_s: float) -> float:
-    return sight.now_unix_s - runner.local(t_unix_s)
+def _age_s(observed: JobObservation, runner: Runner, t_unix_s: float) -> float:
+    return observed.now_unix_s - runner.local(t_unix_s)
 
 
-def _lost(sight: Sight) -> Iterator[Trouble]:
+def _lost(observed: JobObservation) -> Iterator[Trouble]:
     """A node that has never answered this controller, or has rebooted, is known only from its peers."""
     missed: dict[str, float] = {}
-    for runner in sight.holders.values():
+    for runner in observed.holders.values():
         for name, since_unix_s in runner.of.missing.items() if runner.answers else ():
             missed[name] = max(missed.get(name, 0.0), runner.local(since_unix_s))
-    silent = {r.node.name for r in sight.holders.values() if not r.node.reachable}
-    silent |= {rank.node for rank in sight.ranks if rank.state == "unknown"}
-    if sight.launch:
+    silent = {r.node.name for r in observed.holders.values() if not r.node.reachable}
+    silent |= {rank.node for rank in observed.ranks if rank.state == "unknown"}
+    if observed.launch:
         known = {
-            *sight.holders,
-            *(rank.rank for rank in sight.ranks),
-            *(sight.job.absent if sight.job else ()),
+            *observed.holders,
+            *(rank.rank for rank in observed.ranks),
+            *(observed.job.absent if observed.job else ()),
         }
-        silent |= missed.keys() if len(known) < sight.launch.world_size else set()
-    stepped_unix_s = max((r.t_step_unix_s - sight.nodes[r.node].skew_s for r in sight.ranks), default=0.0)
-    for name in sorted(silent & sight.nodes.keys()):
-        node = sight.nodes[name]
+        silent |= missed.keys() if len(known) < observed.launch.world_size else set()
+    stepped_unix_s = max(
+        (r.t_step_unix_s - observed.nodes[r.node].skew_s for r in observed.ranks), default=0.0
+    )
+    for name in sorted(silent & observed.nodes.keys()):
+        node = observed.nodes[name]
         since_unix_s = missed.get(name) or node.seen_unix_s
-        silent_s = sight.now_unix_s - since_unix_s
-        is_missed = name in missed and silent_s > MISSED_S and sight.now_unix_s - stepped_unix_s > SETTLE_S
-        is_down = name in sight.down and stepped_unix_s < since_unix_s + SILENT_S
-        if is_missed or (silent_s > SILENT_S and (is_down or sight.is_stalled)):
+        silent_s = observed.now_unix_s - since_unix_s
+        is_missed = name in missed and silent_s > MISSED_S and observed.now_unix_s - stepped_unix_s > SETTLE_S
+        is_down = name in observed.down and stepped_unix_s < since_unix_s + SILENT_S
+        if is_missed or (silent_s > SILENT_S and (is_down or observed.is_stalled)):
             how = "has lost its ranks" if node.reachable else "does not answer"
             yield Trouble(kind="lost", text=f"{name} {how}", since_unix_s=since_unix_s, node=name)
 
 
-def _waits_for_node(sight: Sight) -> bool:
-    return any(r.of.missing or not r.node.reachable for r in sight.holders.values()) or any(
-        rank.state == "unknown" for rank in sight.ranks
+def _waits_for_node(observed: JobObservation) -> bool:
+    return any(r.of.missing or not r.node.reachable for r in observed.holders.values()) or any(
+        rank.state == "unknown" for rank in observed.ranks
     )
 
 
-def _failures(sight: Sight) -> list[Trouble]:
+def _failures(observed: JobObservation) -> list[Trouble]:
     found = [
-        _of_runner(sight, rank, runner) for rank, runner in sight.holders.items() if runner.node.reachable
+        _of_runner(observed, rank, runner)
+        for rank, runner in observed.holders.items()
+        if runner.node.reachable
     ]
-    if sight.is_stalled:
-        dead = (rank for rank in sight.ranks if rank.state in GIVEN_UP and rank.rank not in sight.holders)
-        found += [_of_session(sight, rank) for rank in dead]
+    if observed.is_stalled:
+        dead = (
+            rank for rank in observed.ranks if rank.state in GIVEN_UP and rank.rank not in observed.holders
+        )
+        found += [_of_session(observed, rank) for rank in dead]
     return sorted(filter(None, found), key=lambda trouble: trouble.since_unix_s)
 
 
-def _of_runner(sight: Sight, rank: int, runner: Runner) -> Trouble | None:
+def _of_runner(observed: JobObservation, rank: int, runner: Runner) -> Trouble | None:
     status, name = runner.of, runner.node.name
     about = Trouble(
         kind="signal", text="", since_unix_s=runner.local(status.changed_unix_s), node=name, rank=rank
@@ -188,7 +202,9 @@ def _of_runner(sight: Sight, rank: int, runner: Runner) -> Trouble | None:
         return replace(about, kind=how.kind, text=text, status=how.status, signature=signature)
     if status.gone and status.state != "finished":
         what = "was told to end" if status.state == "cancelled" else "has exited"
-        return replace(about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=sight.now_unix_s)
+        return replace(
+            about, text=f"rank {rank} on {name}: its runner {what}", since_unix_s=observed.now_unix_s
+        )
     return None
 
 
@@ -202,8 +218,8 @@ def _requeued(runner: Runner, rank: int) -> list[RankExit]:
     ]
 
 
-def _of_session(sight: Sight, rank: Rank) -> Trouble:
-    status = sight.nodes[rank.node].status
+def _of_session(observed: JobObservation, rank: Rank) -> Trouble:
+    status = observed.nodes[rank.node].status
     exits: list[RankExit] = [e for e in (status.exits if status else ()) if e.session == rank.session]
     text = f"rank {rank.rank} on {rank.node}: {describe(exits[-1]) if exits else 'its process has exited'}"
     detail = exits[-1].detail if exits and exits[-1].how == "failed" else ""
@@ -211,31 +227,31 @@ def _of_session(sight: Sight, rank: Rank) -> Trouble:
     return Trouble(
         kind="out_of_memory" if "MemoryError" in raised else "exception" if raised else "signal",
         text=f"{text}: {detail}" if detail else text,
-        since_unix_s=exits[-1].t_unix_s - sight.nodes[rank.node].skew_s if exits else sight.now_unix_s,
+        since_unix_s=exits[-1].t_unix_s - observed.nodes[rank.node].skew_s if exits else observed.now_unix_s,
         node=rank.node,
         rank=rank.rank,
         signature=raised,
     )
 
 
-def _failed(sight: Sight) -> Iterator[Trouble]:
+def _failed(observed: JobObservation) -> Iterator[Trouble]:
     """A rank may fail in any way when its peer's node is lost, so the script is not blamed too early."""
-    for trouble in _failures(sight):
-        is_early = _waits_for_node(sight) and sight.now_unix_s - trouble.since_unix_s < MISSED_S
+    for trouble in _failures(observed):
+        is_early = _waits_for_node(observed) and observed.now_unix_s - trouble.since_unix_s < MISSED_S
         if trouble.kind != "connection" and not is_early:
             yield trouble
 
 
-def _stopped(sight: Sight) -> Iterator[Trouble]:
-    since = {r.rank: (r.node, r.stopped_unix_s) for r in sight.ranks if r.state == "training"}
-    for rank, runner in sight.holders.items():
+def _stopped(observed: JobObservation) -> Iterator[Trouble]:
+    since = {r.rank: (r.node, r.stopped_unix_s) for r in observed.ranks if r.state == "training"}
+    for rank, runner in observed.holders.items():
         runs = runner.answers and runner.of.state == "running" and not runner.of.suspended
         since[rank] = runner.node.name, runner.of.activity.stopped_unix_s if runs else 0.0
     stopped = {rank: found for rank, found in since.items() if found[1]}
-    if len(stopped) == len(since) > 1 and not sight.is_stalled:  # somebody has paused the whole job
+    if len(stopped) == len(since) > 1 and not observed.is_stalled:  # somebody has paused the whole job
         return
     for rank, (name, t_unix_s) in sorted(stopped.items()):
-        node = sight.nodes[name]
+        node = observed.nodes[name]
         if node.status and node.status.now_unix_s - t_unix_s > STOPPED_S:
             text = f"rank {rank} on {name} is stopped by a signal"
             yield Trouble(
@@ -243,41 +259,41 @@ def _stopped(sight: Sight) -> Iterator[Trouble]:
             )
 
 
-def _consequences(sight: Sight) -> Iterator[Trouble]:
+def _consequences(observed: JobObservation) -> Iterator[Trouble]:
     """Yield what is left if no cause turns up."""
-    wait_s = MISSED_S if _waits_for_node(sight) else SETTLE_S
-    if any(r.stopped_unix_s for r in sight.ranks) or any(
-        r.of.activity.stopped_unix_s for r in sight.holders.values() if r.of.state == "running"
+    wait_s = MISSED_S if _waits_for_node(observed) else SETTLE_S
+    if any(r.stopped_unix_s for r in observed.ranks) or any(
+        r.of.activity.stopped_unix_s for r in observed.holders.values() if r.of.state == "running"
     ):
         wait_s = max(wait_s, STOPPED_S + SETTLE_S)
-    yield from (found for found in _failures(sight) if sight.now_unix_s - found.since_unix_s > wait_s)
-    for runner in sight.holders.values():
+    yield from (found for found in _failures(observed) if observed.now_unix_s - found.since_unix_s > wait_s)
+    for runner in observed.holders.values():
         is_left = runner.answers and runner.of.state == "stopped"
-        if is_left and _age_s(sight, runner, runner.of.changed_unix_s) > SETTLE_S:
+        if is_left and _age_s(observed, runner, runner.of.changed_unix_s) > SETTLE_S:
             since_unix_s = runner.local(runner.of.changed_unix_s)
             yield Trouble(kind="interrupted", text="a restart did not finish", since_unix_s=since_unix_s)
-    if sight.ranks and all(rank.state == "standing" for rank in sight.ranks):
-        since_unix_s = max(rank.t_step_unix_s - sight.nodes[rank.node].skew_s for rank in sight.ranks)
-        if sight.now_unix_s - since_unix_s > SETTLE_S:
+    if observed.ranks and all(rank.state == "standing" for rank in observed.ranks):
+        since_unix_s = max(rank.t_step_unix_s - observed.nodes[rank.node].skew_s for rank in observed.ranks)
+        if observed.now_unix_s - since_unix_s > SETTLE_S:
             yield Trouble(
                 kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s
             )
 
 
-def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
+def _hung(observed: JobObservation, hangs: Hangs) -> Iterator[Trouble]:
     """Any sign of life of any rank keeps the job alive: one evaluates or saves while the others wait."""
-    runners = {rank: r for rank, r in sight.holders.items() if r.of.state == "running"}
+    runners = {rank: r for rank, r in observed.holders.items() if r.of.state == "running"}
     seen = [runner.of.activity for runner in runners.values()]
     if (
         not runners
-        or (sight.job and sight.job.state == "resuming")  # it waits for gridctl, and gives up by itself
+        or (observed.job and observed.job.state == "resuming")  # it waits for gridctl, and gives up by itself
         or any(a.traced or not a.progress_unix_s for a in seen)
         or all(a.stopped_unix_s for a in seen)
     ):
         return
     if any(not runner.answers or runner.of.suspended for runner in runners.values()):
         return
-    steps = (rank.t_step_unix_s - sight.nodes[rank.node].skew_s for rank in sight.ranks)
+    steps = (rank.t_step_unix_s - observed.nodes[rank.node].skew_s for rank in observed.ranks)
     marks = (r.local(max(r.of.activity.progress_unix_s, r.of.started_unix_s)) for r in runners.values())
     since_unix_s = max([*steps, *marks])
     # By the oldest report, so that a controller that lags does not take that for the job's silence.
@@ -288,9 +304,11 @@ def _hung(sight: Sight, hangs: Hangs) -> Iterator[Trouble]:
         return
     # A rank that waits for NCCL keeps a CPU and its GPU busy.
     awake = [r for r in runners.values() if not (r.of.activity.in_collective and r.gpus)]
-    if any(sight.gpu_state(runner) == "working" for runner in awake):
+    if any(observed.gpu_state(runner) == "working" for runner in awake):
         return
-    busy = [r for r in awake if sight.gpu_state(r) or _age_s(sight, r, r.of.activity.busy_unix_s) < idle_s]
+    busy = [
+        r for r in awake if observed.gpu_state(r) or _age_s(observed, r, r.of.activity.busy_unix_s) < idle_s
+    ]
     if busy and quiet_s <= max(hangs.busy_s, idle_s):
         return
     counts = {rank: runner.of.activity.collectives for rank, runner in runners.items()}

@@ -17,7 +17,7 @@ from gridctl.model.recovery.proofs import Proved
 from gridctl.model.recovery.quorum import Quorum
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Run
-from gridctl.model.security.team import Seat
+from gridctl.model.security.team import TeamStatus
 
 #: A GPU's letter by its worst finding, or `blind` while it is unmonitored.
 LETTERS = {"": ".", "info": "i", "warning": "w", "critical": "c", "fatal": "f", "blind": "?"}
@@ -197,7 +197,7 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     incidents: list[IncidentRow] | None = None
     runs: list[Run] | None = None  #: unfinished runs and the newest finished ones, with their steps
     maintenances: list[MaintenanceRow] | None = None  #: earliest first
-    seat: Seat | None = None  #: in every line; None: there is no team
+    team: TeamStatus | None = msgspec.field(default=None, name="seat")  #: in every line; None: no team
 
 
 class Picture(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,7 +212,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     incidents: list[IncidentRow] = []
     runs: list[Run] = []
     maintenances: list[MaintenanceRow] | None = None  #: None: not reported, as in a replay
-    seat: Seat | None = None
+    team: TeamStatus | None = msgspec.field(default=None, name="seat")
 
     def state_of(self, job: Job | JobRow) -> str:
         """Return a job's state for people."""
@@ -246,7 +246,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
                 nodes.pop(name, None)
         return Picture(
             t_unix_s=line.t_unix_s,
-            seat=line.seat,
+            team=line.team,
             health=before.health if line.health is None else line.health,
             nodes=nodes,
             jobs=before.jobs if line.jobs is None else line.jobs,

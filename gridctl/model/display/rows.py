@@ -213,11 +213,11 @@ def maintenance_rows(maintenances: Iterable[Maintenance]) -> list[MaintenanceRow
         MaintenanceRow(
             id=active.id,
             state=active.state,
-            nodes=active.terms.nodes or compress([visit.node for visit in active.visits]),
+            nodes=active.terms.nodes or compress([entry.node for entry in active.entries]),
             work=active.terms.work,
             start_unix_s=active.start_unix_s,
             end_unix_s=active.end_unix_s,
-            phases=dict(Counter(visit.phase for visit in active.visits)),
+            phases=dict(Counter(entry.phase for entry in active.entries)),
             why=active.why[:_WHY_CHARS_MAX],
         )
         for active in sorted((m for m in maintenances if m.state in ACTIVE), key=lambda m: m.start_unix_s)

@@ -119,8 +119,8 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ("pending", "approved")
 
 
-class Seat(msgspec.Struct, frozen=True, kw_only=True):
-    """What one person's console knows of the team."""
+class TeamStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The caller's role and the open approvals, as sent to a console."""
 
     caller: Caller
     second_person: bool  #: whether approvals are required: at least two people may act

@@ -155,7 +155,7 @@ def why_unfit(spare: Spare, node: Node, policy: Policy, barred: str) -> str:
     return next((blocker.text for blocker in found if blocker.fatal), barred)
 
 
-def seat_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
+def placement_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
     """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
     if foreign := list(owner_blockers(rank, spare)):
         yield from foreign

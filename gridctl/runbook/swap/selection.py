@@ -225,7 +225,7 @@ def choose_spares(
             status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
         )
         mig = any((process.node, gpu) in split for process in (rank, spare) for gpu in process.gpus)
-        differ += preflight.seat_blockers(rank, spare, mig=mig)
+        differ += preflight.placement_blockers(rank, spare, mig=mig)
     return replace(chosen, blockers=[b for b in differ if not b.fatal or b.code == "spare-size"])
 
 

@@ -13,7 +13,7 @@ from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
 from gridctl.model.policy import Policy
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
-from gridctl.runbook.swap.preflight import fatal, node_blockers, seat_blockers, spare_blockers
+from gridctl.runbook.swap.preflight import fatal, node_blockers, placement_blockers, spare_blockers
 
 NO_CLAIMS = Claims()
 #: Number of nodes in the ranking that a plan shows.
@@ -196,7 +196,7 @@ def _spare_blockers(
     assert source.status is not None
     found = list(node_blockers(node, ranks[0].job, policy))
     found += spare_blockers(source.status, len(ranks[0].gpus), spare, node, policy)
-    found += seat_blockers(ranks[0], spare)
+    found += placement_blockers(ranks[0], spare)
     return [blocker for blocker in found if blocker.fatal]
 
 

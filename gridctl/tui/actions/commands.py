@@ -116,7 +116,7 @@ class Commands:
             "job": (job.name for job in picture.jobs),
             "incident": (incident.id for incident in picture.incidents),
             "run": (run.id for run in picture.runs),
-            "approval": (approval.id for approval in picture.seat.pending) if picture.seat else (),
+            "approval": (approval.id for approval in picture.team.pending) if picture.team else (),
             "maintenance": (row.id for row in picture.maintenances or ()),
             "fleet": ("fleet",),
             "choose": _SUBJECT_KINDS,

@@ -416,8 +416,8 @@ class ActionFlow:
         elif level == DISRUPTIVE:
             typed = subjects[0].typed or verb.confirms(subjects[0].name, values)
             fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
-        seat = self._app.picture.seat
-        if level == BLAST and not (seat and seat.second_person):
+        team = self._app.picture.team
+        if level == BLAST and not (team and team.second_person):
             user = self._who.partition("@")[0]
             fields.append(Field("second", "second person's name", rejected_user=user))
         if verb.reason_label:

@@ -27,10 +27,10 @@ def resolve(
         return first, [Subject(FLEET, FLEET)], rest[rest[:1] == [FLEET] :]
     if first.together and not (rest and first.params):
         return first, _hosts(first, rest) or [s for s in selected if s.kind == first.on], []
-    if not rest and first.on == "approval" and (seat := picture.seat):
-        if not seat.pending:
+    if not rest and first.on == "approval" and (team := picture.team):
+        if not team.pending:
             raise UsageError("nothing waits for approval")
-        rest = [min(seat.pending, key=lambda approval: approval.who == seat.caller.name).id]
+        rest = [min(team.pending, key=lambda approval: approval.who == team.caller.name).id]
     if not rest:
         raise UsageError(f"{word}: missing name; usage: :{word} NAME")
     name, *values = rest
@@ -83,7 +83,7 @@ def _hosts(verb: Verb[Any], words: Sequence[str]) -> list[Subject]:
 def describe(subject: Subject, picture: Picture) -> list[str]:
     """Describe the subject's location and state."""
     name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
-    if subject.kind == "approval" and picture.seat and (approval := picture.seat.find(name)):
+    if subject.kind == "approval" and picture.team and (approval := picture.team.find(name)):
         return approval.lines()
     if row := picture.nodes.get(name):
         ranks = f", ranks {' '.join(row.ranks[:8])}" if row.ranks else ", no ranks"

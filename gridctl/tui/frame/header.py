@@ -90,11 +90,11 @@ def _alarms(picture: Picture) -> list[Item]:
 
 def _user(context: str, picture: Picture) -> list[Item]:
     """Return who uses the console in which context, and what waits for them; nothing on a single machine."""
-    if (seat := picture.seat) is None:
+    if (team := picture.team) is None:
         return []
-    waiting = sum(approval.who != seat.caller.name for approval in seat.pending) * seat.caller.may(OPERATOR)
-    who = f"{short(seat.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
-    role = role_text(seat.caller.role, seat.caller.tenant)
+    waiting = sum(approval.who != team.caller.name for approval in team.pending) * team.caller.may(OPERATOR)
+    who = f"{short(team.caller.name, _NAME_CELLS)}@{short(context or LOCAL, _NAME_CELLS)}"
+    role = role_text(team.caller.role, team.caller.tenant)
     return [Item(f"{who} ({role})"), *[badge(f"{waiting} TO :approve", "warn")] * bool(waiting)]
 
 
@@ -159,13 +159,13 @@ class Header(Bar):
         )
 
     def show_live(
-        self, seat: Preferences, *, age_s: float, lost: str, armed_s: float, paused_s: float | None
+        self, preferences: Preferences, *, age_s: float, lost: str, armed_s: float, paused_s: float | None
     ) -> None:
         """Show the live fleet. `armed_s` is the time left; `paused_s`, the time since the view was paused."""
         health = self._picture.health
         assert health is not None
         name = Item(short(health.fleet, _NAME_CELLS), "bold $accent")
-        left = [badge("SIMULATION", "accent") if seat.simulated else name, *self._summary]
+        left = [badge("SIMULATION", "accent") if preferences.simulated else name, *self._summary]
         if health.why_read_only:
             left.append(Item(f"controller: {health.why_read_only}", "$warn"))
         right = []
@@ -174,7 +174,7 @@ class Header(Bar):
         if paused_s is not None:
             right.append(badge(f"PAUSED {paused_s:.0f} s", "warn"))
         minutes, seconds = divmod(round(armed_s), 60)
-        right += _user(seat.context, self._picture)
+        right += _user(preferences.context, self._picture)
         right.append(badge(f"ARMED {minutes}:{seconds:02}", "bad") if armed_s else Item("read-only"))
         if not lost:
             right.append(Item(f"{age_s:.0f} s old", "$dim", brief=""))

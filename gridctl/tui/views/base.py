@@ -65,7 +65,7 @@ class Host(Protocol):
 
     picture: Picture
     lost: str
-    seat: Preferences
+    preferences: Preferences
     client: "Callable[[], Client]"
     views: "Mapping[str, View]"
 

@@ -90,7 +90,7 @@ class HelpView(PageView):
         for name, place in sorted(
             PLACES.items(), key=lambda item: (not item[1].key, item[1].key, item[1].about)
         ):
-            keys = self.console.seat.keys.get(f"view.{name}", place.key)
+            keys = self.console.preferences.keys.get(f"view.{name}", place.key)
             key = " ".join(map(key_word, keys.split(","))) if keys else " "
             found.append((f"{key} :{name}{' NAME' * place.about}", place.text, ""))
         return found

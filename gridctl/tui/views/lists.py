@@ -42,7 +42,7 @@ class ListView(View):
         yield self.table
 
     def on_mount(self) -> None:
-        layout = self.console.seat.saved_layouts.layouts.get(self.name, ListLayout())
+        layout = self.console.preferences.saved_layouts.layouts.get(self.name, ListLayout())
         known = {column.key for column in self.shown}
         if layout.sort in known:
             self.table.sort_by(layout.sort, layout.descending)
@@ -135,7 +135,7 @@ class ListView(View):
 
     def _save_layout(self) -> None:
         layout = ListLayout(self.table.sort_key, self.table.descending, self.table.columns_shown or ())
-        self.console.seat.saved_layouts.save(self.name, layout)
+        self.console.preferences.saved_layouts.save(self.name, layout)
         self.console.show_footer()
 
     def on_table_moved(self, _: Table.Moved) -> None:

@@ -127,11 +127,11 @@ COLUMNS: tuple[Column[Row], ...] = (
 )  # fmt: skip
 
 
-def _read_files(seat: Preferences) -> tuple[list[Row], GridctlError | None]:
+def _read_files(preferences: Preferences) -> tuple[list[Row], GridctlError | None]:
     """Return the rows of the problems and the policy, and why the policy's are missing, if they are."""
-    found = [_problem(number, text) for number, text in enumerate(seat.problems(), 1)]
+    found = [_problem(number, text) for number, text in enumerate(preferences.problems(), 1)]
     try:
-        return [*found, *rows(seat.policy())], None
+        return [*found, *rows(preferences.policy())], None
     except GridctlError as error:
         return found, error
 
@@ -154,7 +154,7 @@ class PolicyView(ListView):
     def open(self, about: str) -> None:
         self.table.show(self._rows(self.picture))
         # Under a context the files are on another machine, and keys must not wait for it.
-        in_thread(self.app, partial(_read_files, self.console.seat), self._show_files, self._say)
+        in_thread(self.app, partial(_read_files, self.console.preferences), self._show_files, self._say)
 
     def _say(self, error: GridctlError) -> None:
         if self.is_current:

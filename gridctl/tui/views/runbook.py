@@ -108,7 +108,7 @@ class RunbookView(PageView):
         elif self.run is not None:
             self.console.say("this plan was already applied; press a for actions")
         elif (plan := self.plan) is not None:
-            self._plan(plan.name, lambda _: _repeat_request(plan, self.console.seat.who))
+            self._plan(plan.name, lambda _: _repeat_request(plan, self.console.preferences.who))
         elif self._is_action:
             self._begin()
 
@@ -118,7 +118,7 @@ class RunbookView(PageView):
             return run_lines(run, now_unix_s, self.line_width)
         if self.plan is not None:
             keys = f"press a, then a; type {self.plan.name} and a reason." + " O: options." * self._is_action
-            why_not = _SIMULATED if self.console.seat.simulated else self._preview_reason
+            why_not = _SIMULATED if self.console.preferences.simulated else self._preview_reason
             return plan_lines(self.plan, now_unix_s, self.line_width, why_not=why_not, keys=keys)
         if self._refused:
             return refusal_lines(self._refused, self.line_width)
@@ -157,7 +157,7 @@ class RunbookView(PageView):
         if not self._is_action or len(given := words(self.about)) < 2:
             raise UsageError(f"usage: :{self.about} NAME")
         verb = _PLANNERS[given[0]]
-        return verb, given[1], Answers(self.console.seat.who, values=verb.given(given[2:]))
+        return verb, given[1], Answers(self.console.preferences.who, values=verb.given(given[2:]))
 
     def _ask(self, call: "Callable[[Client], Any]", then: Callable[[Any], None]) -> None:
         self._query = query = self._query + 1
@@ -178,7 +178,7 @@ class RunbookView(PageView):
 
         def plan(client: "Client") -> Plan:
             request = build(client)
-            self._preview_reason = self.console.seat.why_not()
+            self._preview_reason = self.console.preferences.why_not()
             return client.preview(request) if self._preview_reason else client.plan(request)
 
         self._ask(plan, self._planned)

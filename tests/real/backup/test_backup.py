@@ -158,7 +158,7 @@ def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path
 def begin_work(journal: Journal) -> None:
     plan, now = runbook_world.plan_for(runbook_world.fleet()), time.time()
     window = Maintenance(
-        id="m-1", terms=Terms(), start_unix_s=now, end_unix_s=now + 1e4, visits=[], state="running"
+        id="m-1", terms=Terms(), start_unix_s=now, end_unix_s=now + 1e4, entries=[], state="running"
     )
     case = QuarantineCase(
         node="n1", reason="x", since_unix_s=now, due_unix_s=now, hardware={}, incidents=["i-1"]

@@ -64,7 +64,7 @@ def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> N
     assert site.until(name, "paused")["n2"] == "waiting"
     site.do("maintain", "apply", name, expect=Exit.REFUSED)
     again = site.data("maintain", "replan", name)
-    assert [visit["node"] for visit in again["visits"]] == ["n2"]
+    assert [entry["node"] for entry in again["visits"]] == ["n2"]
     assert "1 serviced" in site.do("maintain", "apply", again["id"])
     site.until(name, "ended")
     assert (sorted(site.called("renew")), cordoned(site)) == (["n1", "n2", "n3"], [])
@@ -152,8 +152,8 @@ def test_a_blocker_that_has_passed_is_no_longer_shown(site: Site) -> None:
     name = site.data("maintain", "plan", "--nodes", "n1", "--window", "now+1h", *BRIEF)["id"]
     site.says(name, "n1", "as of now: it is unreachable")
     site.reconfigure("n1", "", "")
-    wait_for("n1 is not blocked", lambda: not site.show(name).visits[0].blocked)
-    assert "unreachable" not in site.show(name).visits[0].why
+    wait_for("n1 is not blocked", lambda: not site.show(name).entries[0].blocked)
+    assert "unreachable" not in site.show(name).entries[0].why
 
 
 def test_a_node_removed_from_the_fleet_does_not_block_the_maintenance(site: Site) -> None:

@@ -185,12 +185,12 @@ def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster,
     wait_for("the spare is parked", lambda: parked(site) == ["n4"])
     name = site.begin("n[2-4]", "--work", "repair")
     for _ in range(3):
-        (visit,) = wait_for(
+        (entry,) = wait_for(
             "a node is ready for manual work",
-            lambda: [v for v in site.show(name).visits if "ready for manual" in v.why],
+            lambda: [v for v in site.show(name).entries if "ready for manual" in v.why],
         )
-        assert not cluster("squeue", "-htR", "-w", visit.node)
-        site.do("maintain", "done", name, visit.node)
+        assert not cluster("squeue", "-htR", "-w", entry.node)
+        site.do("maintain", "done", name, entry.node)
     site.until(name, "done")
     assert job.squeue("%T %N") == "RUNNING n1"
     site.do("spares", "release")

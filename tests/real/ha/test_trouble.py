@@ -99,13 +99,13 @@ def test_a_leader_without_nodes_gives_way_only_to_one_with(fleet: SwapFleet, ser
     with closing(Firewall(int(port), host)) as wall:
         file.write_text(file.read_text().replace(f":{port}", f":{wall.port}"))
         with controllers(server, fleet.home, timeout_s=5.0) as trio:
-            old, sighted = trio.leader(), trio.standby()
-            wall.barred = tuple(m.process.pid for m in trio.members if m is not sighted)
-            wait_for("it gives way", lambda: trio.leader() is sighted)
+            old, connected = trio.leader(), trio.standby()
+            wall.barred = tuple(m.process.pid for m in trio.members if m is not connected)
+            wait_for("it gives way", lambda: trio.leader() is connected)
             problems = {m["url"]: m["problem"] for m in data(old.home.state, "ha", "status")}
-            assert (problems[old.url], problems[sighted.url]) == ("it reaches no node", "")
-            sighted.strike("killed")
-            assert trio.leader() is not sighted
+            assert (problems[old.url], problems[connected.url]) == ("it reaches no node", "")
+            connected.strike("killed")
+            assert trio.leader() is not connected
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing())

@@ -25,12 +25,12 @@ def reaches(client: Client, name: str, node: str, phase: str) -> None:
     seen = set()
 
     def poll() -> bool:
-        (visit,) = [visit for visit in maintain(client, "show", id=name).visits if visit.node == node]
-        if (line := f"{node} {visit.phase}: {visit.why}") not in seen:
+        (entry,) = [entry for entry in maintain(client, "show", id=name).entries if entry.node == node]
+        if (line := f"{node} {entry.phase}: {entry.why}") not in seen:
             seen.add(line)
             print(line)
-        assert visit.phase not in ("left", "quarantined"), line
-        return visit.phase == phase
+        assert entry.phase not in ("left", "quarantined"), line
+        return entry.phase == phase
 
     wait_for(f"{node} is {phase}", poll)
 
@@ -45,7 +45,7 @@ def test_each_node_is_empty_for_its_work_and_then_hosts_the_spare(cluster: Clust
         nodes = [job.place(index)[1] for index in (2, 1)]  # the spare's node goes first
         terms = Terms(nodes=",".join(nodes), window="now+2h", work="repair", soak_s=0, checkpoint_age_s=0)
         plan = maintain(client, "plan", terms=terms, gate=Gate(**YES))
-        assert [visit.node for visit in plan.visits if not visit.blocked] == nodes, plan
+        assert [entry.node for entry in plan.entries if not entry.blocked] == nodes, plan
         maintain(client, "apply", id=plan.id, gate=Gate(digest=plan.digest, **YES))
         for node in nodes:
             reaches(client, plan.id, node, "working")

@@ -33,7 +33,7 @@ DAY_S = 86400.0
 class User(ConsoleHarness):
     def __init__(self, home: Home) -> None:
         super().__init__(FULL_UPDATE)
-        self.app.seat = replace(self.app.seat, home=home, play=partial(open_player, home))
+        self.app.preferences = replace(self.app.preferences, home=home, play=partial(open_player, home))
 
     @property
     def view(self) -> Any:

@@ -56,11 +56,11 @@ class ConsoleHarness:
         for line in lines:
             self.lines.put(line)
         self.now_s = 0.0
-        seat = Preferences(
+        preferences = Preferences(
             theme="dark", saved_layouts=saved_layouts or SavedLayouts(None), keys=keys or {}, ascii=ascii
         )
         known = themes(Path("/nonexistent"))
-        self.app = ConsoleApp(self.listen, self.connect, known, seat, clock=lambda: self.now_s)
+        self.app = ConsoleApp(self.listen, self.connect, known, preferences, clock=lambda: self.now_s)
 
     def connect(self) -> Client:
         raise NoResponse("no controller answers")

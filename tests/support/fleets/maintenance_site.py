@@ -71,14 +71,14 @@ class Site:
         wait_for(f"{name} is {state}", lambda: self.show(name).state in (state, "done", "ended"))
         item = self.show(name)
         assert item.state == state, item
-        return {visit.node: visit.phase for visit in item.visits}
+        return {entry.node: entry.phase for entry in item.entries}
 
     def says(self, name: str, node: str, part: str) -> None:
         """Wait until `part` occurs in the node's maintenance phase or in its reason for waiting."""
         wait_for(
             f"{node}: {part}",
             lambda: any(
-                item.node == node and part in item.phase + item.why for item in self.show(name).visits
+                item.node == node and part in item.phase + item.why for item in self.show(name).entries
             ),
         )
 

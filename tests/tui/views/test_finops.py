@@ -22,7 +22,7 @@ def test_inputs_are_checked_shared_exported_and_undone(
     monkeypatch.chdir(tmp_path)
     Path("prices.csv").write_text("item;price\ngpu hour;3,50 €\n", encoding="utf-8")
     world = ConsoleHarness(FULL_UPDATE, ascii=True)
-    world.app.seat = replace(world.app.seat, home=Home.at(tmp_path / "home"))
+    world.app.preferences = replace(world.app.preferences, home=Home.at(tmp_path / "home"))
 
     async def test(pilot: Pilot[None]) -> None:
         view = world.app.views["sizing"]

@@ -35,9 +35,9 @@ def planned(terms: Terms = TERMS) -> Maintenance:
     return plan("m-1", terms, FleetView(T0, fleet(), Policy()), [])
 
 
-def through(visit: MaintenanceEntry, *phases: str, every_s: float = 60) -> MaintenanceEntry:
+def through(entry: MaintenanceEntry, *phases: str, every_s: float = 60) -> MaintenanceEntry:
     entered = [(phase, T0 + at * every_s) for at, phase in enumerate(phases)]
-    return replace(visit, entered=entered, phase=phases[-1], at_unix_s=entered[-1][1]) if phases else visit
+    return replace(entry, entered=entered, phase=phases[-1], at_unix_s=entered[-1][1]) if phases else entry
 
 
 class Planning(FakeClient):
@@ -51,11 +51,11 @@ def test_any_maintenance_fills_its_cells_in_order_and_has_a_next_key() -> None:
     chance, keys, made = random.Random(1), known_keys(), planned()
     for _ in range(300):
         phases = [*OUT[:-1], chance.choice(["renewed", "left", "quarantined"])]
-        visits = [
+        entries = [
             through(v, *phases[: chance.randrange(7)], every_s=10 ** chance.uniform(-2, 6))
-            for v in made.visits
+            for v in made.entries
         ]
-        found = replace(made, visits=visits, state=chance.choice(["planned", *ACTIVE, "done", "ended"]))
+        found = replace(made, entries=entries, state=chance.choice(["planned", *ACTIVE, "done", "ended"]))
         now_unix_s, width = T0 + 10 ** chance.uniform(-2, 7), chance.randrange(200)
         lanes = schedule.lanes(found, now_unix_s)
         axis = schedule.axis(found, lanes)
@@ -70,8 +70,8 @@ def test_any_maintenance_fills_its_cells_in_order_and_has_a_next_key() -> None:
 
 
 def test_slow_work_pushes_the_others_out_of_the_window() -> None:
-    first, *rest = planned().visits
-    found = replace(planned(), state="running", visits=[through(first, *OUT[:3]), *rest])
+    first, *rest = planned().entries
+    found = replace(planned(), state="running", entries=[through(first, *OUT[:3]), *rest])
     lanes = schedule.lanes(found, T0 + 200 * 60)
     assert [lane.status for lane in lanes] == ["YOUR TURN", "waiting", "may not fit"]
     assert [(lane.spans[0].start_unix_s - T0) / 60 for lane in lanes] == [0, 210, 235]
@@ -79,8 +79,8 @@ def test_slow_work_pushes_the_others_out_of_the_window() -> None:
 
 def test_neither_a_failed_step_nor_an_unverified_swap_looks_good() -> None:
     swap = MaintenanceSwap(run="r-1", job="lm", targets=["n4"], state="done", identity="unverified")
-    visit = replace(through(planned().visits[0], *OUT[:4], "quarantined"), swaps=[swap])
-    (lane,) = schedule.lanes(replace(planned(), state="paused", visits=[visit]), T0 + 600)
+    entry = replace(through(planned().entries[0], *OUT[:4], "quarantined"), swaps=[swap])
+    (lane,) = schedule.lanes(replace(planned(), state="paused", entries=[entry]), T0 + 600)
     assert [line.plain for line in wording.details(lane, ascii_only=True)] == [
         "+ swap 60 s > + drain 60 s > + work 60 s > test STOPPED > return",
         "swap of lm to n4: bit-identity unverified (r-1)",
@@ -117,8 +117,8 @@ def test_an_invalid_field_is_named(field: str, text: str) -> None:
 def test_a_console_that_may_not_act_only_previews() -> None:
     world = FakeClientHarness(FULL_UPDATE)
     world.answers = Planning()
-    world.app.seat = dataclasses.replace(
-        world.app.seat, why_not=lambda: "--read-only", keys={"window.replan": "z"}
+    world.app.preferences = dataclasses.replace(
+        world.app.preferences, why_not=lambda: "--read-only", keys={"window.replan": "z"}
     )
 
     async def test(pilot: Pilot[None]) -> None:
@@ -138,8 +138,8 @@ def test_a_console_that_may_not_act_only_previews() -> None:
 def test_fleet_text_stays_text_and_an_old_answer_gives_no_advice() -> None:
     world = FakeClientHarness(FULL_UPDATE)
     world.answers = Planning()
-    visit = replace(planned().visits[0], why=HOSTILE, jobs=[HOSTILE], blocked=True, at_unix_s=0)
-    world.answers.known["maintain/show"] = replace(planned(), visits=[visit])
+    entry = replace(planned().entries[0], why=HOSTILE, jobs=[HOSTILE], blocked=True, at_unix_s=0)
+    world.answers.known["maintain/show"] = replace(planned(), entries=[entry])
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.go("window", "m-1")

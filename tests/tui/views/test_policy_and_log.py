@@ -52,7 +52,7 @@ def test_the_policy_can_be_filtered_and_a_broken_file_is_reported() -> None:
         def broken() -> Policy:
             raise ConfigError("policy.toml: caps is no table")
 
-        object.__setattr__(world.app.seat, "policy", broken)
+        object.__setattr__(world.app.preferences, "policy", broken)
         await pilot.press("1", "7")
         await world.until(pilot, lambda: "caps is no table" in world.text("foot"))
         assert "caps.node_day" in world.lines_of("policy"), "the previous policy stays visible"
@@ -62,7 +62,9 @@ def test_the_policy_can_be_filtered_and_a_broken_file_is_reported() -> None:
 
 def test_the_rollout_shows_live_above_its_settings() -> None:
     world = ConsoleHarness(FULL_UPDATE)
-    object.__setattr__(world.app.seat, "policy", lambda: Policy(auto=True, rollout=Rollout(stage="all")))
+    object.__setattr__(
+        world.app.preferences, "policy", lambda: Policy(auto=True, rollout=Rollout(stage="all"))
+    )
     losses = Criterion(name="bad_losses", count=1, allowed=0, evidence=[HOSTILE])
     swaps = [Swap(run="r1", job="llm", node="n1")]
 
@@ -86,7 +88,7 @@ def test_the_rollout_shows_live_above_its_settings() -> None:
 
 def test_problems_of_the_configuration_show_at_the_start_and_above_the_policy() -> None:
     world = ConsoleHarness(FULL_UPDATE)
-    object.__setattr__(world.app.seat, "problems", lambda: ["/etc/gridctl/fleet.toml, line 3: a slip"])
+    object.__setattr__(world.app.preferences, "problems", lambda: ["/etc/gridctl/fleet.toml, line 3: a slip"])
 
     async def test(pilot: Pilot[None]) -> None:
         await world.until(pilot, lambda: "1 problem (see :policy)" in world.text("foot"))
@@ -140,7 +142,7 @@ def test_a_paused_log_stands_still_and_then_catches_up() -> None:
 
 def test_a_setting_shows_its_value_at_80_columns() -> None:
     world = ConsoleHarness(FULL_UPDATE)
-    object.__setattr__(world.app.seat, "policy", lambda: Policy(auto=True))
+    object.__setattr__(world.app.preferences, "policy", lambda: Policy(auto=True))
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("7")

@@ -166,7 +166,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         return Player(open_replay(), "ecc-storm")
 
     world = ConsoleHarness(FULL_UPDATE)
-    object.__setattr__(world.app.seat, "play", player)
+    object.__setattr__(world.app.preferences, "play", player)
 
     async def types(pilot: Pilot[None], text: str) -> None:
         await pilot.press("colon")
@@ -235,7 +235,7 @@ def test_a_long_seek_shows_progress_and_can_be_stopped_or_replaced() -> None:
 
 def test_a_replayed_node_has_findings_risk_and_xids_of_that_moment() -> None:
     world, player = ConsoleHarness(FULL_UPDATE), Player(open_replay(), "ecc-storm")
-    object.__setattr__(world.app.seat, "play", lambda what: player)
+    object.__setattr__(world.app.preferences, "play", lambda what: player)
     words = ("ecc_uncorrectable_dram: CRITICAL", "node: 100 of 100", "Xid 48  x1")
 
     async def test(pilot: Pilot[None]) -> None:
@@ -283,7 +283,7 @@ def test_progress_counts_what_was_played_and_not_what_was_read_ahead() -> None:
 def test_live_cancels_a_replay_that_is_opening() -> None:
     world, go_on, closed = ConsoleHarness(FULL_UPDATE), threading.Event(), threading.Event()
     player = Player(open_replay(), "x", done=closed.set)
-    world.app.seat = replace(world.app.seat, play=lambda _: go_on.wait() and player)
+    world.app.preferences = replace(world.app.preferences, play=lambda _: go_on.wait() and player)
 
     async def test(pilot: Pilot[None]) -> None:
         world.app.command("replay x")

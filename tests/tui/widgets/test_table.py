@@ -154,7 +154,7 @@ def test_every_size() -> None:
     run(drive, fleet(100))
 
 
-def test_keys_move_the_cursor_and_it_stays_in_sight() -> None:
+def test_keys_move_the_cursor_and_it_stays_visible() -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
         for key, at in (
             ("j", 1),

@@ -101,53 +101,53 @@ class FakeController:
 
 
 @pytest.fixture
-def seat(tmp_path: Path) -> Iterator[FakeController]:
+def controller(tmp_path: Path) -> Iterator[FakeController]:
     made = FakeController(tmp_path)
     yield made
     made.state.close()
 
 
-def test_the_plan_is_for_the_stalled_job_even_if_another_shares_the_node(seat: FakeController) -> None:
-    assert seat.propose()
-    assert [(request.node, request.job) for request in seat.asked] == [("n2", "lm")]
-    assert seat.applied == ["p1"]
-    assert seat.notes() == []
+def test_the_plan_is_for_the_stalled_job_even_if_another_shares_the_node(controller: FakeController) -> None:
+    assert controller.propose()
+    assert [(request.node, request.job) for request in controller.asked] == [("n2", "lm")]
+    assert controller.applied == ["p1"]
+    assert controller.notes() == []
 
 
-def test_a_non_automatic_action_is_planned_and_reported_once(seat: FakeController) -> None:
-    seat.automatic = False
-    assert seat.propose()
-    assert (len(seat.asked), seat.applied) == (1, [])
-    (note,) = seat.notes()
+def test_a_non_automatic_action_is_planned_and_reported_once(controller: FakeController) -> None:
+    controller.automatic = False
+    assert controller.propose()
+    assert (len(controller.asked), controller.applied) == (1, [])
+    (note,) = controller.notes()
     assert "operator needed: plan p1 is not applied automatically" in note
     assert "held back: a cap. Run `gridctl swap apply p1`" in note
-    seat.autopilot = Autopilot(seat, seat.assessor, seat)  # the next controller
-    assert seat.propose()
-    assert len(seat.notes()) == 1
+    controller.autopilot = Autopilot(controller, controller.assessor, controller)  # the next controller
+    assert controller.propose()
+    assert len(controller.notes()) == 1
 
 
-def test_outside_the_stage_a_plan_waits_and_stays_the_operators(seat: FakeController) -> None:
+def test_outside_the_stage_a_plan_waits_and_stays_the_operators(controller: FakeController) -> None:
     for rollout in (Rollout(stage="share", share=1e-9), Rollout(stage="all")):
-        seat.policy = msgspec.structs.replace(seat.policy, rollout=rollout)
-        assert seat.propose()
-        (note,) = seat.notes()
+        controller.policy = msgspec.structs.replace(controller.policy, rollout=rollout)
+        assert controller.propose()
+        (note,) = controller.notes()
         assert "waits for confirmation: the rollout of `auto` is at stage share: lm is not a canary" in note
         assert "does not include n2. Run `gridctl swap apply p1`" in note
-        assert seat.applied == []
+        assert controller.applied == []
 
 
-def test_an_interrupted_run_waits_while_auto_is_disarmed(seat: FakeController) -> None:
-    seat.interrupted(POLICY)
-    seat.state.append("audit", {"what": "disarm", "incident": "i2", "text": "failed swaps"})
-    seat.resume_interrupted()
-    assert seat.resumed == []
-    assert "disarmed until `gridctl policy rearm`: failed swaps" in seat.notes()[0]
+def test_an_interrupted_run_waits_while_auto_is_disarmed(controller: FakeController) -> None:
+    controller.interrupted(POLICY)
+    controller.state.append("audit", {"what": "disarm", "incident": "i2", "text": "failed swaps"})
+    controller.resume_interrupted()
+    assert controller.resumed == []
+    assert "disarmed until `gridctl policy rearm`: failed swaps" in controller.notes()[0]
 
 
-def test_without_auto_only_a_plan_is_made(seat: FakeController) -> None:
-    seat.policy, seat.automatic = Policy(plan_expiry_s=1e12), False
-    assert seat.propose()
-    assert (len(seat.asked), seat.applied, seat.notes()) == (1, [], [])
+def test_without_auto_only_a_plan_is_made(controller: FakeController) -> None:
+    controller.policy, controller.automatic = Policy(plan_expiry_s=1e12), False
+    assert controller.propose()
+    assert (len(controller.asked), controller.applied, controller.notes()) == (1, [], [])
 
 
 @pytest.mark.parametrize(
@@ -163,44 +163,46 @@ def test_without_auto_only_a_plan_is_made(seat: FakeController) -> None:
     ],
 )
 def test_only_proven_bit_identical_plans_are_applied_automatically(
-    seat: FakeController, code: str, *, stands: bool, acts: bool
+    controller: FakeController, code: str, *, stands: bool, acts: bool
 ) -> None:
-    seat.blockers = [Blocker(code=code, text="this and that", fatal=False)]
-    seat.stands = stands
-    assert seat.propose()
-    assert seat.applied == (["p1"] if acts else [])
-    assert [("although `auto` is armed: this and that." in note) for note in seat.notes()] == [True] * (
+    controller.blockers = [Blocker(code=code, text="this and that", fatal=False)]
+    controller.stands = stands
+    assert controller.propose()
+    assert controller.applied == (["p1"] if acts else [])
+    assert [("although `auto` is armed: this and that." in note) for note in controller.notes()] == [True] * (
         not acts
     )
 
 
 @pytest.mark.parametrize(("codes", "asked", "applied"), [(["busy"], 1, "p1"), (["stale-plan"], 2, "p2")])
 def test_a_refused_plan_is_retried_and_a_stale_one_is_replaced(
-    seat: FakeController, codes: list[str], asked: int, applied: str
+    controller: FakeController, codes: list[str], asked: int, applied: str
 ) -> None:
-    seat.refuse = codes
-    assert not seat.propose()
-    assert seat.propose()
-    assert (len(seat.asked), seat.applied) == (asked, [applied])
+    controller.refuse = codes
+    assert not controller.propose()
+    assert controller.propose()
+    assert (len(controller.asked), controller.applied) == (asked, [applied])
 
 
-def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(seat: FakeController) -> None:
-    seat.interrupted(POLICY)
-    seat.resume_interrupted()
-    ((run, gate),) = seat.resumed
+def test_an_interrupted_run_of_its_own_is_resumed_once_by_the_next_controller(
+    controller: FakeController,
+) -> None:
+    controller.interrupted(POLICY)
+    controller.resume_interrupted()
+    ((run, gate),) = controller.resumed
     assert (run, gate.who, gate.reason) == ("r1", POLICY, "the controller that was executing run r1 exited")
-    seat.state.driven.clear()  # interrupted again, for example by a lost lease
-    seat.resume_interrupted()
-    assert len(seat.resumed) == 1
+    controller.state.driven.clear()  # interrupted again, for example by a lost lease
+    controller.resume_interrupted()
+    assert len(controller.resumed) == 1
 
 
-def test_a_run_that_a_person_began_waits_and_says_so_once(seat: FakeController) -> None:
-    seat.interrupted("ann")
+def test_a_run_that_a_person_began_waits_and_says_so_once(controller: FakeController) -> None:
+    controller.interrupted("ann")
     for _ in range(2):
-        seat.resume_interrupted()
-        seat.autopilot = Autopilot(seat, seat.assessor, seat)
-    assert seat.resumed == []
-    (note,) = seat.notes()
+        controller.resume_interrupted()
+        controller.autopilot = Autopilot(controller, controller.assessor, controller)
+    assert controller.resumed == []
+    (note,) = controller.notes()
     assert "run r1 by ann was interrupted in step engage when its controller exited, and is waiting" in note
     assert "Continue it with `gridctl run resume r1`, or undo it with `gridctl run rollback r1`" in note
 
@@ -209,53 +211,55 @@ def test_a_run_that_a_person_began_waits_and_says_so_once(seat: FakeController) 
 def test_a_run_in_which_an_operator_intervened_is_not_resumed_automatically(
     tmp_path: Path, what: str
 ) -> None:
-    seat = FakeController(tmp_path)
-    seat.interrupted(POLICY)
-    seat.state.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
-    seat.state.close()
-    seat = FakeController(tmp_path)
-    seat.resume_interrupted()
-    assert seat.resumed == []
-    assert "an operator started it or intervened" in seat.notes()[0]
-    seat.state.close()
+    controller = FakeController(tmp_path)
+    controller.interrupted(POLICY)
+    controller.state.append("audit", {**RUN, "what": what, "who": "ann", "reason": "no", "text": "ann: no"})
+    controller.state.close()
+    controller = FakeController(tmp_path)
+    controller.resume_interrupted()
+    assert controller.resumed == []
+    assert "an operator started it or intervened" in controller.notes()[0]
+    controller.state.close()
 
 
-def test_a_held_run_is_left_to_a_person(seat: FakeController) -> None:
-    seat.interrupted(POLICY)
-    seat.state.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
-    seat.resume_interrupted()
-    assert (seat.resumed, seat.notes()) == ([], [])
+def test_a_held_run_is_left_to_a_person(controller: FakeController) -> None:
+    controller.interrupted(POLICY)
+    controller.state.append("run", {**RUN, "state": "held", "code": "out-of-band", "text": "nan"})
+    controller.resume_interrupted()
+    assert (controller.resumed, controller.notes()) == ([], [])
 
 
 @pytest.mark.parametrize(
     "hindrance", ["disarmed", "read-only", "frozen", "frozen there", "silent", "refused"]
 )
-def test_a_blocked_resume_waits_and_reports_the_reason_once(seat: FakeController, hindrance: str) -> None:
-    seat.interrupted(POLICY)
-    policy, nodes = seat.policy, seat.nodes
+def test_a_blocked_resume_waits_and_reports_the_reason_once(
+    controller: FakeController, hindrance: str
+) -> None:
+    controller.interrupted(POLICY)
+    policy, nodes = controller.policy, controller.nodes
     freeze = {"what": "freeze", "scope": "lm", "who": "ann", "reason": "look"}
     match hindrance:
         case "disarmed":
-            seat.policy, words = Policy(), "`auto` is not armed any more"
+            controller.policy, words = Policy(), "`auto` is not armed any more"
         case "read-only":
-            seat.read_only = words = "it is read-only"
+            controller.read_only = words = "it is read-only"
         case "frozen":
-            seat.state.append("audit", freeze)
+            controller.state.append("audit", freeze)
             words = "lm is frozen"
         case "frozen there":
-            seat.nodes, words = fleet(n4={"frozen": ["fleet"]}), "fleet is frozen"
+            controller.nodes, words = fleet(n4={"frozen": ["fleet"]}), "fleet is frozen"
         case "silent":
             silent = msgspec.structs.replace(nodes["n4"], reachable=False)
-            seat.nodes, words = {**nodes, "n4": silent}, "no answer yet from n4"
+            controller.nodes, words = {**nodes, "n4": silent}, "no answer yet from n4"
         case _:
-            seat.refuse, words = ["no-lease", "no-lease"], "not now"
+            controller.refuse, words = ["no-lease", "no-lease"], "not now"
     for _ in range(2):
-        seat.resume_interrupted()
-    assert seat.resumed == []
-    (note,) = seat.notes()
+        controller.resume_interrupted()
+    assert controller.resumed == []
+    (note,) = controller.notes()
     assert words in note
-    seat.policy, seat.read_only, seat.nodes = policy, "", nodes
+    controller.policy, controller.read_only, controller.nodes = policy, "", nodes
     if hindrance == "frozen":
-        seat.state.append("audit", {**freeze, "what": "thaw"})
-    seat.resume_interrupted()
-    assert [run for run, _ in seat.resumed] == ["r1"]
+        controller.state.append("audit", {**freeze, "what": "thaw"})
+    controller.resume_interrupted()
+    assert [run for run, _ in controller.resumed] == ["r1"]

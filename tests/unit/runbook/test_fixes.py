@@ -10,7 +10,7 @@ from gridagent.wire import Protection
 from gridctl.actions.fixing import _resolve, _without_incident, fixes_for, the_one
 from gridctl.cli.app import root
 from gridctl.cli.stalls import risk_facts
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused, UsageError
 from gridctl.model.display.live import NodeRow, Picture, shown_state
 from gridctl.model.display.plan_text import consequences
@@ -32,11 +32,11 @@ CLI = typer.main.get_command(root)
 
 
 def scene_of(nodes, *incidents, down=(), **more):
-    sights = {
-        job.name: Sight(job=job, launch=None, nodes=nodes, now_unix_s=NOW, down=down)
+    observations = {
+        job.name: JobObservation(job=job, launch=None, nodes=nodes, now_unix_s=NOW, down=down)
         for job in jobs(nodes.values())
     }
-    return Scene(nodes=nodes, policy=Policy(), sights=sights, incidents=incidents, **more)
+    return Scene(nodes=nodes, policy=Policy(), observations=observations, incidents=incidents, **more)
 
 
 def world(others="training", second=None, protection=None, **changes):

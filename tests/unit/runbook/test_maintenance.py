@@ -22,7 +22,7 @@ from gridctl.model.display.live import Saved
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase, Terms
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool, with_visits
+from gridctl.runbook.maintenance import FleetView, plan, rejoins_pool, with_entries
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.scheduling import reason_of
 from gridctl.runbook.serials import not_replaced, renamed
@@ -122,11 +122,11 @@ def planned(view: FleetView, *others: Maintenance, **terms: Any) -> Maintenance:
 
 
 def whys(made: Maintenance) -> dict[str, str]:
-    return {visit.node: visit.why for visit in made.visits if visit.why}
+    return {entry.node: entry.why for entry in made.entries if entry.why}
 
 
 def minutes(made: Maintenance) -> list[tuple[str, float | None]]:
-    return [(entry.node, (entry.at_unix_s - NOW) / 60 if entry.at_unix_s else None) for entry in made.visits]
+    return [(entry.node, (entry.at_unix_s - NOW) / 60 if entry.at_unix_s else None) for entry in made.entries]
 
 
 def test_the_spare_goes_first_and_one_spare_allows_one_at_a_time() -> None:
@@ -178,11 +178,11 @@ def test_a_drain_made_through_gridctl_by_an_operator_is_respected() -> None:
 
 
 def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
-    visit = MaintenanceEntry(node="n2", jobs=["lm"], allocations=["7"])
+    entry = MaintenanceEntry(node="n2", jobs=["lm"], allocations=["7"])
     over = scene({name: {"ranks": []} for name in NAMES}, holds=True)
-    assert rejoins_pool(scene(holds=True), visit)
-    assert not rejoins_pool(over, visit)
-    assert rejoins_pool(over, replace(visit, pooled=True))
+    assert rejoins_pool(scene(holds=True), entry)
+    assert not rejoins_pool(over, entry)
+    assert rejoins_pool(over, replace(entry, pooled=True))
 
 
 def deferred_incident(node: str, saved_gpu_h: float, asked: str) -> Incident:
@@ -200,14 +200,14 @@ def test_deferred_work_goes_into_the_next_window_ordered_by_cost_per_gpu_hour_sa
         ]
     )
     made = planned(view, nodes="n4")
-    assert [(entry.node, entry.work) for entry in made.visits] == [
+    assert [(entry.node, entry.work) for entry in made.entries] == [
         ("n3", "reboot"),
         ("n1", "reboot"),
         ("n4", "command"),
     ]
-    assert [entry.node for entry in planned(view, nodes="n4", deferred=False).visits] == ["n4"]
+    assert [entry.node for entry in planned(view, nodes="n4", deferred=False).entries] == ["n4"]
     later = planned(view, replace(made, state="scheduled"), nodes="n2", window="2030-01-01 02:00-06:00 UTC")
-    assert [entry.node for entry in later.visits] == ["n2"]
+    assert [entry.node for entry in later.entries] == ["n2"]
 
 
 def test_routine_service_does_not_replace_deferred_work() -> None:
@@ -217,9 +217,9 @@ def test_routine_service_does_not_replace_deferred_work() -> None:
             deferred_incident("n2", 1, "inspect_cable"),
         ]
     )
-    works = [(entry.node, entry.work, entry.renews) for entry in planned(view, nodes="n[1-2]").visits]
+    works = [(entry.node, entry.work, entry.renews) for entry in planned(view, nodes="n[1-2]").entries]
     assert works == [("n1", "reboot", True), ("n2", "evict", False)]
-    assert {entry.work for entry in planned(view, nodes="n[1-2]", work="repair").visits} == {"repair"}
+    assert {entry.work for entry in planned(view, nodes="n[1-2]", work="repair").entries} == {"repair"}
 
 
 def test_windows_that_overlap_share_no_node() -> None:
@@ -227,7 +227,7 @@ def test_windows_that_overlap_share_no_node() -> None:
     with pytest.raises(Refused, match="m-1 covers n2 at that time"):
         planned(scene(), first, nodes="n[2-3]")
     assert "count against the limits of each" in planned(scene(), first, nodes="n3").notes[-1]
-    assert planned(scene(), first, nodes="n2", window="2030-01-01 02:00-06:00 UTC").visits
+    assert planned(scene(), first, nodes="n2", window="2030-01-01 02:00-06:00 UTC").entries
 
 
 @given(st.floats(0, 100_000))
@@ -273,7 +273,7 @@ def test_a_replacement_is_known_by_its_serials() -> None:
 def test_a_node_that_is_skipped_still_shows_its_jobs() -> None:
     made = planned(scene({"n1": {"resets": []}}), nodes="n[1-2,4]")
     assert "no command `renew`" in whys(made)["n1"]
-    found = {visit.node: (visit.jobs, visit.ranks) for visit in made.visits}
+    found = {entry.node: (entry.jobs, entry.ranks) for entry in made.entries}
     assert found == {"n1": (["lm"], 1), "n2": (["lm"], 1), "n4": ([], 0)}
 
 
@@ -288,14 +288,14 @@ def test_a_blocker_that_has_passed_is_gone_and_one_that_remains_is_current() -> 
             return now
 
         rechecked = asyncio.run(Blockers(survey).recheck(made))
-        return with_visits(made, [up_to_date(visit, rechecked) for visit in made.visits])
+        return with_entries(made, [up_to_date(entry, rechecked) for entry in made.entries])
 
     made = planned(scene({"n2": cordon("fan")}), checkpoint_age_s=600)
-    assert sum(visit.blocked for visit in made.visits) == 3
+    assert sum(entry.blocked for entry in made.entries) == 3
     assert "unlikely" in made.notes[0]
     saved = {"lm": Saved(job="lm", step=1, t_unix_s=NOW, path="p", state="written")}
     clear = shown(scene(saved=saved))
     assert (whys(clear), clear.notes, clear.digest) == ({}, made.notes[1:], made.digest)
-    assert all(visit.at_unix_s and not visit.blocked for visit in clear.visits)
+    assert all(entry.at_unix_s and not entry.blocked for entry in clear.entries)
     assert whys(shown(scene({"n2": cordon("cable")}, saved=saved))) == {"n2": "cordoned by nhc: cable"}
     assert whys(shown(None))["n1"].startswith("when planned: lm has no checkpoint")

@@ -71,9 +71,9 @@ def test_a_pod_is_idle_only_if_every_rank_is_seen_elsewhere(here: Any, elsewhere
 def test_the_plan_says_which_pod_keeps_a_node(status: Any, limit: int, why: str) -> None:
     job = KubeJob(namespace="ml", name="lm", uid="j", backoff_limit=limit)
     view = FleetView(NOW, fleet(n4=status), Policy(), workloads=[workload(POD, job)])
-    (visit,) = plan("m-1", Terms(nodes="n4", window="now+4h", work="none"), view, []).visits
-    assert visit.blocked == bool(why)
-    assert why in visit.why
+    (entry,) = plan("m-1", Terms(nodes="n4", window="now+4h", work="none"), view, []).entries
+    assert entry.blocked == bool(why)
+    assert why in entry.why
 
 
 @pytest.mark.parametrize(

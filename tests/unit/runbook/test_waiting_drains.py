@@ -113,11 +113,11 @@ def test_a_node_that_is_switched_off_after_its_job_has_ended_holds_nothing() -> 
 def test_which_pods_are_guarded(
     changes: dict[str, Any], sessions: list[str], released: list[str], indexes: set[int]
 ) -> None:
-    seated: dict[str, Any] = {f"n{n + 1}": {"ranks": [rank(n, seat=SEATS[n])]} for n in range(3)}
-    seated["n4"] = {"spares": [spare(seat=SEATS[3])]}
-    present = wanted_budgets(PODS, fleet(**seated), {}, [], [])
+    placed: dict[str, Any] = {f"n{n + 1}": {"ranks": [rank(n, seat=SEATS[n])]} for n in range(3)}
+    placed["n4"] = {"spares": [spare(seat=SEATS[3])]}
+    present = wanted_budgets(PODS, fleet(**placed), {}, [], [])
     assert (
-        wanted_budgets(PODS, fleet(**seated | changes), present, sessions, released)["j"].indexes == indexes
+        wanted_budgets(PODS, fleet(**placed | changes), present, sessions, released)["j"].indexes == indexes
     )
 
 

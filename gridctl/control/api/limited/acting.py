@@ -29,22 +29,22 @@ class _Subject(msgspec.Struct):
 
 
 async def _plan(call: Call) -> Plan:
-    sight, fleet, runs = call.sight, call.controller.fleet, call.controller.runs
+    view, fleet, runs = call.view, call.controller.fleet, call.controller.runs
     request = await read_body(call.request, Request)
     _check_runbook(call, request.runbook)
     for name in filter(None, (request.node, request.to)):
-        sight.node(name)
+        view.node(name)
     if request.node and not request.job:
-        request = replace(request, job=_only_job(sight.node(request.node), sight.tenant))
-    sight.check_job(request.job)
+        request = replace(request, job=_only_job(view.node(request.node), view.tenant))
+    view.check_job(request.job)
     if request.incident:  # the run will close it
-        about = sight.incident(request.incident).node
+        about = view.incident(request.incident).node
         if about != request.node or not request.traits.cutover or request.traits.grows:
             _check_stake(call, request.incident, OWN)
     previews = fleet.read_only or call.request.path == "/v1/preview"
     plan = await (runs.preview(request) if previews else runs.plan(request))
-    sight.check_job(plan.job)  # planning has polled the nodes again
-    sight.share.plans.add(plan.id)  # a preview is not in the journal
+    view.check_job(plan.job)  # planning has polled the nodes again
+    view.share.plans.add(plan.id)  # a preview is not in the journal
     return plan
 
 
@@ -64,15 +64,15 @@ def _check_runbook(call: Call, runbook: str) -> None:
 
 
 def _check_stake(call: Call, incident: str, needed: int) -> None:
-    node = call.sight.incident(incident).node
-    if call.sight.share.incidents[incident] < needed:
+    node = call.view.incident(incident).node
+    if call.view.share.incidents[incident] < needed:
         raise beyond(call.request, f"{incident} is about {node}, which others may use too")
 
 
 async def _apply(call: Call) -> object:
     plan = own_plan(call, (await read_body(call.request, _Subject)).plan)
     _check_runbook(call, plan.runbook)
-    call.sight.check_job(plan.job)  # its user may have been given to another tenant since
+    call.view.check_job(plan.job)  # its user may have been given to another tenant since
     return await call.answer(object)
 
 
@@ -87,20 +87,20 @@ async def _incident(call: Call) -> Incident:
     if verb == "merge":
         _check_stake(call, (await read_body(call.request, IncidentAction)).value, OWN)
     cause = call.controller.fleet.state.incidents.get(call.controller.fleet.state.incident(call.name).part_of)
-    others = cause and any(call.sight.share.incidents.get(name, 0) < AFFECTED for name in cause.members)
+    others = cause and any(call.view.share.incidents.get(name, 0) < AFFECTED for name in cause.members)
     if verb == "ack" and others and cause and not cause.acked_by:
         raise beyond(
             call.request, f"{call.name} shares its cause with others, whose alerts an ack would stop"
         )
     await call.answer(object)
-    await call.sight.catch_up()
-    return call.sight.incident(call.name)
+    await call.view.catch_up()
+    return call.view.incident(call.name)
 
 
 def _check_set_by_tenant(call: Call, who: str, what: str) -> None:
     """Keep a tenant from lifting what the site has imposed, and from replacing it to lift it then."""
     members = people.members(call.controller.fleet.home.trust)
-    if not any((member.name, member.tenant) == (who, call.sight.tenant) for member in members):
+    if not any((member.name, member.tenant) == (who, call.view.tenant) for member in members):
         raise beyond(call.request, f"{what} by {who}")
 
 
@@ -108,7 +108,7 @@ async def _freeze(call: Call) -> list[dict[str, str]]:
     scope, fleet = (await read_body(call.request, _Subject)).scope, call.controller.fleet
     if scope == FLEET:
         raise beyond(call.request, "without a job's name this concerns the whole fleet")
-    call.sight.check_job(scope)
+    call.view.check_job(scope)
     last = fleet.state.freezes.get(scope)
     freezers = {last["who"]} if last and last["what"] == "freeze" else set()
     for node in fleet.nodes.values():  # it may have been frozen while no controller ran
@@ -116,35 +116,35 @@ async def _freeze(call: Call) -> list[dict[str, str]]:
             freezers.add(by.partition(" (")[0])
     for who in sorted(freezers):
         _check_set_by_tenant(call, who, f"{scope} was frozen")
-    return [answer for answer in await call.answer(list[dict[str, str]]) if call.sight.sees(answer["node"])]
+    return [answer for answer in await call.answer(list[dict[str, str]]) if call.view.sees(answer["node"])]
 
 
 async def _cordon(call: Call) -> Node:
-    if call.sight.node(call.name).tenant != call.sight.tenant:
+    if call.view.node(call.name).tenant != call.view.tenant:
         raise beyond(call.request, f"others may use {call.name} too")
-    return call.sight.nodes([await call.answer(Node)])[0]
+    return call.view.nodes([await call.answer(Node)])[0]
 
 
 async def _checkpoint(call: Call) -> object:
-    sight, verb = call.sight, call.request.match_info["verb"]
+    view, verb = call.view, call.request.match_info["verb"]
     request = await read_body(call.request, CheckpointRequest)
     for name in (request.name, request.other) if verb == "diff" else (request.name,):
         job = name.partition("@")[0]
         found = (await catalog_of(call.controller.fleet, job)).checkpoints if job else []
-        if sight.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
-            raise sight.unknown("checkpoint", name, "checkpoint ls")
+        if view.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
+            raise view.unknown("checkpoint", name, "checkpoint ls")
         if len(tenants) > 1:  # a restore falls back to older ones, and gc removes them
             raise beyond(call.request, f"another tenant also has checkpoints under the name {job}")
     if verb == "restore":
-        sight.check_job(request.other or request.name.partition("@")[0])
+        view.check_job(request.other or request.name.partition("@")[0])
     elif verb == "verify" and request.other:
-        sight.node(request.other)
+        view.node(request.other)
     return await call.answer(object)
 
 
 async def _silence(call: Call) -> Silence:
     call.controller.fleet.check_may_act()
-    request, tenant = await read_body(call.request, SilenceRequest), call.sight.tenant
+    request, tenant = await read_body(call.request, SilenceRequest), call.view.tenant
     if request.match.get("tenant", tenant) != tenant:
         raise beyond(call.request, "this would silence other tenants")
     return call.controller.notifier.silence(request, {"tenant": tenant})
@@ -152,8 +152,8 @@ async def _silence(call: Call) -> Silence:
 
 async def _unsilence(call: Call) -> object:
     found = call.controller.notifier.history.silences.get(call.name)
-    if found is None or found.match.get("tenant") != call.sight.tenant:
-        raise call.sight.unknown("silence", call.name, "notify status")
+    if found is None or found.match.get("tenant") != call.view.tenant:
+        raise call.view.unknown("silence", call.name, "notify status")
     return await call.answer(object)
 
 

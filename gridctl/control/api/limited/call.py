@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridctl.control.api.access import Denied
-from gridctl.control.api.limited.sight import Sight
+from gridctl.control.api.limited.tenant_view import TenantView
 from gridctl.control.api.routes import caller
 from gridctl.control.controller import Controller
 from gridctl.runbook.fixes import Scene
@@ -24,7 +24,7 @@ class Call:
     request: web.Request
     handler: Handler
     controller: Controller
-    sight: Sight
+    view: TenantView
 
     @property
     def name(self) -> str:
@@ -35,7 +35,7 @@ class Call:
     @property
     def scene(self) -> Scene:
         """What the tenant's recommended actions are chosen from."""
-        return self.controller.scenes.now(self.sight.owns_job)
+        return self.controller.scenes.now(self.view.owns_job)
 
     async def answer(self, kind: type[T]) -> T:
         """Carry the request out, and return the answer that anybody else would get."""

@@ -11,7 +11,7 @@ from gridctl.control.api.access import RECHECK_S, Denied
 from gridctl.control.api.limited import acting, reading
 from gridctl.control.api.limited.call import Call, Rule, beyond
 from gridctl.control.api.limited.picture import limited_picture
-from gridctl.control.api.limited.sight import NotTheirs, Sight
+from gridctl.control.api.limited.tenant_view import NotTheirs, TenantView
 from gridctl.control.api.routes import ADMISSION, caller, json_response, shielded
 from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
@@ -39,7 +39,7 @@ class TenantGuard:
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
-        self._sights: dict[str, Sight] = {}
+        self._views: dict[str, TenantView] = {}
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -49,45 +49,45 @@ class TenantGuard:
         if (rule := RULES.get(_key(request))) is None or APPROVAL_HEADER in request.headers:
             raise beyond(request, "this concerns the whole fleet")
         self._controller.fleet.refresh()
-        sight = await self._sight(tenant)
+        view = await self._view(tenant)
         watching = asyncio.create_task(self._cut_when_removed(request, tenant))
         try:
-            answer = await rule(Call(request, handler, self._controller, sight))
+            answer = await rule(Call(request, handler, self._controller, view))
         except ConfigError:
             raise ConfigError(CONFIG_HIDDEN) from None
         except Refused as refused:
             if not isinstance(refused, NotTheirs):
-                refused.text, blockers = sight.masked((refused.text, refused.blockers))
+                refused.text, blockers = view.masked((refused.text, refused.blockers))
                 refused.blockers = msgspec.convert(blockers, tuple[Blocker, ...])
             raise
         finally:
             watching.cancel()
-        return answer if isinstance(answer, web.StreamResponse) else json_response(sight.masked(answer))
+        return answer if isinstance(answer, web.StreamResponse) else json_response(view.masked(answer))
 
     async def picture(self, request: web.Request, whole: Picture) -> Picture:
         """Return what the caller's console shows. Raises `ConnectionError` if they have lost access."""
         if not (tenant := caller(request).tenant):
             return whole
         try:
-            sight, controller = await self._sight(tenant), self._controller
+            view, controller = await self._view(tenant), self._controller
             return limited_picture(
-                whole, sight, controller.monitor.findings, controller.scenes.now(sight.owns_job)
+                whole, view, controller.monitor.findings, controller.scenes.now(view.owns_job)
             )
         except Refused:
             raise ConnectionAbortedError from None  # the console connects again, and is told why
 
-    async def _sight(self, tenant: str) -> Sight:
+    async def _view(self, tenant: str) -> TenantView:
         fleet = self._controller.fleet
         # Without tenants, a job's tenant is whatever the job claims.
         if tenant not in (defined := fleet.tenancy.tenants.by_name):
             raise Denied(f"your certificate is limited to tenant {tenant}, which was removed: ask an admin")
         if fleet.state.damage:
             raise Refused("journal", "the journal is damaged, so what is yours is unknown: ask an admin")
-        sight = self._sights.get(tenant)
-        if sight is None or sight.share.tenants.by_name != defined:
-            sight = self._sights[tenant] = Sight(fleet, tenant)
-        await shielded(sight.catch_up())
-        return sight
+        view = self._views.get(tenant)
+        if view is None or view.share.tenants.by_name != defined:
+            view = self._views[tenant] = TenantView(fleet, tenant)
+        await shielded(view.catch_up())
+        return view
 
     async def _cut_when_removed(self, request: web.Request, tenant: str) -> None:
         while request.transport is not None:

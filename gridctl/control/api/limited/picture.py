@@ -5,7 +5,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from gridctl.control.api.limited.sight import Sight
+from gridctl.control.api.limited.tenant_view import TenantView
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.model.display.live import NodeRow, Picture
 from gridctl.model.display.rows import incident_row, job_row, node_why
@@ -15,10 +15,10 @@ from gridctl.runbook.fixes import Scene
 
 
 def limited_picture(
-    whole: Picture, sight: Sight, findings: Callable[[str], list[Finding]], scene: Scene
+    whole: Picture, view: TenantView, findings: Callable[[str], list[Finding]], scene: Scene
 ) -> Picture:
     """Return a picture that takes only the machines' readings from `whole`."""
-    nodes, share = [node for node in sight.nodes() if node.name in whole.nodes], sight.share
+    nodes, share = [node for node in view.nodes() if node.name in whole.nodes], view.share
     saved = {
         job.name: job.saved
         for job in whole.jobs
@@ -29,19 +29,19 @@ def limited_picture(
     picture = Picture(
         t_unix_s=whole.t_unix_s,
         health=health
-        and replace(health, journal_seq=sight.seq, rollout=health.rollout and sight.rollout(health.rollout)),
+        and replace(health, journal_seq=view.seq, rollout=health.rollout and view.rollout(health.rollout)),
         jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed_jobs(nodes)],
         stalls=list(scene.stalls.values()),
         spares=spares(nodes),
         incidents=[
-            incident_row(scene.with_fix(incident)) for incident in sight.incidents.recent(whole.t_unix_s)
+            incident_row(scene.with_fix(incident)) for incident in view.incidents.recent(whole.t_unix_s)
         ],
         runs=[run for run in whole.runs if run.id in share.runs],
     )
-    whys = [node_why(node, sight.findings(findings(node.name))) for node in nodes]
-    shown, whys = sight.masked((picture, whys))
+    whys = [node_why(node, view.findings(findings(node.name))) for node in nodes]
+    shown, whys = view.masked((picture, whys))
     waiting = {spare.node: spare.state for spare in picture.spares if spare.state in WAITING}
-    incidents = {incident.node: incident.id for incident in sight.incidents.open()}
+    incidents = {incident.node: incident.id for incident in view.incidents.open()}
     rows: dict[str, NodeRow] = {}
     for node, why in zip(nodes, whys, strict=True):
         ranks = active_ranks(node)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import GpuProcess
 from gridctl.control.api.limited.call import Call, Rule
-from gridctl.control.api.limited.sight import BATCH, SIGHT
+from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW
 from gridctl.control.api.routes import read_body, whole_number
 from gridctl.control.runs.placement import judged_spares
 from gridctl.detect.job.ended_jobs import listed_jobs
@@ -38,63 +38,63 @@ _OF_THE_CONTROLLER = """
 
 def own_plan(call: Call, name: str) -> Plan:
     """Return a plan or a preview of the tenant. Raises `Refused`."""
-    if name not in call.sight.share.plans:
-        raise call.sight.unknown("plan", name, "incidents")
+    if name not in call.view.share.plans:
+        raise call.view.unknown("plan", name, "incidents")
     return call.controller.fleet.state.plan(name)
 
 
 def plan_of_run(call: Call) -> Plan:
     """Return the plan of the run that the path names. Raises `Refused` unless it is the tenant's."""
-    if call.name not in call.sight.share.runs:
-        raise call.sight.unknown("run", call.name, "run list")
+    if call.name not in call.view.share.runs:
+        raise call.view.unknown("run", call.name, "run list")
     return own_plan(call, call.controller.fleet.state.run(call.name).plan)
 
 
 async def _health(call: Call) -> _Data:
-    found, sight = await call.answer(_Data), call.sight
+    found, view = await call.answer(_Data), call.view
     return {key: found[key] for key in _OF_THE_CONTROLLER} | {
-        "journal_seq": sight.seq,
-        "journal_owed": [scope for scope in found["journal_owed"] if scope == FLEET or sight.owns_job(scope)],
-        "nodes_reachable": sum(node.reachable for node in sight.nodes()),
-        "followed": {node: seq for node, seq in found["followed"].items() if sight.sees(node)},
-        "runs_in_hand": [run for run in found["runs_in_hand"] if run in sight.share.runs],
+        "journal_seq": view.seq,
+        "journal_owed": [scope for scope in found["journal_owed"] if scope == FLEET or view.owns_job(scope)],
+        "nodes_reachable": sum(node.reachable for node in view.nodes()),
+        "followed": {node: seq for node, seq in found["followed"].items() if view.sees(node)},
+        "runs_in_hand": [run for run in found["runs_in_hand"] if run in view.share.runs],
     }
 
 
 async def _nodes(call: Call) -> list[Node]:
-    return call.sight.nodes(await call.answer(list[Node]))
+    return call.view.nodes(await call.answer(list[Node]))
 
 
 async def _list(call: Call) -> object:
-    sight, state = call.sight, call.controller.fleet.state
+    view, state = call.view, call.controller.fleet.state
     match call.request.match_info["what"]:
         case "jobs":
-            return listed_jobs(sight.nodes())
+            return listed_jobs(view.nodes())
         case "spares":
-            return judged_spares(call.controller.fleet, sight.nodes())
+            return judged_spares(call.controller.fleet, view.nodes())
         case "incidents":
             limit = max(0, whole_number(call.request, "limit"))
-            return list(map(call.scene.with_fix, sight.incidents.all(limit)))
+            return list(map(call.scene.with_fix, view.incidents.all(limit)))
         case "open-incidents":
-            return list(map(call.scene.with_fix, sight.incidents.open()))
+            return list(map(call.scene.with_fix, view.incidents.open()))
         case "stalls":
             return list(call.scene.stalls.values())
         case "plans":
-            return [plan for plan in state.plans.values() if plan.id in sight.share.plans]
-    return [state.run(run) for run in state.runs if run in sight.share.runs]
+            return [plan for plan in state.plans.values() if plan.id in view.share.plans]
+    return [state.run(run) for run in state.runs if run in view.share.runs]
 
 
 async def _rows_by_node(call: Call) -> list[_Data]:
-    return [row for row in await call.answer(list[_Data]) if call.sight.sees(row["node"])]
+    return [row for row in await call.answer(list[_Data]) if call.view.sees(row["node"])]
 
 
 async def _tenants(call: Call) -> list[_Data]:
     rows = await call.answer(list[_Data])  # a warning may name another tenant's users
-    return [row | {"warnings": []} for row in rows if row["name"] == call.sight.tenant]
+    return [row | {"warnings": []} for row in rows if row["name"] == call.view.tenant]
 
 
 async def _incident(call: Call) -> Incident:
-    return call.scene.with_fix(call.sight.incident(call.name))
+    return call.scene.with_fix(call.view.incident(call.name))
 
 
 async def _plan(call: Call) -> Plan:
@@ -107,7 +107,7 @@ async def _run(call: Call) -> _Data:
 
 
 async def _risk(call: Call) -> _Data:
-    call.sight.node(call.name)
+    call.view.node(call.name)
     return _own_grounds(call, await call.answer(_Data))
 
 
@@ -120,7 +120,7 @@ def _own_grounds(call: Call, risk: _Data) -> _Data:
     named = jobs_on(node) | {found.job for found in call.controller.monitor.findings(node.name) if found.job}
     return (
         risk
-        if all(map(call.sight.share.owns_job, named))
+        if all(map(call.view.share.owns_job, named))
         else risk | {"choice": risk["choice"] | GROUNDS_HIDDEN}
     )
 
@@ -128,49 +128,49 @@ def _own_grounds(call: Call, risk: _Data) -> _Data:
 async def _attestations(call: Call) -> Attestations:
     found, wanted = await call.answer(Attestations), await read_body(call.request, Selection)
     for verdict in found.nodes if wanted.nodes else ():  # one that is left out must not pass as attested
-        call.sight.node(verdict.node)
-    return replace(found, nodes=[verdict for verdict in found.nodes if call.sight.sees(verdict.node)])
+        call.view.node(verdict.node)
+    return replace(found, nodes=[verdict for verdict in found.nodes if call.view.sees(verdict.node)])
 
 
 async def _findings(call: Call) -> list[Finding]:
-    call.sight.node(call.name)
-    return call.sight.findings(await call.answer(list[Finding]))
+    call.view.node(call.name)
+    return call.view.findings(await call.answer(list[Finding]))
 
 
 async def _job(call: Call) -> Job:
     await call.controller.fleet.survey(set())
-    for job in listed_jobs(call.sight.nodes()):
+    for job in listed_jobs(call.view.nodes()):
         if job.name == call.name:
             return job
-    raise call.sight.unknown("job", call.name, "jobs")
+    raise call.view.unknown("job", call.name, "jobs")
 
 
 async def _protection(call: Call) -> list[JobProtection]:
-    sight = call.sight
+    view = call.view
     return [
-        replace(one, unusable_spares={n: why for n, why in one.unusable_spares.items() if sight.sees(n)})
+        replace(one, unusable_spares={n: why for n, why in one.unusable_spares.items() if view.sees(n)})
         for one in await call.answer(list[JobProtection])
-        if sight.owns_job(one.job)
+        if view.owns_job(one.job)
     ]
 
 
 async def _steps(call: Call) -> object:
-    share = call.sight.share
-    if not (call.sight.owns_job(call.name) and share.owns_job(call.name)):
+    share = call.view.share
+    if not (call.view.owns_job(call.name) and share.owns_job(call.name)):
         return []
     steps = call.controller.fleet.steps.newest(call.name)  # kept by name, which may have changed hands
     return [step for step in steps if step.t_unix_s > share.since_unix_s.get(call.name, 0.0)]
 
 
 async def _logs(call: Call) -> web.StreamResponse:
-    if not call.sight.share.owns_job(call.name):
-        raise call.sight.unknown("job", call.name, "jobs")
-    call.request[SIGHT] = call.sight
+    if not call.view.share.owns_job(call.name):
+        raise call.view.unknown("job", call.name, "jobs")
+    call.request[TENANT_VIEW] = call.view
     return await call.handler(call.request)  # not masked: a job could print names to see which exist
 
 
 async def _devices(call: Call) -> NodeDevices:
-    status = call.sight.node(call.name).status
+    status = call.view.node(call.name).status
     own = {rank.pid for rank in status.ranks if rank.connected} if status else set()
     own |= {spare.pid for spare in status.spares if spare.connected} if status else set()
     found = await call.answer(NodeDevices)
@@ -181,7 +181,7 @@ async def _devices(call: Call) -> NodeDevices:
 
 
 async def _rollout(call: Call) -> RolloutStatus:
-    return call.sight.rollout(await call.answer(RolloutStatus))
+    return call.view.rollout(await call.answer(RolloutStatus))
 
 
 async def _digest(call: Call) -> _Data:
@@ -189,34 +189,34 @@ async def _digest(call: Call) -> _Data:
 
 
 async def _team(call: Call) -> list[Member]:
-    return [member for member in await call.answer(list[Member]) if member.tenant in ("", call.sight.tenant)]
+    return [member for member in await call.answer(list[Member]) if member.tenant in ("", call.view.tenant)]
 
 
 async def _checkpoints(call: Call) -> Catalog:
     found = await call.answer(Catalog)
     blind = ["a node or a store did not answer"] if found.blind else []
-    return Catalog([one for one in found.checkpoints if one.tenant == call.sight.tenant], [], blind)
+    return Catalog([one for one in found.checkpoints if one.tenant == call.view.tenant], [], blind)
 
 
 async def _notify(call: Call) -> NotifyStatus:
-    found, sight = await call.answer(NotifyStatus), call.sight
-    routes = [r for r in call.controller.notifier.current_config().route if r.is_for(sight.tenant)]
+    found, view = await call.answer(NotifyStatus), call.view
+    routes = [r for r in call.controller.notifier.current_config().route if r.is_for(view.tenant)]
     own = {name for route in routes for name in route.receivers}
     own |= {name for route in routes for level in route.escalate for name in level.receivers}
-    told = [replace(r, threads=list(filter(sight.share.incidents.get, r.threads))) for r in found.receivers]
+    told = [replace(r, threads=list(filter(view.share.incidents.get, r.threads))) for r in found.receivers]
     return replace(
         found,
         error=found.error and CONFIG_HIDDEN,
         receivers=[receiver for receiver in told if receiver.name in own or receiver.threads],
-        late=[replace(n, why="not delivered") for n in found.late if sight.share.incidents.get(n.thread)],
-        silences=[silence for silence in found.silences if silence.match.get("tenant") == sight.tenant],
+        late=[replace(n, why="not delivered") for n in found.late if view.share.incidents.get(n.thread)],
+        silences=[silence for silence in found.silences if silence.match.get("tenant") == view.tenant],
     )
 
 
 async def _events(call: Call) -> web.StreamResponse:
     after, share = (
         whole_number(call.request, "after"),
-        TenantShare(call.sight.tenant, call.sight.share.tenants),
+        TenantShare(call.view.tenant, call.view.share.tenants),
     )
     response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
     await response.prepare(call.request)

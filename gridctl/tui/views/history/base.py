@@ -101,7 +101,7 @@ class HistoryView(View):
         return Subject("incident", name) if (name := self.incident()) else None
 
     def compose(self) -> ComposeResult:
-        keys = self.console.seat.keys
+        keys = self.console.preferences.keys
         before, after = (
             format_key(keys.get(f"history.{to}", key)) for to, key in (("before", "("), ("next", ")"))
         )

@@ -39,7 +39,7 @@ class Task:
     def start(self, work: Callable[[Caller], T], then: Callable[[T], None]) -> None:
         """Run `work` in a thread, and pass its result to `then` in the console's own."""
         self.cancel()
-        app, home = self._view.app, self._view.console.seat.home
+        app, home = self._view.app, self._view.console.preferences.home
         if home is None:
             self._failed("this console has no history to read")
             return

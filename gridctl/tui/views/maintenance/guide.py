@@ -56,4 +56,4 @@ class Guide(Panel):
     def _key(self, name: str) -> str:
         owners = (self._view, self._view.app, getattr(self._view, "table", self))
         default = next(key for owner in owners for key, binding in owner._bindings if binding.id == name)
-        return key_word(self._view.console.seat.keys.get(name, default).partition(",")[0])
+        return key_word(self._view.console.preferences.keys.get(name, default).partition(",")[0])

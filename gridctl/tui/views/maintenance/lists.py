@@ -26,18 +26,18 @@ _TONES = {"YOUR TURN": "warn", "paused": "warn", "running": "accent", "done": "g
 
 
 def _state(maintenance: Maintenance) -> str:
-    return "YOUR TURN" if any(visit.awaits_person for visit in maintenance.visits) else maintenance.state
+    return "YOUR TURN" if any(entry.awaits_person for entry in maintenance.entries) else maintenance.state
 
 
 def _serviced(maintenance: Maintenance) -> str:
-    return f"{sum(visit.phase == 'renewed' for visit in maintenance.visits)}/{len(maintenance.visits)}"
+    return f"{sum(entry.phase == 'renewed' for entry in maintenance.entries)}/{len(maintenance.entries)}"
 
 
 _MAINTENANCES: tuple[Column[Maintenance], ...] = (
     Column("id", "ID", attrgetter("id"), column_width=10, pinned=True),
     Column("state", "STATE", _state, column_width=9, tone=lambda m: _TONES.get(_state(m), "")),
     Column("start_unix_s", "START", attrgetter("start_unix_s"), utc, column_width=20),
-    Column("nodes", "NODES", lambda m: compress(v.node for v in m.visits), column_width=12, share=1),
+    Column("nodes", "NODES", lambda m: compress(v.node for v in m.entries), column_width=12, share=1),
     Column("serviced", "SERVICED", _serviced, right=True),
     Column("work", "WORK", attrgetter("terms.work"), column_width=7),
     Column("why", "WHY", attrgetter("why"), column_width=20, share=3),
@@ -118,7 +118,7 @@ class MaintenancesView(_GuidedList):
                 " swaps the ranks to spares, has the work done, tests the node and returns it."
             )
             return Advice(text, keys)
-        text = f"{row.id}, {plural(len(row.visits), 'node')}: {row.why or 'not confirmed yet'}"
+        text = f"{row.id}, {plural(len(row.entries), 'node')}: {row.why or 'not confirmed yet'}"
         return Advice(text, {"table.open": "timeline"} | keys)
 
 

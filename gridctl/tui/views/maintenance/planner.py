@@ -144,13 +144,13 @@ class PlannerView(View):
             self._go_to(next(iter(problems)))
         if problems or self._asking or self._about is None:
             return
-        seat, team, replaces = self.console.seat, self.picture.seat, self._replaces
+        preferences, team, replaces = self.console.preferences, self.picture.team, self._replaces
         viewer = f"your role is {team.caller.role}" if team and not team.caller.may(OPERATOR) else ""
         read_only = self.picture.health.why_read_only if self.picture.health else ""
 
         def plan(client: "Client") -> tuple[Maintenance, str]:
-            why = seat.why_not() or viewer or read_only
-            return propose(client, terms, replaces, seat.who, preview=bool(why)), why
+            why = preferences.why_not() or viewer or read_only
+            return propose(client, terms, replaces, preferences.who, preview=bool(why)), why
 
         def planned(answer: tuple[Maintenance, str]) -> None:
             if answer[1]:

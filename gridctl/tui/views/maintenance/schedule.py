@@ -28,7 +28,7 @@ class Span:
 class Lane:
     """One node's line of the timeline."""
 
-    visit: MaintenanceEntry
+    entry: MaintenanceEntry
     spans: tuple[Span, ...]
     status: str
     tone: str
@@ -71,19 +71,19 @@ class Axis:
 
 def lanes(maintenance: Maintenance, now_unix_s: float) -> list[Lane]:
     """Return a lane for each node. Waiting nodes keep their planned order and follow those that are out."""
-    visits = maintenance.visits
-    begun = {visit.node: tuple(_begun(maintenance, visit, now_unix_s)) for visit in visits}
-    queue = {v.node: v.at_unix_s for v in visits if v.phase == "waiting" and v.at_unix_s}
+    entries = maintenance.entries
+    begun = {entry.node: tuple(_begun(maintenance, entry, now_unix_s)) for entry in entries}
+    queue = {v.node: v.at_unix_s for v in entries if v.phase == "waiting" and v.at_unix_s}
     if maintenance.state in ("ending", "ended", "done"):
         queue = {}
-    ends = (span.end_unix_s for v in visits if v.phase in OUT for span in begun[v.node][-1:])
+    ends = (span.end_unix_s for v in entries if v.phase in OUT for span in begun[v.node][-1:])
     shift_s = min(ends, default=max(now_unix_s, maintenance.start_unix_s)) - min(queue.values(), default=0.0)
     found = []
-    for visit in visits:
-        spans = begun[visit.node]
-        if visit.node in queue:
-            spans = tuple(_forecast(maintenance, queue[visit.node] + shift_s))
-        found.append(Lane(visit, spans, *_status(maintenance, visit, spans)))
+    for entry in entries:
+        spans = begun[entry.node]
+        if entry.node in queue:
+            spans = tuple(_forecast(maintenance, queue[entry.node] + shift_s))
+        found.append(Lane(entry, spans, *_status(maintenance, entry, spans)))
     return found
 
 
@@ -97,15 +97,15 @@ def axis(maintenance: Maintenance, found: list[Lane]) -> Axis:
     return Axis(first, last + max(1.0, (last - first) / 16))
 
 
-def _begun(maintenance: Maintenance, visit: MaintenanceEntry, now_unix_s: float) -> Iterator[Span]:
-    now_unix_s = max(now_unix_s, visit.at_unix_s)
-    for (phase, start), (_, end) in pairwise([*visit.entered, ("", now_unix_s)]):
-        if phase in OUT and (phase != "leaving" or visit.jobs or visit.swaps):
+def _begun(maintenance: Maintenance, entry: MaintenanceEntry, now_unix_s: float) -> Iterator[Span]:
+    now_unix_s = max(now_unix_s, entry.at_unix_s)
+    for (phase, start), (_, end) in pairwise([*entry.entered, ("", now_unix_s)]):
+        if phase in OUT and (phase != "leaving" or entry.jobs or entry.swaps):
             yield Span(STEPS[phase], start, end)
-    if visit.phase in ("leaving", "draining", "working"):
-        began_unix_s = visit.entered[0][1] if visit.entered else visit.at_unix_s
+    if entry.phase in ("leaving", "draining", "working"):
+        began_unix_s = entry.entered[0][1] if entry.entered else entry.at_unix_s
         yield from _forecast(maintenance, now_unix_s, worked_s=now_unix_s - began_unix_s)
-    elif visit.phase == "testing" and (end := visit.at_unix_s + maintenance.terms.soak_s) > now_unix_s:
+    elif entry.phase == "testing" and (end := entry.at_unix_s + maintenance.terms.soak_s) > now_unix_s:
         yield Span("test", now_unix_s, end, forecast=True)
 
 
@@ -116,17 +116,17 @@ def _forecast(maintenance: Maintenance, at_unix_s: float, worked_s: float = 0.0)
     yield Span("test", test_unix_s, test_unix_s + maintenance.terms.soak_s, forecast=True)
 
 
-def _status(maintenance: Maintenance, visit: MaintenanceEntry, spans: tuple[Span, ...]) -> tuple[str, str]:
-    if visit.awaits_person:
+def _status(maintenance: Maintenance, entry: MaintenanceEntry, spans: tuple[Span, ...]) -> tuple[str, str]:
+    if entry.awaits_person:
         return "YOUR TURN", "warn"
-    if visit.phase in OUT:
-        return STEPS[visit.phase], "accent"
-    if visit.phase != "waiting":
+    if entry.phase in OUT:
+        return STEPS[entry.phase], "accent"
+    if entry.phase != "waiting":
         ends = {"renewed": ("serviced", "good"), "left": ("skipped", "warn")}
-        return ends.get(visit.phase, (visit.phase, "bad"))
+        return ends.get(entry.phase, (entry.phase, "bad"))
     if maintenance.state == "ending" or maintenance.state not in ("planned", *ACTIVE):
         return "not started", "dim"
-    if visit.blocked:
+    if entry.blocked:
         return "BLOCKED", "warn" if spans else "bad"
     if spans and spans[-1].end_unix_s > maintenance.end_unix_s:
         return "may not fit", "warn"

@@ -18,21 +18,21 @@ WIDE_CELLS = 140
 _COLUMNS_CELLS_MIN = 44
 
 
-def _spares(visit: MaintenanceEntry) -> str:
+def _spares(entry: MaintenanceEntry) -> str:
     """Return the spares that the node's ranks went to or are going to, or else how many they need."""
     if targets := {
-        node for swap in visit.swaps if swap.state in ("running", "done") for node in swap.targets
+        node for swap in entry.swaps if swap.state in ("running", "done") for node in swap.targets
     }:
         return ",".join(sorted(targets))
-    return f"needs {visit.ranks}" if visit.ranks else "-"
+    return f"needs {entry.ranks}" if entry.ranks else "-"
 
 
 COLUMNS: tuple[Column[Lane], ...] = (
-    Column("node", "NODE", attrgetter("visit.node"), column_width=10, share=1, pinned=True),
-    Column("rack", "RACK", lambda lane: lane.visit.rack or None, column_width=6, wide=True),
-    Column("jobs", "JOBS", lambda lane: ",".join(lane.visit.jobs) or None, column_width=8, share=1),
-    Column("spares", "SPARES", lambda lane: _spares(lane.visit), column_width=8),
-    Column("work", "WORK", attrgetter("visit.work"), column_width=7, wide=True),
+    Column("node", "NODE", attrgetter("entry.node"), column_width=10, share=1, pinned=True),
+    Column("rack", "RACK", lambda lane: lane.entry.rack or None, column_width=6, wide=True),
+    Column("jobs", "JOBS", lambda lane: ",".join(lane.entry.jobs) or None, column_width=8, share=1),
+    Column("spares", "SPARES", lambda lane: _spares(lane.entry), column_width=8),
+    Column("work", "WORK", attrgetter("entry.work"), column_width=7, wide=True),
     Column("step", "STEP", attrgetter("status"), column_width=11, tone=attrgetter("tone")),
 )
 
@@ -69,7 +69,7 @@ class Timeline(Table[Lane]):
 
     def _bars(self, lane: Lane, width: int) -> Iterator[Segment]:
         if not lane.spans:
-            yield Segment(fitted(lane.visit.why, width), self._style(lane.tone))
+            yield Segment(fitted(lane.entry.why, width), self._style(lane.tone))
             return
         lines = {self._axis.cell(t, width): _SYMBOLS[name][self.ascii] for name, t in self._moments}
         at = 0

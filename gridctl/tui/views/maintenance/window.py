@@ -45,7 +45,7 @@ class WindowView(FetchedView):
         Binding("X", "change('cancel')", "Cancel the maintenance", id="window.cancel"),
         Binding("Q", "app.view('quarantined')", "Quarantined nodes", id="window.quarantine"),
     ]
-    name, shown, key = "window", COLUMNS, attrgetter("visit.node")
+    name, shown, key = "window", COLUMNS, attrgetter("entry.node")
     hints = {**View.hints, "console.filter": "filter", "console.back": "back"}
     refresh_s = 0.5
     table: Timeline
@@ -57,7 +57,7 @@ class WindowView(FetchedView):
         #: Plans that the controller has not stored, each with the reason, by id.
         self.previews: dict[str, tuple[Maintenance, str]] = {}
         self._doubts: dict[str, str | None] = {}  #: see `wording.advice`
-        self._texts = {name: Static() for name in ("terms", "visit", "events")}
+        self._texts = {name: Static() for name in ("terms", "node", "events")}
         self._panels = {name: Panel("", text, id=name) for name, text in self._texts.items()}
         self._timeline, self._guide = Panel("Timeline", self.table), Guide(self)
         self._followed = ""  #: the node to which the view itself last moved the cursor
@@ -65,7 +65,7 @@ class WindowView(FetchedView):
     def compose(self) -> ComposeResult:
         yield self._panels["terms"]
         yield self._timeline
-        yield Horizontal(self._panels["visit"], self._panels["events"])
+        yield Horizontal(self._panels["node"], self._panels["events"])
         yield self._guide
 
     def on_resize(self) -> None:
@@ -100,8 +100,8 @@ class WindowView(FetchedView):
 
     def opened(self, row: Lane) -> None:
         """Open the node's newest swap, or else the node."""
-        visit = row.visit
-        self.open_subject(Subject("run", visit.swaps[-1].run) if visit.swaps else Subject("node", visit.node))
+        entry = row.entry
+        self.open_subject(Subject("run", entry.swaps[-1].run) if entry.swaps else Subject("node", entry.node))
 
     def on_table_moved(self, _: Timeline.Moved) -> None:
         self._show_node()
@@ -123,7 +123,7 @@ class WindowView(FetchedView):
 
     def action_done(self) -> None:
         """Mark the work as done on the node under the cursor, or on the only one that waits for it."""
-        ready = [lane.visit.node for lane in self.table.rows if lane.visit.awaits_person]
+        ready = [lane.entry.node for lane in self.table.rows if lane.entry.awaits_person]
         node = ready[0] if len(ready) == 1 else self.table.cursor
         if node in ready:
             self.console.command(f"done {quote(node)} {quote(self.about)}")
@@ -152,7 +152,7 @@ class WindowView(FetchedView):
 
     def _doubt(self, plan: Maintenance) -> str | None:
         """Ask once for each plan, apart from the schedule: ranks answer only at their next step."""
-        if plan.state != "planned" or not any(visit.jobs for visit in plan.visits):
+        if plan.state != "planned" or not any(entry.jobs for entry in plan.entries):
             return ""
 
         def answered(doubt: str) -> None:
@@ -171,9 +171,9 @@ class WindowView(FetchedView):
     def _show_maintenance(self, found: Maintenance) -> None:
         now = {"now": self.picture.t_unix_s} if found.state in ACTIVE else {}
         self.table.scale(schedule.axis(found, list(self.table.rows)), end=found.end_unix_s, **now)
-        serviced = sum(visit.phase == "renewed" for visit in found.visits)
+        serviced = sum(entry.phase == "renewed" for entry in found.entries)
         self._timeline.label(
-            f"Timeline (UTC): {serviced} of {len(found.visits)} serviced", self.table.legend()
+            f"Timeline (UTC): {serviced} of {len(found.entries)} serviced", self.table.legend()
         )
         title = f"Maintenance {found.id}: {found.state}" + " (STALE)" * self._is_stale(found)
         self._fill("terms", title, list(wording.summary(found, self.picture)))
@@ -182,7 +182,7 @@ class WindowView(FetchedView):
             "events", "Events" if events else "Notes", events or [wording.line(f"- {n}") for n in found.notes]
         )
         if self._followed in ("", self.table.cursor):
-            out = [v for v in found.visits if v.phase in OUT and v.node in self.table.order]
+            out = [v for v in found.entries if v.phase in OUT and v.node in self.table.order]
             if out:
                 self.table.move_to(max(out, key=attrgetter("awaits_person")).node)
             self._followed = self.table.cursor
@@ -190,12 +190,12 @@ class WindowView(FetchedView):
     def _show_node(self) -> None:
         if lane := self.row():
             self._fill(
-                "visit",
-                f"{lane.visit.node}: {lane.status}",
+                "node",
+                f"{lane.entry.node}: {lane.status}",
                 list(wording.details(lane, ascii_only=self.ascii)),
             )
         else:
-            self._fill("visit", "Node", [])
+            self._fill("node", "Node", [])
 
     def _fill(self, name: str, title: str, lines: list[Content]) -> None:
         self._panels[name].label(title)

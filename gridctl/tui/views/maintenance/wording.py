@@ -31,9 +31,9 @@ def advice(
     """Return the next thing to do. `doubt` is that of `swap_doubt`; None until it is known."""
     if maintenance.state == "planned":
         return _on_plan(maintenance, now_unix_s, why_preview, doubt)
-    visits = maintenance.visits
+    entries = maintenance.entries
     keys = {"window.replan": "replan the rest"} if maintenance.untouched else {}
-    if any(visit.phase == "quarantined" for visit in visits):
+    if any(entry.phase == "quarantined" for entry in entries):
         keys = {"window.quarantine": "quarantine", **keys}
     if maintenance.state in ACTIVE:
         return _on_active(maintenance, now_unix_s, keys)
@@ -45,13 +45,13 @@ def advice(
 def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str, doubt: str | None) -> Advice:
     change, confirm = {"window.replan": "change the plan"}, {"window.apply": "confirm"}
     look = {"table.down": "next node", "console.back": "back"}
-    blocked = [visit for visit in plan.visits if visit.blocked]
+    blocked = [entry for entry in plan.entries if entry.blocked]
     if why_preview:
         return Advice(f"This preview cannot be applied: {why_preview}.", change | look, "review", "warn")
     if now_unix_s + plan.terms.per_node_s > plan.end_unix_s:
         return Advice("This plan's window is over.", change | look, "review", "warn")
     if blocked:
-        nodes = plural(len(plan.visits), "node")
+        nodes = plural(len(plan.entries), "node")
         text = f"{len(blocked)} of {nodes} blocked. {blocked[0].node}: {blocked[0].why}"
         return Advice(text, change | {"window.apply": "confirm anyway"} | look, "review", "warn")
     if doubt is None:
@@ -64,10 +64,10 @@ def _on_plan(plan: Maintenance, now_unix_s: float, why_preview: str, doubt: str 
 
 
 def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]) -> Advice:
-    state, visits = maintenance.state, maintenance.visits
+    state, entries = maintenance.state, maintenance.entries
     keys = {"window.pause": "resume" if state == "paused" else "pause", **more, "window.cancel": "cancel"}
     keys = more if state == "ending" else keys
-    if ready := join_names(visit.node for visit in visits if visit.awaits_person):
+    if ready := join_names(entry.node for entry in entries if entry.awaits_person):
         left = units.elapsed(maintenance.end_unix_s - now_unix_s)
         text = f"Your turn: work on {ready} within {left}, or it is quarantined."
         return Advice(text, {"window.done": "work is done"} | keys, "follow", "warn")
@@ -77,10 +77,10 @@ def _on_active(maintenance: Maintenance, now_unix_s: float, more: dict[str, str]
     if now_unix_s < maintenance.start_unix_s and state == "scheduled":
         wait = units.elapsed(maintenance.start_unix_s - now_unix_s)
         return Advice(f"Starts in {wait}. You can leave; `gridctl watch` must run then.", keys, "follow")
-    out = join_names(f"{visit.node} ({STEPS[visit.phase]})" for visit in visits if visit.phase in OUT)
+    out = join_names(f"{entry.node} ({STEPS[entry.phase]})" for entry in entries if entry.phase in OUT)
     if state == "ending":
         return Advice(f"Ending ({maintenance.why}). Still out: {out or 'none'}.", keys, "follow")
-    if not out and (stuck := next((visit for visit in visits if visit.blocked), None)):
+    if not out and (stuck := next((entry for entry in entries if entry.blocked), None)):
         return Advice(f"{stuck.node} cannot start: {stuck.why}", keys, "follow", "warn")
     return Advice(f"In progress: {out or 'the next node'}. It goes on if you leave.", keys, "follow")
 
@@ -98,38 +98,38 @@ def summary(maintenance: Maintenance, picture: Picture) -> Iterator[Content]:
         job.name: f"{picture.state_of(job).replace('stalled', 'STALLED')}, step {job.step}"
         for job in picture.jobs
     }
-    names = sorted({job for visit in maintenance.visits for job in visit.jobs})
+    names = sorted({job for entry in maintenance.entries for job in entry.jobs})
     jobs = ", ".join(f"{name} ({states.get(name, 'not seen now')})" for name in names)
     yield line(f"{spares}   {plural(len(names), 'job')} touched{': ' * bool(jobs)}{jobs}")
 
 
 def details(lane: Lane, *, ascii_only: bool) -> Iterator[Content]:
     """Yield a node's steps, its swaps, and what it waits for."""
-    visit = lane.visit
-    if visit.phase != "waiting":
+    entry = lane.entry
+    if entry.phase != "waiting":
         yield Content(" > ").join(_steps(lane, "+" if ascii_only else "✓"))
     elif lane.spans:
         yield line(f"Expected from {clock(lane.spans[0].start_unix_s)} to {clock(lane.spans[-1].end_unix_s)}")
-    yield from map(_swap, visit.swaps)
-    if visit.why:
-        yield line(f"ready for you to {visit.work}" if visit.awaits_person else visit.why, lane.tone)
-    if visit.phase == "waiting" and lane.spans:
-        yield line(_forecast(visit), "dim")
+    yield from map(_swap, entry.swaps)
+    if entry.why:
+        yield line(f"ready for you to {entry.work}" if entry.awaits_person else entry.why, lane.tone)
+    if entry.phase == "waiting" and lane.spans:
+        yield line(_forecast(entry), "dim")
 
 
-def _forecast(visit: MaintenanceEntry) -> str:
-    swap = f"swap {plural(visit.ranks, 'rank')} of {join_names(visit.jobs)} > " * bool(visit.jobs)
-    rest = {"evict": "quarantine", "none": "test > return"}.get(visit.work, f"{visit.work} > test > return")
+def _forecast(entry: MaintenanceEntry) -> str:
+    swap = f"swap {plural(entry.ranks, 'rank')} of {join_names(entry.jobs)} > " * bool(entry.jobs)
+    rest = {"evict": "quarantine", "none": "test > return"}.get(entry.work, f"{entry.work} > test > return")
     return f"{swap}drain > {rest}"
 
 
 def _steps(lane: Lane, tick: str) -> Iterator[Content]:
     """A step is ticked only if the node went on from it to a later one."""
     order = [*OUT[:-1], "renewed"]
-    reached = max((order.index(phase) for phase, _ in lane.visit.entered if phase in order), default=-1)
+    reached = max((order.index(phase) for phase, _ in lane.entry.entered if phase in order), default=-1)
     for at, step in enumerate(STEPS[phase] for phase in order[:-1]):
         took_s = [s.end_unix_s - s.start_unix_s for s in lane.spans if s.step == step and not s.forecast]
-        if STEPS.get(lane.visit.phase) == step:
+        if STEPS.get(lane.entry.phase) == step:
             yield line(f"[{step} {units.elapsed(sum(took_s))}]", "accent").stylize("bold")
         elif at < reached:
             yield (
@@ -151,7 +151,7 @@ def _swap(swap: MaintenanceSwap) -> Content:
 
 def events(maintenance: Maintenance, count: int) -> list[Content]:
     """Return the newest changes of phase, newest first."""
-    found = sorted(((t, v.node, phase) for v in maintenance.visits for phase, t in v.entered), reverse=True)
+    found = sorted(((t, v.node, phase) for v in maintenance.entries for phase, t in v.entered), reverse=True)
     return [
         Content("  ").join((line(clock(t), "dim"), line(f"{node}  {_EVENTS.get(phase, phase)}")))
         for t, node, phase in found[:count]

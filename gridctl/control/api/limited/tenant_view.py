@@ -29,15 +29,15 @@ _OF_THE_MACHINE = """
     cordon_reason cordon_owner quarantined fence lease_holder lease_left_s cert_not_after_unix_s attestation
     complete resets power_caps wire gpu_serials sources unmonitored disk
 """.split()
-#: Where a rule leaves the caller's sight for a handler that limits its own answer.
-SIGHT = cast("web.RequestKey[Sight]", getattr(web, "RequestKey", str)("sight"))
+#: Where a rule leaves the caller's view for a handler that limits its own answer.
+TENANT_VIEW = cast("web.RequestKey[TenantView]", getattr(web, "RequestKey", str)("tenant_view"))
 
 
 class NotTheirs(Refused):
     """Quotes only the name that was asked for. Masking that would tell that it exists."""
 
 
-class Sight:
+class TenantView:
     """Its own nodes, the shared ones and those that run its ranks, each with only its own processes."""
 
     def __init__(self, fleet: FleetState, tenant: str) -> None:

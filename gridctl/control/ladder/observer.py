@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from gridagent.signals.values import number
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.detect.job.troubles import Sight
+from gridctl.detect.job.troubles import JobObservation
 from gridctl.model.fleet import Job, JobIndex, jobs_on
 from gridctl.model.recovery.launches import Launch, Runner, launches
 from gridctl.model.recovery.rehearsals import without_rehearsals
@@ -17,13 +17,13 @@ _USED_PCT = 5.0
 _WORKING_POWER_SHARE = 0.4
 
 
-class Sights:
-    """One per controller."""
+class JobObserver:
+    """Builds a `JobObservation` from the latest polls, findings and GPU samples."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
         self._fleet, self._monitor = fleet, monitor
 
-    def all(self) -> Iterator[tuple[str, Sight]]:
+    def all(self) -> Iterator[tuple[str, JobObservation]]:
         """Yield each job that has a runner or an active rank."""
         jobs = {
             j.name: j for j in self._monitor.jobs if any(r.state in ("training", "standing") for r in j.ranks)
@@ -31,11 +31,11 @@ class Sights:
         launched = launches(self._fleet.nodes.values())
         down = self._down() if jobs or launched else set()
         for name in sorted(jobs.keys() | launched.keys()):
-            yield name, self._sight(jobs.get(name), launched.get(name), down)
+            yield name, self._observe(jobs.get(name), launched.get(name), down)
 
-    def of(self, name: str) -> Sight:
+    def of(self, name: str) -> JobObservation:
         nodes = self._fleet.nodes.values()
-        return self._sight(JobIndex(nodes).get(name), launches(nodes).get(name), self._down())
+        return self._observe(JobIndex(nodes).get(name), launches(nodes).get(name), self._down())
 
     async def refresh(self, name: str) -> None:
         """Poll the job's nodes that answer, and let detection see them."""
@@ -53,9 +53,9 @@ class Sights:
             or (with_spares and node.status.spares)
         }
 
-    def _sight(self, job: Job | None, launch: Launch | None, down: set[str]) -> Sight:
+    def _observe(self, job: Job | None, launch: Launch | None, down: set[str]) -> JobObservation:
         nodes, gpu_state = self._fleet.nodes, self._gpu_state
-        return Sight(
+        return JobObservation(
             job=job, launch=launch, nodes=nodes, now_unix_s=time.time(), down=down, gpu_state=gpu_state
         )
 
