@@ -138,7 +138,8 @@ def _facts(facts: Sequence[tuple[str, object]], colour: bool, width: int | None 
 def to_full_builtins(value: Any) -> Any:
     """Convert a struct to builtins, including default-valued fields so that scripts see a fixed shape."""
     if isinstance(value, msgspec.Struct):
-        return {name: to_full_builtins(getattr(value, name)) for name in value.__struct_fields__}
+        keys = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
+        return {key: to_full_builtins(getattr(value, name)) for key, name in keys}
     if isinstance(value, dict):
         return {str(key): to_full_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
