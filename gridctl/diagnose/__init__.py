@@ -81,7 +81,7 @@ def diagnose(inputs: Sequence[InputText], policy: DetectPolicy | None = None) ->
     `policy` includes the site's Xid overrides; the default is the built-in policy.
     """
     sifted: list[Sifted] = []
-    cleaned = [normalised(material, len(inputs), stands_alone) for material in inputs]
+    cleaned = [normalised(input_text, len(inputs), stands_alone) for input_text in inputs]
     found = list(devices(cleaned, policy, sifted))
     found += [diagnosis for layer in LAYERS for diagnosis in _first_of_each_rule(layer(sifted))]
     found = first_failure(sifted, [*found, *kubernetes(sifted, policy)])
@@ -89,7 +89,7 @@ def diagnose(inputs: Sequence[InputText], policy: DetectPolicy | None = None) ->
     found = _without_all_clears([*found, *unexplained_nodes(found)])
     found = overruled([with_hosts(one) for one in found])
     if not found:
-        names = ", ".join(material.name for material in inputs) or "no input"
+        names = ", ".join(input_text.name for input_text in inputs) or "no input"
         found = [diagnosis_for_rule("nothing-understood", [f"nothing to judge in {names}"])]
     return sorted(found, key=lambda diagnosis: -SEVERITIES.index(diagnosis.severity))
 

@@ -112,8 +112,8 @@ def read(inputs: Sequence[InputText]) -> tuple[list[Error], int]:
     found: list[Error] = []
     bursts = Bursts(gap_s=limits().fleet["burst_gap_s"])
     lines = 0
-    for material in inputs:
-        for row in rows_of(material, _ROOTS):
+    for input_text in inputs:
+        for row in rows_of(input_text, _ROOTS):
             error = _error(row)
             if error is None:
                 continue

@@ -84,7 +84,7 @@ def devices(
     `sifted` receives the prefiltered inputs, for later layers that search only for declared terms.
     """
     reader = Reader(policy or builtin(), node_of(inputs))
-    read = [reader.read(material) for material in inputs]
+    read = [reader.read(input_text) for input_text in inputs]
     if sifted is not None:
         sifted += read
     return reader.findings()
@@ -92,13 +92,13 @@ def devices(
 
 def node_of(inputs: Iterable[InputText]) -> str:
     """Return the node that the inputs name, if only one; lines without a host name belong to it too."""
-    found = (_first_host(material) for material in inputs)
+    found = (_first_host(input_text) for input_text in inputs)
     hosts = {host for host in found if host is not None}
     return hosts.pop() if len(hosts) == 1 else ""
 
 
-def _first_host(material: InputText) -> str | None:
-    read = normalised(material)
+def _first_host(input_text: InputText) -> str | None:
+    read = normalised(input_text)
     for piece in chain(
         islice(pieces_of(read), 1), read.original.pieces()
     ):  # normalising it all would be slow
@@ -127,29 +127,29 @@ class Reader:
         self._past: dict[str, Past] = {}
         self._unnamed: list[tuple[float | None, Mapping[str, object]]] = []
 
-    def read(self, material: InputText) -> Sifted:
+    def read(self, input_text: InputText) -> Sifted:
         """Read one whole input, and return it prefiltered for later layers."""
-        material = normalised(material)
-        document = _decoded(text) if _begins_as_json(material) and (text := material.whole()) else None
+        input_text = normalised(input_text)
+        document = _decoded(text) if _begins_as_json(input_text) and (text := input_text.whole()) else None
         if document is not None:
             if self._document(document, ""):
-                understood(material)
+                understood(input_text)
         else:
-            self._kernel.lines += any(map(unknown.is_kernel_line, islice(all_lines(material), _HEAD_LINES)))
-            self._one_line_xml(material)
-        scan = Scan(material, _PREFILTER_TESTS if document is None else ())
+            self._kernel.lines += any(map(unknown.is_kernel_line, islice(all_lines(input_text), _HEAD_LINES)))
+            self._one_line_xml(input_text)
+        scan = Scan(input_text, _PREFILTER_TESTS if document is None else ())
         for piece, relevant in scan:
             if relevant or self._open:
                 self._piece(piece, relevant)
         self._restart_at("")
         return scan.sifted()
 
-    def _one_line_xml(self, material: InputText) -> None:
+    def _one_line_xml(self, input_text: InputText) -> None:
         """Read XML that has lost its line breaks, and is longer than a line may be."""
-        if "<nvidia_smi_log><" in material.head(_XML_HEAD_CHARS) and (text := material.whole()):
+        if "<nvidia_smi_log><" in input_text.head(_XML_HEAD_CHARS) and (text := input_text.whole()):
             parser = QueryXml(self._node, "", self._take)
             if all(parser.feed(tag) for tag in _BETWEEN_TAGS.split(text[text.index("<nvidia_smi_log>") :])):
-                understood(material)
+                understood(input_text)
             parser.end()
 
     @property
@@ -368,9 +368,9 @@ class Reader:
         return advised
 
 
-def _begins_as_json(material: InputText) -> bool:
+def _begins_as_json(input_text: InputText) -> bool:
     """Return whether the input may be one JSON document. A kernel line "[ 12.5] x" only begins like one."""
-    begins = (text for piece in material.pieces() if (text := piece.lstrip()))
+    begins = (text for piece in input_text.pieces() if (text := piece.lstrip()))
     text = next(begins, "")
     if text[:1] not in ("{", "["):
         return False

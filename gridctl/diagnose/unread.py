@@ -84,69 +84,69 @@ def unread_inputs(inputs: Sequence[Sifted], found: Sequence[Diagnosis]) -> Itera
 
     `found`: the diagnoses so far. The less they say, the less unknown text passes for routine.
     """
-    for material in inputs:
-        name, events = _name(material), [{"file": material.name}]
-        if cut := sorted(material.source.cut):
+    for input_text in inputs:
+        name, events = _name(input_text), [{"file": input_text.name}]
+        if cut := sorted(input_text.source.cut):
             what = f"{name}: only the first {LINE_CHARS_MAX} characters of line {', '.join(_ranges(cut)[:8])}"
             yield diagnosis_for_rule(
                 "reading.damaged", [f"{what} were read", "give each record its own line"], events=events
             )
-        if first := material.source.unchecked_from:
+        if first := input_text.source.unchecked_from:
             what = f"{name}: too many different errors; from line {first} on, only known ones are reported"
             yield diagnosis_for_rule("reading.damaged", [what], events=events)
-        if isinstance(material.original, DamagedInput):
+        if isinstance(input_text.original, DamagedInput):
             yield diagnosis_for_rule(
-                "reading.damaged", [f"{name}: {material.original.problem}"], events=events
+                "reading.damaged", [f"{name}: {input_text.original.problem}"], events=events
             )
-            if not material.examples:
+            if not input_text.examples:
                 continue
-        yield from _unread_lines(material, found)
-        joined = material.source.joined.items() if _is_all_clear(found) else ()
+        yield from _unread_lines(input_text, found)
+        joined = input_text.source.joined.items() if _is_all_clear(found) else ()
         if doubts := [
             f"{name}, line {number}: {text}" for number, text in joined if system.worded_as_fault(text)
         ]:
             yield diagnosis_for_rule("reading.joined", doubts, events=events, raw_lines=len(doubts))
 
 
-def _unread_lines(material: Sifted, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
-    source = material.source
-    examples = [line for line in material.examples if not _EMPTY.fullmatch(line) and not PROMPT.match(line)]
+def _unread_lines(input_text: Sifted, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
+    source = input_text.source
+    examples = [line for line in input_text.examples if not _EMPTY.fullmatch(line) and not PROMPT.match(line)]
     examples = [line for line in examples if not _COMMAND.fullmatch(line)] or examples
     left = [line for line in examples if form_of(line) not in source.forms]
     if source.all_understood:  # a document; other text may have been pasted around JSON
-        left = [line for line in left if not _IN_JSON.match(line)] if looks_like_json(material) else []
+        left = [line for line in left if not _IN_JSON.match(line)] if looks_like_json(input_text) else []
     logged = left if system.is_bare_log(examples) else [line for line in left if system.is_log_line(line)]
     other = sorted(set(left).difference(logged), key=lambda line: line.number)
     faults = list(filter(system.sounds_like_fault, logged))
     harmless = all(one.severity == "info" or one.action in _PASSIVE for one in found)
     all_clear = _is_all_clear(found)
     if found and all(one.action == "none" for one in found) and not faults:
-        faults = _passed_over(material, left, stopped=any(one.why.rule.startswith("job.") for one in found))
+        faults = _passed_over(input_text, left, stopped=any(one.why.rule.startswith("job.") for one in found))
     if harmless and not faults and not source.unchecked_from:
-        yield from _not_routine(material, examples, logged, found)
+        yield from _not_routine(input_text, examples, logged, found)
     if other and any(map(program.is_log_line, examples)):
         faults += filter(program.sounds_like_fault, other)
         if not faults and len(other) == len(examples):
-            yield _diagnosis("reading.quiet-log", material, other)
+            yield _diagnosis("reading.quiet-log", input_text, other)
         elif not faults and all_clear and (text := list(filterfalse(program.is_routine, other))):
-            yield _diagnosis("reading.part", material, text)
+            yield _diagnosis("reading.part", input_text, text)
     elif len(other) == len(examples) and not source.all_understood:
-        yield _diagnosis("nothing-understood", material, other)
+        yield _diagnosis("nothing-understood", input_text, other)
     elif other:
-        yield _diagnosis("reading.part", material, other)
+        yield _diagnosis("reading.part", input_text, other)
     if faults:
-        yield _diagnosis("reading.unknown-errors", material, faults)
+        yield _diagnosis("reading.unknown-errors", input_text, faults)
 
 
 def _is_all_clear(found: Sequence[Diagnosis]) -> bool:
     return all(one.action in _PASSIVE for one in found)
 
 
-def _passed_over(material: Sifted, left: Sequence[Line], *, stopped: bool) -> list[Line]:
+def _passed_over(input_text: Sifted, left: Sequence[Line], *, stopped: bool) -> list[Line]:
     """Return the errors of other programs that passed for a comment, or for free text in a tool's output."""
-    if looks_like_json(material):
+    if looks_like_json(input_text):
         return []
-    read = set(material.examples).difference(left)
+    read = set(input_text.examples).difference(left)
     # Only the stop of a job excuses its reports about peers.
     peers = (
         set()
@@ -183,38 +183,38 @@ def _is_raised(text: Line) -> bool:
 
 
 def _not_routine(
-    material: Sifted, examples: Sequence[Line], logged: Sequence[Line], found: Sequence[Diagnosis]
+    input_text: Sifted, examples: Sequence[Line], logged: Sequence[Line], found: Sequence[Diagnosis]
 ) -> Iterator[Diagnosis]:
     """Report the lines of a system log that are neither routine nor behind a finding."""
     unread = set(logged)
     lines = [line for line in examples if line in unread or system.is_kernel_line(line)]
     if any(one.why.rule == "log.clean" for one in found):
         # A line that was parsed and led to nothing, such as the end of a recovery, is not routine for that.
-        boots = (line.number for line in lines_with(material, *_BOOT_WORDS))
+        boots = (line.number for line in lines_with(input_text, *_BOOT_WORDS))
         boot = max(boots, default=0)
         unread.update(line for line in lines if line.number > boot and not routine.is_weighed(line))
     if doubts := [line for line in routine.unusual(lines) if line in unread]:
         errors = list(filter(routine.sounds_like_trouble, doubts)) if _is_all_clear(found) else []
         yield _diagnosis(
-            "reading.unknown-errors" if errors else "reading.not-routine", material, errors or doubts
+            "reading.unknown-errors" if errors else "reading.not-routine", input_text, errors or doubts
         )
-    elif (first := material.source.sampled_from) and _is_all_clear(found):
-        what = f"{_name(material)}: too many different lines; from line {first} on, only errors were sought"
-        yield diagnosis_for_rule("reading.not-routine", [what], events=[{"file": material.name}])
+    elif (first := input_text.source.sampled_from) and _is_all_clear(found):
+        what = f"{_name(input_text)}: too many different lines; from line {first} on, only errors were sought"
+        yield diagnosis_for_rule("reading.not-routine", [what], events=[{"file": input_text.name}])
 
 
-def _name(material: Sifted) -> str:
-    return "standard input" if material.name == "-" else material.name
+def _name(input_text: Sifted) -> str:
+    return "standard input" if input_text.name == "-" else input_text.name
 
 
-def _diagnosis(rule: str, material: Sifted, examples: Sequence[Line]) -> Diagnosis:
-    name = _name(material)
+def _diagnosis(rule: str, input_text: Sifted, examples: Sequence[Line]) -> Diagnosis:
+    name = _name(input_text)
     if not examples:
         return diagnosis_for_rule(
-            rule, [f"{name} has no text"], events=[{"file": material.name}], raw_lines=0
+            rule, [f"{name} has no text"], events=[{"file": input_text.name}], raw_lines=0
         )
     forms = set(map(form_of, examples))
-    listed = (line for line in islice(all_lines(material), _LISTED_LINES_MAX) if form_of(line) in forms)
+    listed = (line for line in islice(all_lines(input_text), _LISTED_LINES_MAX) if form_of(line) in forms)
     numbers = sorted({line.number for lines in (listed, examples) for line in lines})
     ranges = _ranges(numbers)
     shown = ", ".join(ranges[:_RANGES_SHOWN]) + (", ..." if len(ranges) > _RANGES_SHOWN else "")
@@ -225,7 +225,7 @@ def _diagnosis(rule: str, material: Sifted, examples: Sequence[Line]) -> Diagnos
     else:
         what = f"{name}: {plural(len(numbers), 'line')} not understood ({shown})"
     quoted = [f"line {line.number}: {line.strip()}" for line in sorted(examples, key=lambda n: n.number)[:4]]
-    events = [{"file": material.name, "lines": ",".join(ranges[:_RANGES_MAX])}]
+    events = [{"file": input_text.name, "lines": ",".join(ranges[:_RANGES_MAX])}]
     return diagnosis_for_rule(
         rule, [what, *quoted], events=events, event_count=len(forms), raw_lines=len(numbers)
     )

@@ -26,7 +26,7 @@ from gridctl.finops.spend.restart import Comparison
 from gridctl.finops.studies import Question, Study
 from gridctl.history.report.document import Block, Clock, Items, Section, Table, Text
 
-#: By field of `Report`, in the order of reading.
+#: By field of `CostReport`, in the order of reading.
 _PARTS = {
     "forecast": studies.FORECAST,
     "spares": studies.SPARES,
@@ -47,7 +47,7 @@ _TERMS = (
 )
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class CostReport(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `finops report`. Its parts are those of the commands, for the recommended pool."""
 
     from_unix_s: float | None  #: of the fleet's record; None without one
@@ -78,7 +78,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         return dict(sorted(found.items()))
 
 
-def compute(asked: Question) -> Report:
+def compute(asked: Question) -> CostReport:
     """Run every study. Raises their errors: a report is whole or not at all."""
 
     def progress(share: float) -> None:
@@ -97,10 +97,10 @@ def compute(asked: Question) -> Report:
         )
     record = asked.record
     period = (record.from_unix_s, record.until_unix_s) if record.nodes else (None, None)
-    return Report(from_unix_s=period[0], until_unix_s=period[1], **results)
+    return CostReport(from_unix_s=period[0], until_unix_s=period[1], **results)
 
 
-def sections(report: Report) -> list[Section]:
+def sections(report: CostReport) -> list[Section]:
     """Return the answer, what explains it, the record, the scorecards, and one list of all inputs.
 
     What lies ahead comes from the forecast's model alone. The other studies' pools and totals stay out.
@@ -121,7 +121,7 @@ def sections(report: Report) -> list[Section]:
     return [*found, Section("Terms", [Table([], _TERMS)]), assumptions(report.inputs)]
 
 
-def _scope(report: Report) -> str:
+def _scope(report: CostReport) -> str:
     basis = "No fleet's record was used"
     if report.from_unix_s and report.until_unix_s:
         when = Clock(datetime.UTC).utc_and_local
@@ -134,7 +134,7 @@ def _scope(report: Report) -> str:
     )
 
 
-def _trust(report: Report) -> Iterator[Block]:
+def _trust(report: CostReport) -> Iterator[Block]:
     inputs, known = report.forecast.inputs, catalogue()
     count = Counter(figure.source for name, figure in inputs.items() if not known[name].choice)
     doubts = []

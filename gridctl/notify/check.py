@@ -1,4 +1,4 @@
-"""Find what notify.toml says in vain: patterns that match nothing, and routes that nothing reaches."""
+"""Warn about patterns in notify.toml that match nothing, and routes that no incident can reach."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache

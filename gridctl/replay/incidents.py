@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridctl.detect.fleet.families import family
-from gridctl.detect.fleet.grouping import Grouper, Index, Kinship, new_incident, opens_incident
+from gridctl.detect.fleet.grouping import Grouper, Index, Relation, new_incident, opens_incident
 from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import Grouping
@@ -51,11 +51,15 @@ class ReplayIncidents:
             self._add(known, out)
             return
         new = new_incident(f"i-{len(self.all) + 1}", out)
-        kin = self._grouper.kinship(new)
-        self._put(replace(new, like=kin.like, page_unix_s=out.t_unix_s + kin.wait_s if kin.like else 0.0))
-        if kin.shared:
-            yield from self._share(new, kin, out)
-        elif kin.like:
+        relation = self._grouper.relation_of(new)
+        self._put(
+            replace(
+                new, like=relation.like, page_unix_s=out.t_unix_s + relation.wait_s if relation.like else 0.0
+            )
+        )
+        if relation.shared:
+            yield from self._share(new, relation, out)
+        elif relation.like:
             self._waiting[new.id] = out
         else:
             yield Opened(out)
@@ -85,10 +89,10 @@ class ReplayIncidents:
             self._put(replace(cause, state="open", closed_unix_s=0.0))
         return replace(before, state="open", closed_unix_s=0.0)
 
-    def _share(self, new: Incident, kin: Kinship, out: Output) -> Iterator[Output]:
-        joining, members = self._grouper.joining(new, kin)
-        if kin.causes:
-            cause = kin.causes[0]
+    def _share(self, new: Incident, relation: Relation, out: Output) -> Iterator[Output]:
+        joining, members = self._grouper.joining(new, relation)
+        if relation.causes:
+            cause = relation.causes[0]
         else:
             found = self._grouper.finding(members, out)
             cause = replace(
@@ -96,7 +100,7 @@ class ReplayIncidents:
             )
             yield found
         title = self._grouper.describe(members)
-        for other in kin.causes[1:]:
+        for other in relation.causes[1:]:
             self._close(replace(other, merged_into=cause.id), out.t_unix_s)
         for member in joining:
             self._put(replace(self.all[member.id], part_of=cause.id))

@@ -15,7 +15,7 @@ from gridagent.wire import NodeStatus, StreamRecord, uid_in
 from gridctl.control.fleet.polling.job_cache import JobCache
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.incidents.rank_exits import RankExits
-from gridctl.detect.fleet.grouping import Grouper, Kinship, new_incident, opens_incident, title
+from gridctl.detect.fleet.grouping import Grouper, Relation, new_incident, opens_incident, title
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
 from gridctl.detect.job.rank_spikes import RankSpikes
@@ -365,28 +365,28 @@ class IncidentMonitor:
         if not opens_incident(output) or (output.kind in _OF_SILENCE and self.is_vacated(output.node)):
             return None
         new = new_incident(_new_id(), output)
-        kin = self._grouper.kinship(new)
-        waits = {"like": kin.like, "page_unix_s": time.time() + kin.wait_s} if kin.like else {}
+        relation = self._grouper.relation_of(new)
+        waits = {"like": relation.like, "page_unix_s": time.time() + relation.wait_s} if relation.like else {}
         self._state.append("incident", _opening_record(new.id, output) | waits)
-        if kin.shared:
-            self._share(new, kin, output)
+        if relation.shared:
+            self._share(new, relation, output)
         return self._state.incidents.get(new.id)
 
-    def _share(self, new: Incident, kin: Kinship, output: Output) -> None:
-        """Make `new` and its kin members of a shared cause, which the first of these records opens."""
-        joining, members = self._grouper.joining(new, kin)
-        name = kin.causes[0].id if kin.causes else _new_id()
-        kind = (kin.causes or members)[0].kind
+    def _share(self, new: Incident, relation: Relation, output: Output) -> None:
+        """Put `new` and its related incidents under a shared cause, which the first record opens."""
+        joining, members = self._grouper.joining(new, relation)
+        name = relation.causes[0].id if relation.causes else _new_id()
+        kind = (relation.causes or members)[0].kind
         cause = {"incident": name, "state": "open", "kind": kind, "node": "", "job": ""}
         cause["title"] = self._grouper.describe(members)
         for member in joining:
             text = f"{member.id} is part of it: {member.title}"
             joins = {"member": member.id, "member_node": member.node, "text": text}
             self._state.append("incident", {**cause, **joins, "t_unix_s": member.opened_unix_s})
-        if not kin.causes:
+        if not relation.causes:
             found = self._grouper.finding(members, output)
             self._state.append("finding", {**msgspec.to_builtins(found), "incident": name})
-        for other in kin.causes[1:]:
+        for other in relation.causes[1:]:
             merged = {"incident": other.id, "state": "closed", "kind": other.kind, "merged_into": name}
             self._state.append("incident", {**cause, **merged, "title": f"it has the same cause as {name}"})
 

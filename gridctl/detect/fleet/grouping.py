@@ -89,7 +89,7 @@ class Index:
         return filter(None, map(self.known.get, reversed(cause.members)))
 
 
-class Kinship(msgspec.Struct, frozen=True, kw_only=True):
+class Relation(msgspec.Struct, frozen=True, kw_only=True):
     """How a new incident relates to the others. Empty: it stands alone."""
 
     causes: list[Incident] = []  #: the shared causes that it connects, oldest first; it joins the first
@@ -154,8 +154,8 @@ class Grouper:
         if cause := next((i for i in incidents if self._explains(i, out)), None):
             return cause
         # A node's own faults are worked on together. What it shares with others has other causes and owners.
-        kin = self.kinship(new_incident("", out))
-        if kin.shared or kin.like or family(out.kind) in OUTSIDE:
+        relation = self.relation_of(new_incident("", out))
+        if relation.shared or relation.like or family(out.kind) in OUTSIDE:
             return None
         return next((i for i in incidents if self._takes(i, out)), None)
 
@@ -217,29 +217,29 @@ class Grouper:
 
     # -- the shared cause of an incident
 
-    def kinship(self, new: Incident) -> Kinship:
+    def relation_of(self, new: Incident) -> Relation:
         """Return how an incident that is about to open relates to the others."""
         if not _name(new):
-            return Kinship()
-        kin = family(new.kind)
-        singles = self._connected(new, list(self._index.single.get(kin, {}).values()))
+            return Relation()
+        own_family = family(new.kind)
+        singles = self._connected(new, list(self._index.single.get(own_family, {}).values()))
         cluster = [new, *singles]
         enough = len(set(map(_name, cluster))) >= self._limits.nodes
         related = [
             (cause, member)
             for cause in self._index.causes.values()
-            if family(cause.kind) == kin and (member := self._related_member(cause, cluster))
+            if family(cause.kind) == own_family and (member := self._related_member(cause, cluster))
         ]
         causes = [cause for cause, _ in related if singles or not self._is_outsider(new, cause)]
         if causes or enough or any(self._share_supply(new, other) for other in singles):
-            return Kinship(causes=sorted(causes, key=lambda cause: cause.opened_unix_s), singles=singles)
+            return Relation(causes=sorted(causes, key=lambda cause: cause.opened_unix_s), singles=singles)
         others = (*singles, *(member for _, member in related))
         like = next((other for other in others if other.state == "open"), None)
         if like is None:
-            return Kinship()
+            return Relation()
         urgent = any(found.get("severity") != "warning" for found in new.findings)
         wait_s = self._limits.together_s if urgent else self._window_s(new, like)
-        return Kinship(like=like.id, wait_s=wait_s)
+        return Relation(like=like.id, wait_s=wait_s)
 
     def _connected(self, new: Incident, singles: list[Incident]) -> list[Incident]:
         """Return those that a chain of related incidents connects with `new`, in any order of arrival."""
@@ -300,11 +300,11 @@ class Grouper:
         port = _rail(incidents[0]) if incidents else ""
         return f"rail {port}" if port and all(_rail(incident) == port for incident in incidents) else ""
 
-    def joining(self, new: Incident, kin: Kinship) -> tuple[list[Incident], list[Incident]]:
+    def joining(self, new: Incident, relation: Relation) -> tuple[list[Incident], list[Incident]]:
         """Return the incidents that join a shared cause with `new`, and all its members after that."""
-        moved = [member for cause in kin.causes[1:] for member in self._index.members(cause)]
-        joining = sorted([*moved, *kin.singles, new], key=lambda incident: incident.opened_unix_s)
-        before = list(self._index.members(kin.causes[0]))[::-1] if kin.causes else []
+        moved = [member for cause in relation.causes[1:] for member in self._index.members(cause)]
+        joining = sorted([*moved, *relation.singles, new], key=lambda incident: incident.opened_unix_s)
+        before = list(self._index.members(relation.causes[0]))[::-1] if relation.causes else []
         return joining, [*before, *joining]
 
     def describe(self, members: list[Incident]) -> str:

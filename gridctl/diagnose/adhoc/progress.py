@@ -177,8 +177,8 @@ def progress(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         name = row.text("job")
         if name in jobs or len(jobs) < _JOBS_MAX:
             jobs.setdefault(name, Job(name)).feed(row)
-    for material in inputs:
-        yield from _log(jobs, material)
+    for input_text in inputs:
+        yield from _log(jobs, input_text)
     healthy = []
     for job in jobs.values():
         found = [diagnosis for diagnosis in (_nonfinite_diagnosis(job), _hang(job)) if diagnosis is not None]
@@ -190,10 +190,10 @@ def progress(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         yield diagnosis_for_rule("progress.well", [what], event_count=0)
 
 
-def _log(jobs: dict[str, Job], material: InputText) -> Iterator[Diagnosis]:
+def _log(jobs: dict[str, Job], input_text: InputText) -> Iterator[Diagnosis]:
     """Find non-finite values in a training log: "iteration 1200 | lm loss: NAN | grad norm: 0.2"."""
     seen, last, only_norms = Job(""), None, True
-    for line in log_lines(material, *_LOSS_WORDS, form=_LOSS_FORM):
+    for line in log_lines(input_text, *_LOSS_WORDS, form=_LOSS_FORM):
         begin = line[:2000].lower()
         if ("loss" in begin or "norm" in begin) and (match := _LOG_LOSS.search(line[:2000])):
             if SOURCE_CODE.match(line) and line.lstrip().startswith(("raise ", "assert ", "if ", "print(")):
@@ -205,16 +205,16 @@ def _log(jobs: dict[str, Job], material: InputText) -> Iterator[Diagnosis]:
             labelled = "-" if line.origin.rank is None else str(line.origin.rank)
             seen.record_nonfinite(rank[1] if rank else labelled, what, step[1] if step else "")
             understood(line)
-    if last is not None and only_norms and _finite_after(material, last):
+    if last is not None and only_norms and _finite_after(input_text, last):
         yield diagnosis_for_rule("progress.overflow", [last.strip()])
     else:
         for who, what in seen.bad.items():
             jobs.setdefault("", Job("")).record_nonfinite(who, what, seen.bad_at)
 
 
-def _finite_after(material: InputText, last: Line) -> bool:
+def _finite_after(input_text: InputText, last: Line) -> bool:
     """Return whether the process that printed `last` logged a finite gradient norm afterwards."""
-    later = (piece for piece in pieces_of(material) if 0 < last.number < piece.numbers[-1])
+    later = (piece for piece in pieces_of(input_text) if 0 < last.number < piece.numbers[-1])
     return any(
         line.number > last.number and _FINITE_NORM.search(line) and _process(line) == _process(last)
         for piece in later

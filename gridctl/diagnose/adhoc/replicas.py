@@ -29,8 +29,8 @@ _Values = dict[tuple[str, ...], dict[str, list[str]]]
 def replicas(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Compare parameter digests across ranks."""
     values: _Values = {}
-    for material in inputs:
-        for row in rows_of(material, _ROOTS):
+    for input_text in inputs:
+        for row in rows_of(input_text, _ROOTS):
             _row(values, row)
     yield from _diagnose(values)
 

@@ -79,8 +79,8 @@ class _Pairs(msgspec.Struct):
 def resume(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Verify a run after a resume or a handover."""
     pairs, waiting = _Pairs(), _Open()
-    for material in inputs:
-        for row in rows_of(material, _ROOTS):
+    for input_text in inputs:
+        for row in rows_of(input_text, _ROOTS):
             _row(pairs, row, waiting)
     for (_, _, stem), (side, _) in waiting.items():
         pairs.alone[stem] = "loaded" if side == "saved" else "saved"

@@ -37,14 +37,14 @@ def spares(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     offered: dict[str, str] = {}
     has_candidate = has_list = has_entries = False
     read: dict[int, InputText] = {}
-    for material, document in objects_of(inputs, _ROOTS):
-        file = set(words_of(material.name[-200:].rpartition("/")[2]))
+    for input_text, document in objects_of(inputs, _ROOTS):
+        file = set(words_of(input_text.name[-200:].rpartition("/")[2]))
         role = _role(document)
         for name, part in _parts(document, role, file):
             for entry in part if isinstance(part, list) else (part,):
                 known = quarantined if name == "quarantine" else offered
                 _merge(known, dict(_identities([entry], 0)), _describe(entry))
-            read[id(material)] = material
+            read[id(input_text)] = input_text
             if name == "quarantine":
                 has_list, has_entries = True, has_entries or bool(part)
             else:

@@ -90,8 +90,8 @@ class Check(msgspec.Struct):
         self.messages[-1] = index, (before + text)[:_TEXT_CHARS_MAX]
 
 
-class Report(Output):
-    """Judges checks."""
+class CheckParser(Output):
+    """The base of the parsers of dcgmi's checks. It turns a check's result into a rule."""
 
     def judge(self, check: Check, tool: str) -> None:
         """Report what a check of `tool`, diag or health, found."""
@@ -204,7 +204,7 @@ def _cells(line: str) -> tuple[str, str] | None:
     return (left.strip(), right[1:-1] if right.endswith(" ") else right[1:]) if text[:1] == "|" else None
 
 
-class Diagnostic(Report):
+class Diagnostic(CheckParser):
     """The table of `dcgmi diag`."""
 
     BEGIN = re.compile(
@@ -254,7 +254,7 @@ class Diagnostic(Report):
         self.start()
 
 
-class Tree(Report):
+class Tree(CheckParser):
     """The tables of `dcgmi health -c` and `dcgmi nvlink -e`."""
 
     BEGIN = re.compile(

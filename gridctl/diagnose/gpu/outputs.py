@@ -96,7 +96,7 @@ class Outputs:
         """Process a JSON object; return False if no GPU tool prints it."""
         if not any(key in _JSON_KEYS or key.startswith("card") for key in document):
             return False
-        parsers = (dcgm.Report(host, "", self._take), rocm.AmdSmi(host, "", self._take))
+        parsers = (dcgm.CheckParser(host, "", self._take), rocm.AmdSmi(host, "", self._take))
         return any(parser.document(document) for parser in parsers)
 
     def _end(self, host: str) -> None:

@@ -84,10 +84,10 @@ class _Entry(msgspec.Struct):
 def bmc(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose each node's event log and sensors."""
     entries: dict[str, list[_Entry]] = {}
-    for material in inputs:
-        if all(_entries(line) is None for line in lines_with(material, *_WORDS)):
+    for input_text in inputs:
+        if all(_entries(line) is None for line in lines_with(input_text, *_WORDS)):
             continue  # a log that only mentions one of the words
-        for block in blocks(material, *_WORDS):
+        for block in blocks(input_text, *_WORDS):
             for line in block.lines:
                 if (read := _entries(line)) is not None:
                     understood(line)

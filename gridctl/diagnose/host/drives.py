@@ -123,8 +123,8 @@ class _Drive(msgspec.Struct):
 def drives(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis per node and rule, with the drives as its events."""
     found: dict[tuple[str, str], list[tuple[str, str]]] = {}
-    for material in inputs:
-        for drive in _drives(material) if contains_any(material, *_WORDS) else ():
+    for input_text in inputs:
+        for drive in _drives(input_text) if contains_any(input_text, *_WORDS) else ():
             name, seen = drive.verdict()
             found.setdefault((drive.host, name), []).append((drive.name or "a drive", seen))
     for (host, name), several in found.items():
@@ -135,15 +135,15 @@ def drives(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
             yield rule(name, [f"{unit}: {seen}" for unit, seen in several], count=len(several), events=events)
 
 
-def _drives(material: InputText) -> Iterator[_Drive]:
+def _drives(input_text: InputText) -> Iterator[_Drive]:
     documented = False
-    for document, _, source in sized_documents(material):
+    for document, _, source in sized_documents(input_text):
         if isinstance(document, dict) and (drive := _documented(document)).shown:
             understood(source)
             documented = True
             yield drive
-    printed = any(_BEGIN.match(line) or _line(_Drive(), line) for line in lines_with(material, *_WORDS))
-    for block in blocks(material, *_WORDS) if printed and not documented else ():
+    printed = any(_BEGIN.match(line) or _line(_Drive(), line) for line in lines_with(input_text, *_WORDS))
+    for block in blocks(input_text, *_WORDS) if printed and not documented else ():
         yield from _printed(block)
 
 

@@ -168,10 +168,10 @@ def nic(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     ports: dict[tuple[str, str, str], Port] = {}
     for row in rows_in_order(inputs, _ROOTS):
         _row(ports, row)
-    for material in inputs:
-        for place, counters, up in read_text(material):
+    for input_text in inputs:
+        for place, counters, up in read_text(input_text):
             _feed(ports, place, None, {n: v for n, v in counters.items() if _meaning(n)}, up)
-        for shown in read_states(material):
+        for shown in read_states(input_text):
             if port := _port(ports, (shown.host, shown.device, shown.port)):
                 port.show(shown)
     yield from _diagnose(ports)

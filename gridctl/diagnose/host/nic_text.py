@@ -53,19 +53,19 @@ _PLACES_MAX = 100_000
 _UP = {"active": True, "armed": True, "up": True, "down": False}
 
 
-def read_text(material: InputText) -> Iterator[Reading]:
+def read_text(input_text: InputText) -> Iterator[Reading]:
     """Yield the port readings in a text; a repeated section is another reading."""
-    if any(_begins(line) for line in lines_with(material, *_WORDS, form=_HEAD_FORM)):
-        yield from _sections(material)
-    single = next(lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM), None)
-    if single is not None and contains_any(material, *_WORDS):
-        yield from _lines(material)
+    if any(_begins(line) for line in lines_with(input_text, *_WORDS, form=_HEAD_FORM)):
+        yield from _sections(input_text)
+    single = next(lines_with(input_text, *_SINGLE_WORDS, form=_SINGLE_FORM), None)
+    if single is not None and contains_any(input_text, *_WORDS):
+        yield from _lines(input_text)
 
 
-def _sections(material: InputText) -> Iterator[Reading]:
+def _sections(input_text: InputText) -> Iterator[Reading]:
     """Parse tools that print a heading for each port, in input order."""
     sections: dict[str, tuple[Place, dict[str, float]]] = {}  #: host -> its open section
-    for line in all_lines(material):
+    for line in all_lines(input_text):
         if begun := _begins(line):
             if line.host in sections and sections[line.host][1]:
                 yield *sections[line.host], None
@@ -81,10 +81,10 @@ def _sections(material: InputText) -> Iterator[Reading]:
     yield from ((place, counters, None) for place, counters in sections.values() if counters)
 
 
-def _lines(material: InputText) -> Iterator[Reading]:
+def _lines(input_text: InputText) -> Iterator[Reading]:
     """Parse tools that print a whole counter, or a whole port, on one line."""
     found: dict[Place, tuple[dict[str, float], list[bool]]] = {}
-    for line in lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM):
+    for line in lines_with(input_text, *_SINGLE_WORDS, form=_SINGLE_FORM):
         if match := _SYSFS.match(line):
             _sysfs(found, match, line.host)
         elif match := _METRIC.match(line):

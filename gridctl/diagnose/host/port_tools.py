@@ -123,17 +123,17 @@ class PortState(msgspec.Struct):
         return bool(self.state or self.counters or self.out_of_range) or self.ber is not None
 
 
-def read_states(material: InputText) -> Iterator[PortState]:
+def read_states(input_text: InputText) -> Iterator[PortState]:
     """Yield the ports that an input shows; a repeated section is another reading."""
-    if not contains_any(material, *_WORDS):
+    if not contains_any(input_text, *_WORDS):
         return
-    for document, _, source in sized_documents(material):
+    for document, _, source in sized_documents(input_text):
         if ports := list(_documented(document)):
             understood(source)
             yield from ports
-    if not any(_is_of_a_tool(line) for line in lines_with(material, *_WORDS)):
+    if not any(_is_of_a_tool(line) for line in lines_with(input_text, *_WORDS)):
         return  # a log that only mentions one of the words
-    for block in blocks(material, *_WORDS):
+    for block in blocks(input_text, *_WORDS):
         yield from _Sections(block).ports()
 
 

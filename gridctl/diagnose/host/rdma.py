@@ -31,8 +31,8 @@ class _Cqe(msgspec.Struct):
 def rdma(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose completion errors in the kernel log."""
     found: dict[tuple[str, str], _Cqe] = {}
-    for material in inputs:
-        for line in log_lines(material, *_CQE_WORDS):
+    for input_text in inputs:
+        for line in log_lines(input_text, *_CQE_WORDS):
             record = unwrap(line)
             match = _CQE.match(record.message) if record.kernel else None
             if match is None or (

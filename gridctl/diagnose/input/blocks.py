@@ -27,13 +27,13 @@ class Block(msgspec.Struct):
     lines: list[Line]
 
 
-def blocks(material: InputText, *words: str) -> Iterator[Block]:
+def blocks(input_text: InputText, *words: str) -> Iterator[Block]:
     """Yield the blocks of an input, if it contains one of the words, which `sought` has declared."""
-    if not contains_any(material, *words):
+    if not contains_any(input_text, *words):
         return
     by_host: dict[str, Block] = {}
     command = ""
-    for line, _ in zip(all_lines(material), range(BLOCK_LINES_MAX), strict=False):
+    for line, _ in zip(all_lines(input_text), range(BLOCK_LINES_MAX), strict=False):
         if ("$ " in line or "# " in line) and (prompt := PROMPT.match(line)):
             yield from by_host.values()
             by_host, command = {}, prompt["command"]

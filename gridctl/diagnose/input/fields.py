@@ -161,12 +161,12 @@ def _unwrapped(value: object) -> object:
     return value
 
 
-def rows_of(material: InputText, roots: str = "") -> Iterator[Row]:
+def rows_of(input_text: InputText, roots: str = "") -> Iterator[Row]:
     """Yield the records of an input: JSON lines, arrays, objects around a list of objects, or CSV.
 
     With `roots`, skip a JSON input that mentions none of them.
     """
-    return (row for row, _ in _sized_rows(material, roots))
+    return (row for row, _ in _sized_rows(input_text, roots))
 
 
 def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]:
@@ -175,7 +175,7 @@ def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]
     Records without a time come first, in their original order. Records beyond a limit on number or size are
     not sorted.
     """
-    rows = (pair for material in inputs for pair in _sized_rows(material, roots))
+    rows = (pair for input_text in inputs for pair in _sized_rows(input_text, roots))
     first: list[Row] = []
     chars = 0
     for row, size in rows:
@@ -194,16 +194,16 @@ def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]
     yield from (row for row, _ in rows)
 
 
-def _sized_rows(material: InputText, roots: str) -> Iterator[tuple[Row, int]]:
+def _sized_rows(input_text: InputText, roots: str) -> Iterator[tuple[Row, int]]:
     """Yield each record with a size: the characters of its JSON value or line for the first, else 0."""
-    if looks_like_json(material):
-        for value, chars, read in sized_documents(material, roots):
+    if looks_like_json(input_text):
+        for value, chars, read in sized_documents(input_text, roots):
             for row in _rows(value, {}, 0):
                 row.input = read
                 yield row, chars
                 chars = 0
     else:
-        yield from _csv(material)
+        yield from _csv(input_text)
 
 
 def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[Row]:
@@ -220,44 +220,44 @@ def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[R
             yield Row(value, around)
 
 
-def _csv(material: InputText) -> Iterator[tuple[Row, int]]:
-    first = next(pieces_of(material), "")[:LINE_CHARS_MAX].partition("\n")[0]
+def _csv(input_text: InputText) -> Iterator[tuple[Row, int]]:
+    first = next(pieces_of(input_text), "")[:LINE_CHARS_MAX].partition("\n")[0]
     heading = [cell.strip().strip('"') for cell in first.lstrip("#").split(",")]
     if len(heading) < 2 or not all(re.fullmatch(r"[A-Za-z_@][\w .()/%-]{0,60}", cell) for cell in heading):
         return
-    for line in islice(all_lines(material), 1, None):
+    for line in islice(all_lines(input_text), 1, None):
         cells = [cell.strip().strip('"') for cell in line.split(",")]
         if len(cells) == len(heading):
             row = Row(dict(zip(heading, cells, strict=True)))
-            row.input = material
+            row.input = input_text
             yield row, len(line)
 
 
-def log_lines(material: InputText, *words: str, form: str = "") -> Iterator[Line]:
+def log_lines(input_text: InputText, *words: str, form: str = "") -> Iterator[Line]:
     """Yield the log lines of an input that contain one of `words`, including those inside JSON records.
 
     `form` as in `lines_with`.
     """
-    if (records := looks_like_json(material)) and contains_any(material, *words):
-        source = normalised(material).source
-        for row in rows_of(material):
+    if (records := looks_like_json(input_text)) and contains_any(input_text, *words):
+        source = normalised(input_text).source
+        for row in rows_of(input_text):
             for text in lines_of(row.text("line")):
                 if any(word in text for word in words):
                     bare = without_labels(f"\n{text}")[1:]
                     origin = origin_of(text[: len(text) - len(bare)], row.text("host"))
                     yield Line.of(bare, 0, origin, source)
-    for line in lines_with(material, *words, form=form):
+    for line in lines_with(input_text, *words, form=form):
         if not (records and line.startswith(("{", "[{"))):
             yield line
 
 
 def objects_of(inputs: Iterable[InputText], roots: str = "") -> Iterator[tuple[InputText, dict[str, object]]]:
     """Yield each JSON object, also those in arrays, with its input. `roots` as in `rows_of`."""
-    for material in inputs:
-        for value in documents(material, roots):
+    for input_text in inputs:
+        for value in documents(input_text, roots):
             for item in value if isinstance(value, list) else (value,):
                 if isinstance(item, dict):
-                    yield material, item
+                    yield input_text, item
 
 
 def field(record: Mapping[str, object], *names: str) -> object:

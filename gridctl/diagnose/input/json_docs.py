@@ -24,55 +24,55 @@ class TooLarge:
     """Placeholder for a value that is longer than `WHOLE_CHARS_MAX`."""
 
 
-def looks_like_json(material: InputText) -> bool:
+def looks_like_json(input_text: InputText) -> bool:
     """Return whether one of the first lines begins like JSON; other lines may surround it."""
-    lines = material.head(_HEAD_CHARS).split("\n")
+    lines = input_text.head(_HEAD_CHARS).split("\n")
     return any(_JSON_BEGIN.match(line) for line in lines[:_HEAD_LINES])
 
 
-def documents(material: InputText, roots: str = "") -> Iterator[object]:
+def documents(input_text: InputText, roots: str = "") -> Iterator[object]:
     """Yield the JSON values of an input, skipping other text; with `roots`, only if it mentions one."""
-    for value, _, _ in sized_documents(material, roots):
+    for value, _, _ in sized_documents(input_text, roots):
         yield value
 
 
-def sized_documents(material: InputText, roots: str = "") -> Iterator[tuple[object, int, InputText | Line]]:
+def sized_documents(input_text: InputText, roots: str = "") -> Iterator[tuple[object, int, InputText | Line]]:
     """Like `documents`, with each value's length in characters, and its line if it has only one."""
-    if looks_like_json(material) and (
-        not roots or any(mentions(piece, roots) for piece in material.pieces())
+    if looks_like_json(input_text) and (
+        not roots or any(mentions(piece, roots) for piece in input_text.pieces())
     ):
-        yield from (found for found in _values(material) if not isinstance(found[0], TooLarge))
+        yield from (found for found in _values(input_text) if not isinstance(found[0], TooLarge))
 
 
 def oversized_documents(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Report the JSON documents that were too large to read."""
-    for material in inputs:
-        if looks_like_json(material) and material.whole() is None:
-            large = sum(isinstance(value, TooLarge) for value, _, _ in _values(material))
+    for input_text in inputs:
+        if looks_like_json(input_text) and input_text.whole() is None:
+            large = sum(isinstance(value, TooLarge) for value, _, _ in _values(input_text))
             if large:
-                understood(material)  # this says more than "not understood"
+                understood(input_text)  # this says more than "not understood"
                 limit = f"{WHOLE_CHARS_MAX >> 20} Mi characters"
-                what = f"{material.name}: {plural(large, 'JSON document')} of more than {limit}"
+                what = f"{input_text.name}: {plural(large, 'JSON document')} of more than {limit}"
                 yield diagnosis_for_rule("reading.too-large", [what], event_count=large)
 
 
-def _values(material: InputText) -> Iterator[tuple[object, int, InputText | Line]]:
-    material = normalised(material)
+def _values(input_text: InputText) -> Iterator[tuple[object, int, InputText | Line]]:
+    input_text = normalised(input_text)
     first = True
-    for number, line in enumerate(uncut_lines_of(material)):
+    for number, line in enumerate(uncut_lines_of(input_text)):
         if not _JSON_BEGIN.match(line):
             continue
         value = _parsed(line.strip(" \t\r\ufeff"))
         if value is None and first:
             several = False
-            for value, chars in _concatenated(_from_line(material, number)):
+            for value, chars in _concatenated(_from_line(input_text, number)):
                 several = True
-                yield value, chars, material
+                yield value, chars, input_text
             if several:
                 return
         first = False
         if value is not None:
-            yield value, len(line), Line.of(line, number + 1, NO_ORIGIN, material.source)
+            yield value, len(line), Line.of(line, number + 1, NO_ORIGIN, input_text.source)
 
 
 def _parsed(text: str) -> object:
@@ -88,9 +88,9 @@ def _parsed(text: str) -> object:
     return value
 
 
-def _from_line(material: InputText, number: int) -> Iterator[str]:
+def _from_line(input_text: InputText, number: int) -> Iterator[str]:
     """Yield the pieces of an input from line `number` on."""
-    for piece in pieces_of(material):
+    for piece in pieces_of(input_text):
         count = piece.count("\n")
         if number > count:
             number -= count

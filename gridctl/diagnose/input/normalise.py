@@ -49,34 +49,38 @@ class Normalised(InputText, frozen=True):
 
 
 def normalised(
-    material: InputText, inputs: int = 1, stands_alone: Callable[[str], bool] | None = None
+    input_text: InputText, inputs: int = 1, stands_alone: Callable[[str], bool] | None = None
 ) -> Normalised:
     """Return the normalised input, one of `inputs`. A large one is normalised again on each read.
 
     A line for which `stands_alone` is true is never joined to the one above.
     """
-    if isinstance(material, Normalised):
-        return material
-    source = Source(material.name, 1 / inputs)
-    if isinstance(material.text, str):
-        held = list(_pieces(material, source, stands_alone))
-        return Normalised(material.name, lambda: iter(held), source, material)
+    if isinstance(input_text, Normalised):
+        return input_text
+    source = Source(input_text.name, 1 / inputs)
+    if isinstance(input_text.text, str):
+        held = list(_pieces(input_text, source, stands_alone))
+        return Normalised(input_text.name, lambda: iter(held), source, input_text)
     if inputs > _FIRST_PIECES_MAX:
-        return Normalised(material.name, lambda: _pieces(material, source, stands_alone), source, material)
-    first = list(islice(_pieces(material, source, stands_alone), 1))  # most layers look only at the beginning
+        return Normalised(
+            input_text.name, lambda: _pieces(input_text, source, stands_alone), source, input_text
+        )
+    first = list(
+        islice(_pieces(input_text, source, stands_alone), 1)
+    )  # most layers look only at the beginning
 
     def pieces() -> Iterator[Piece]:
         yield from first
         if first and not first[0].is_whole:
-            yield from islice(_pieces(material, source, stands_alone), 1, None)
+            yield from islice(_pieces(input_text, source, stands_alone), 1, None)
 
-    return Normalised(material.name, pieces, source, material)
+    return Normalised(input_text.name, pieces, source, input_text)
 
 
 def _pieces(
-    material: InputText, source: Source, stands_alone: Callable[[str], bool] | None
+    input_text: InputText, source: Source, stands_alone: Callable[[str], bool] | None
 ) -> Iterator[Piece]:
-    chunks = _chunks(material.pieces())
+    chunks = _chunks(input_text.pieces())
     head = [chunk for chunk in (next(chunks, ""), next(chunks, "")) if chunk]
     pasted = len(head) == 1  # nobody copies more than this from a terminal
     first, hosts, banner = 1, frozenset[str](), ""

@@ -71,8 +71,8 @@ class Sifted(Normalised, frozen=True):
 class Scan:
     """The one pass over an input. It yields the lines that match `tests`, and keeps those that are sought."""
 
-    def __init__(self, material: InputText, tests: Iterable[Test] = ()) -> None:
-        self._material = normalised(material)
+    def __init__(self, input_text: InputText, tests: Iterable[Test] = ()) -> None:
+        self._input_text = normalised(input_text)
         self._sieve = Sieve(tests, SOUGHT.values())
         self._telling: list[list[Line]] = []
         self._examples: dict[str, Line] = {}
@@ -82,7 +82,7 @@ class Scan:
 
     def __iter__(self) -> Iterator[tuple[Piece, Sequence[int]]]:
         """Yield each piece with the indexes of its lines that may match a test."""
-        for index, piece in enumerate(pieces_of(self._material)):
+        for index, piece in enumerate(pieces_of(self._input_text)):
             (relevant, sought), new = self._sieve.numbers(piece)
             if new:
                 self._add_examples(piece.lines(new))
@@ -90,12 +90,12 @@ class Scan:
                 self._telling.append(lines := piece.lines(sought))
                 self._forms.update(form_of("\n".join(lines)).split("\n"))
                 self._held_chars += sum(map(len, lines)) + _LINE_COST_CHARS * len(lines)
-                limit_chars = max(_HELD_CHARS_MAX * self._material.source.share, _SHARE_CHARS_MIN)
+                limit_chars = max(_HELD_CHARS_MAX * self._input_text.source.share, _SHARE_CHARS_MIN)
                 self._rest = index + 1 if self._held_chars > limit_chars else None
             yield piece, relevant
 
     def _add_examples(self, lines: list[Line]) -> None:
-        source = self._material.source
+        source = self._input_text.source
         limit_chars = max(_EXAMPLE_CHARS_MAX * source.share, _SHARE_CHARS_MIN)
         for line in lines:
             # Of a log with text that never repeats, keep the errors.
@@ -114,7 +114,7 @@ class Scan:
 
     def sifted(self) -> Sifted:
         """Return the filtered input, once all pieces were iterated over."""
-        read = self._material
+        read = self._input_text
         return Sifted(
             read.name,
             read.text,
@@ -138,39 +138,39 @@ def lines_of(text: str) -> Iterator[str]:
         begin = end + 1
 
 
-def pieces_of(material: InputText) -> Iterator[Piece]:
+def pieces_of(input_text: InputText) -> Iterator[Piece]:
     """Yield the pieces of an input's normalised text."""
-    return cast(Iterator[Piece], normalised(material).pieces())
+    return cast(Iterator[Piece], normalised(input_text).pieces())
 
 
-def uncut_lines_of(material: InputText) -> Iterator[str]:
+def uncut_lines_of(input_text: InputText) -> Iterator[str]:
     """Yield the lines of an input at full length."""
-    for piece in pieces_of(material):
+    for piece in pieces_of(input_text):
         lines = piece.split("\n")
         yield from lines if lines[-1] else lines[:-1]
 
 
-def _kept_and_rest(material: InputText, sought: Sequence[str]) -> tuple[list[list[Line]], Iterator[Piece]]:
+def _kept_and_rest(input_text: InputText, sought: Sequence[str]) -> tuple[list[list[Line]], Iterator[Piece]]:
     """Return lines and pieces that together include every line that matches one of `sought`."""
-    if isinstance(material, Sifted) and sought and material.sought.issuperset(sought):
-        rest = iter(()) if material.rest is None else islice(pieces_of(material), material.rest, None)
-        return material.telling, rest
-    return [], pieces_of(material)
+    if isinstance(input_text, Sifted) and sought and input_text.sought.issuperset(sought):
+        rest = iter(()) if input_text.rest is None else islice(pieces_of(input_text), input_text.rest, None)
+        return input_text.telling, rest
+    return [], pieces_of(input_text)
 
 
-def all_lines(material: InputText, *forms: str) -> Iterator[Line]:
+def all_lines(input_text: InputText, *forms: str) -> Iterator[Line]:
     """Yield the lines of an input; those that match none of `forms` (`sought_form`) may be left out."""
-    kept, rest = _kept_and_rest(material, forms)
+    kept, rest = _kept_and_rest(input_text, forms)
     for lines in kept:
         yield from lines
     for piece in rest:
         yield from piece.lines()
 
 
-def lines_with(material: InputText, *words: str, form: str = "") -> Iterator[Line]:
+def lines_with(input_text: InputText, *words: str, form: str = "") -> Iterator[Line]:
     """Yield the lines that contain one of the words; those that do not match `form` may be left out."""
-    kept, rest = _kept_and_rest(material, (form,) if form else words)
-    possible = _possible(material, words)
+    kept, rest = _kept_and_rest(input_text, (form,) if form else words)
+    possible = _possible(input_text, words)
     for lines in kept if possible else ():
         yield from (lines[index] for index in _containing("\n".join(lines), possible))
     for piece in rest:
@@ -178,11 +178,11 @@ def lines_with(material: InputText, *words: str, form: str = "") -> Iterator[Lin
             yield from piece.lines(indexes)
 
 
-def _possible(material: InputText, words: Sequence[str]) -> Sequence[str]:
+def _possible(input_text: InputText, words: Sequence[str]) -> Sequence[str]:
     """Return the words that a kept line may contain. Most are in none, which the few forms show quickly."""
-    if not isinstance(material, Sifted):
+    if not isinstance(input_text, Sifted):
         return words
-    return [word for word in words if form_of(word) in material.forms]
+    return [word for word in words if form_of(word) in input_text.forms]
 
 
 def _containing(text: str, words: Sequence[str]) -> list[int]:
@@ -199,10 +199,10 @@ def _containing(text: str, words: Sequence[str]) -> list[int]:
     )
 
 
-def contains_any(material: InputText, *words: str) -> bool:
+def contains_any(input_text: InputText, *words: str) -> bool:
     """Return whether an input contains one of the words."""
-    kept, rest = _kept_and_rest(material, words)
-    kept = kept if _possible(material, words) else []
+    kept, rest = _kept_and_rest(input_text, words)
+    kept = kept if _possible(input_text, words) else []
     texts = (text for texts in (map("\n".join, kept), rest) for text in texts)
     return any(word in text for text in texts for word in words)
 

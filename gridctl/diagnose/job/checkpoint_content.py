@@ -115,14 +115,14 @@ class _Bad(msgspec.Struct):
 
 def checkpoint_facts(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose dumps, load errors and descriptions of single checkpoints."""
-    for material in inputs:
-        for diagnosis in _hex(material):
-            understood(material)
+    for input_text in inputs:
+        for diagnosis in _hex(input_text):
+            understood(input_text)
             yield diagnosis
-        yield from _load_error(material)
+        yield from _load_error(input_text)
     bad = _Bad()
     previous: dict[str, float] = {}
-    for material, document in objects_of(inputs, _ROOTS):
+    for input_text, document in objects_of(inputs, _ROOTS):
         found = [one for check in (_steps, _length, _ends, _saved_since_suspect) for one in check(document)]
         yield from found
         seen = bad.seen
@@ -131,7 +131,7 @@ def checkpoint_facts(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         for name, values in _tensors(document):
             _tensor(bad, name, values, previous)
         if found or bad.seen > seen:
-            understood(material)
+            understood(input_text)
     if bad.what:
         events = [{"tensor": name} for name in bad.names]
         yield diagnosis_for_rule("checkpoint.tainted", bad.what, events=events)
@@ -141,12 +141,12 @@ def checkpoint_facts(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         )
 
 
-def _hex(material: InputText) -> Iterator[Diagnosis]:
+def _hex(input_text: InputText) -> Iterator[Diagnosis]:
     """Check a hex dump of a file: xxd, hexdump -C, od or plain byte pairs."""
-    data = _bytes(material)
+    data = _bytes(input_text)
     if len(data) < 4:
         return
-    event = {"file": material.name, "bytes": len(data)}
+    event = {"file": input_text.name, "bytes": len(data)}
     if data.startswith(_ZIP_BEGIN):
         if _ZIP_END not in data:
             what = [f"{len(data)} bytes with a ZIP header", "zip end record missing"]
@@ -164,10 +164,10 @@ def _hex(material: InputText) -> Iterator[Diagnosis]:
         yield diagnosis_for_rule("checkpoint.truncated", what, events=[event])
 
 
-def _bytes(material: InputText) -> bytes:
+def _bytes(input_text: InputText) -> bytes:
     """Return the bytes of a hex dump; b"" if the text has anything else but comments."""
     out = bytearray()
-    for line in all_lines(material):
+    for line in all_lines(input_text):
         if not line.strip() or line.lstrip().startswith(("#", "//", ";", "*")):
             continue
         offset = _OFFSET.match(line)
@@ -181,9 +181,9 @@ def _bytes(material: InputText) -> bytes:
     return bytes(out)
 
 
-def _load_error(material: InputText) -> Iterator[Diagnosis]:
+def _load_error(input_text: InputText) -> Iterator[Diagnosis]:
     first: dict[str, str] = {}
-    for line in log_lines(material, *_LOAD_WORDS):
+    for line in log_lines(input_text, *_LOAD_WORDS):
         message = without_bar(line).strip()
         for rule, error in (
             ("checkpoint.load-failed", _LOAD_ERRORS),

@@ -72,19 +72,19 @@ def checkpoint_files(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose listings and descriptions of checkpoint files."""
     found: dict[str, Checkpoint] = {}
     read: dict[int, InputText | str] = {}
-    for material in inputs:
-        if not looks_like_json(material):
-            read |= {id(line): line for line in _listing(found, material)}
-    for material, document in objects_of(inputs, "files shards contents objects host node listing"):
+    for input_text in inputs:
+        if not looks_like_json(input_text):
+            read |= {id(line): line for line in _listing(found, input_text)}
+    for input_text, document in objects_of(inputs, "files shards contents objects host node listing"):
         named = (value for key, value in document.items() if _HOST_WORDS.intersection(words_of(key)))
         files = next((files for hosts in named if (files := _files_of_hosts(hosts))), None)
         if files:
-            understood(material)
+            understood(input_text)
             yield from _shared(document, files)
         else:
             for item in _items(document):
                 if field(item, "files", "shards", "contents", "objects"):
-                    read[id(material)] = material
+                    read[id(input_text)] = input_text
                 _described(found, item)
     real = [c for c in found.values() if _is_checkpoint(c)]
     if real:
@@ -102,14 +102,14 @@ def _is_checkpoint(folder: Checkpoint) -> bool:
     return bool(shards) if folder.step is not None else sum(bool(_DIGITS.search(n)) for n in shards) > 1
 
 
-def _listing(found: dict[str, Checkpoint], material: InputText) -> list[str]:
+def _listing(found: dict[str, Checkpoint], input_text: InputText) -> list[str]:
     """Parse folders and their files: headings, ls -l, ls -lR, find -printf "%s %p", aws s3 ls.
 
     Return the lines of the listing.
     """
     folder, host, count = "", "", 0
     read: list[str] = []
-    for line in all_lines(material, LISTED):
+    for line in all_lines(input_text, LISTED):
         text = line.strip()
         begin = text[:1]
         if _OTHER_ENTRY.match(text) and len(read) < _LINES_KEPT_MAX:

@@ -72,16 +72,16 @@ _WORDS = sought(*(words for words, _ in _RULE_BY_RAISED_TEXT), "Memory access fa
 def cuda_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for each kind of error, however many ranks print it."""
     places = Places()
-    for material in inputs:
-        for rule, line in cuda_errors(material):
+    for input_text in inputs:
+        for rule, line in cuda_errors(input_text):
             understood(line)
             places.add(rule, line, place_of(line))
     return places.diagnoses()
 
 
-def cuda_errors(material: InputText) -> Iterator[tuple[str, Line]]:
+def cuda_errors(input_text: InputText) -> Iterator[tuple[str, Line]]:
     """Yield the lines with a known error, each with its rule."""
-    for line in log_lines(material, *_WORDS):
+    for line in log_lines(input_text, *_WORDS):
         match = _ERROR.search(line[:2000])
         rule = next((rule for words, rule in _RULE_BY_TEXT if match and words in match["what"]), "")
         if rule := rule or next((rule for form, rule in _RULE_BY_LINE if form.search(line, 0, 2000)), ""):

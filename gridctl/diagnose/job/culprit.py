@@ -43,7 +43,7 @@ class Witnesses:
 
     def describe(self, first: Sign, inputs: Sequence[InputText]) -> FirstFailure:
         """Return the description of a failure, completed from the launcher's summary and the traceback."""
-        entries = [entry for material in inputs for entry in summaries(material)]
+        entries = [entry for input_text in inputs for entry in summaries(input_text)]
         roots = [entry for entry in entries if entry.root]
         place = first.place
         if place.rank is None and len(roots) == 1 and place.host in ("", roots[0].place.host):
@@ -80,9 +80,9 @@ def dead_actor(error: Line, inputs: Sequence[InputText]) -> dict[str, str]:
     """Return the class, pid and address that Ray lists below the exception for a dead actor."""
     return {
         field[1]: field[2]
-        for material in inputs
-        if material.name == error.source.name
-        for line in lines_with(material, *_ACTOR_WORDS)
+        for input_text in inputs
+        if input_text.name == error.source.name
+        for line in lines_with(input_text, *_ACTOR_WORDS)
         if line.source is error.source
         and 0 < line.number - error.number <= _NEAR_LINES
         and (field := _ACTOR_FIELD.fullmatch(line))
@@ -106,9 +106,9 @@ def _last_frame(error: Line, inputs: Sequence[InputText]) -> str | None:
     reach = _NEAR_LINES if who == ("", None, None) else _INTERLEAVED_LINES
     near = [
         (distance, frame)
-        for material in inputs
-        if material.name == error.source.name
-        for line in lines_with(material, *_FRAME_WORDS)
+        for input_text in inputs
+        if input_text.name == error.source.name
+        for line in lines_with(input_text, *_FRAME_WORDS)
         if 0 < (distance := (line.number - error.number) * (1 if below else -1)) <= reach
         and line.source is error.source
         and (line.host, line.origin.rank, line.origin.task) == who

@@ -44,30 +44,30 @@ class Entry(msgspec.Struct):
 def endings(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for each way of ending, however many ranks print it."""
     places = Places()
-    for material in inputs:
-        for sign in signs_of_ending(material):
+    for input_text in inputs:
+        for sign in signs_of_ending(input_text):
             understood(sign.line)
             places.add(sign.rule, sign.line, sign.place)
     return places.diagnoses()
 
 
-def signs_of_ending(material: InputText) -> Iterator[Sign]:
+def signs_of_ending(input_text: InputText) -> Iterator[Sign]:
     """Yield the lines that tell how a process ended, not necessarily in order."""
-    for line in log_lines(material, *WORDS):
+    for line in log_lines(input_text, *WORDS):
         if found := message_in(line):
             rule, named = found
             place = place_of(line, named.get("host", ""), named.get("rank", ""))
             # torchrun reports its own SIGKILL in other words, so this one came from outside.
             yield Sign(rule, line, place, root=rule == "job.killed" and "(exitcode: " in line)
-    for entry in summaries(material):
+    for entry in summaries(input_text):
         if entry.root:
             yield Sign(rule_for_exit(entry.code), entry.line, entry.place, True, entry.stamp)
 
 
-def summaries(material: InputText) -> Iterator[Entry]:
+def summaries(input_text: InputText) -> Iterator[Entry]:
     """Parse torchrun's summary. The summaries of several nodes may be interleaved."""
     opened: dict[tuple[str, int | None], dict[str, str]] = {}
-    for line in log_lines(material, _ROOT_CAUSE, " : ", form=_SUMMARY_FORM):
+    for line in log_lines(input_text, _ROOT_CAUSE, " : ", form=_SUMMARY_FORM):
         launcher = (line.host, line.origin.task)
         if _ROOT_CAUSE in line and len(opened) < _LAUNCHERS_MAX:
             opened[launcher] = {"root": "yes"}

@@ -101,7 +101,7 @@ _FIRST = "first failure of the job: "
 def first_failure(inputs: Sequence[InputText], found: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the diagnoses without those that the job's first failure explains; one of them describes it."""
     witnesses = Witnesses({*_VICTIMS, _OF_PEER, "job.signalled"})
-    if not any(sign.rule not in _VICTIMS for material in inputs for sign in _own_signs(material)):
+    if not any(sign.rule not in _VICTIMS for input_text in inputs for sign in _own_signs(input_text)):
         first = _first_victim(inputs, witnesses) if any(map(_follows, found)) else None
         return _named(_most_exact(found), first, witnesses, inputs)
     logs = [episodes(one, witnesses.noting(chain(_own_signs(one), _victims(one)))) for one in inputs]
@@ -116,8 +116,8 @@ def first_failure(inputs: Sequence[InputText], found: Sequence[Diagnosis]) -> li
 def _first_victim(inputs: Sequence[InputText], witnesses: Witnesses) -> Sign | None:
     signs = [
         sign
-        for material in inputs
-        for some in (_own_signs(material), _victims(material))
+        for input_text in inputs
+        for some in (_own_signs(input_text), _victims(input_text))
         for sign in witnesses.noting(islice(some, _CAUSES_MAX))
     ]
     return min(
@@ -207,29 +207,29 @@ def _most_exact(found: Sequence[Diagnosis]) -> list[Diagnosis]:
     return [one for one in found if one.why.rule not in vague]
 
 
-def _own_signs(material: InputText) -> Iterator[Sign]:
+def _own_signs(input_text: InputText) -> Iterator[Sign]:
     """Yield the signs of an input, except the many reports of NCCL and the watchdog."""
     taken: set[tuple[int, str]] = set()
-    cuda = (Sign(rule, line, place_of(line)) for rule, line in cuda_errors(material))
-    for sign in chain(signs_of_ending(material), cuda):
+    cuda = (Sign(rule, line, place_of(line)) for rule, line in cuda_errors(input_text))
+    for sign in chain(signs_of_ending(input_text), cuda):
         if sign.rule.startswith("slurm."):  # about the cluster, not a failure of this job
             continue
         taken.add((sign.line.number, "" if sign.line.number else sign.line))
         yield sign
-    for line in log_lines(material, *_BROKEN_WORDS):
+    for line in log_lines(input_text, *_BROKEN_WORDS):
         if "NET/IB" in line or "ode failure on" in line or "NODE FAILURE" in line:
             yield Sign(_BROKEN, line, place_of(line))
-    for line in log_lines(material, *_OOM_WORDS):
+    for line in log_lines(input_text, *_OOM_WORDS):
         if _TRAINER_KILLED.search(line):
             yield Sign(_OOM_KILL, line, place_of(line))
-    others = filter(OTHER_EXCEPTION.match, all_lines(material, _OTHER_EXCEPTION_FORM))
-    for line in chain(log_lines(material, *_EXCEPTION_WORDS, form=_EXCEPTION_FORM), others):
+    others = filter(OTHER_EXCEPTION.match, all_lines(input_text, _OTHER_EXCEPTION_FORM))
+    for line in chain(log_lines(input_text, *_EXCEPTION_WORDS, form=_EXCEPTION_FORM), others):
         if (line.number, "" if line.number else line) not in taken and (origin := origin_of_exception(line)):
             yield Sign(_EXCEPTION if origin == "program" else origin, line, place_of(line))
 
 
-def _victims(material: InputText) -> Iterator[Sign]:
-    for line in log_lines(material, *PEER_WORDS, *WATCHDOG_WORDS):
+def _victims(input_text: InputText) -> Iterator[Sign]:
+    for line in log_lines(input_text, *PEER_WORDS, *WATCHDOG_WORDS):
         if _REPORT.search(line) and "retrying" not in line:
             yield Sign(_VICTIM, line, place_of(line))
 

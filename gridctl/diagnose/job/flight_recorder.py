@@ -56,17 +56,17 @@ class Dump(msgspec.Struct):
 
 def flight_recorder(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose analyser output, JSON dumps and listings of dumps."""
-    for material in inputs:
-        yield from _analysis(material)
+    for input_text in inputs:
+        yield from _analysis(input_text)
     dumps: dict[int, Dump] = {}
-    for material, document in objects_of(inputs, "rank world_size worldsize"):
+    for input_text, document in objects_of(inputs, "rank world_size worldsize"):
         if isinstance(document.get("entries"), list) and ("pg_config" in document or "pg_status" in document):
-            rank = _rank_of(document, material.name, len(dumps))
+            rank = _rank_of(document, input_text.name, len(dumps))
             if len(dumps) < _RANKS_MAX:
                 dumps[rank] = _dump(document)
-                understood(material)
+                understood(input_text)
         elif described := list(_described(document)):
-            understood(material)
+            understood(input_text)
             yield from described
     if dumps:
         yield _compare_dumps(dumps)
@@ -75,13 +75,13 @@ def flight_recorder(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
         yield from _absent(present - empty, set(missing_ranks(present)) | empty, hosts, "listing")
 
 
-def _analysis(material: InputText) -> Iterator[Diagnosis]:
+def _analysis(input_text: InputText) -> Iterator[Diagnosis]:
     """Parse the analyser's output: per collective, a culprit and an error type, or missing ranks."""
-    if not contains_any(material, *_ANALYSIS_WORDS):
+    if not contains_any(input_text, *_ANALYSIS_WORDS):
         return
     collective = ""
     found: dict[tuple[str, tuple[int, ...]], list[str]] = {}
-    for line in all_lines(material):
+    for line in all_lines(input_text):
         if match := _COLLECTIVE.match(line):
             collective = line.strip()
         elif (match := _CULPRIT.match(line)) or (match := _MISSING.match(line)):
@@ -97,16 +97,16 @@ def _analysis(material: InputText) -> Iterator[Diagnosis]:
         understood(line)
     missing = {key: lines for key, lines in found.items() if key[0] == "MISSING"}
     absent = [set(ranks) for _, ranks in missing]
-    if absent and _leave_no_victim(absent, material):
+    if absent and _leave_no_victim(absent, input_text):
         yield diagnosis_for_rule("recorder.contradictory", filter(None, chain(*missing.values())))
         found = {key: lines for key, lines in found.items() if key not in missing}
     for (error, culprits), lines in found.items():
         yield _verdict(error, culprits, [line for line in lines if line])
 
 
-def _leave_no_victim(absent: Sequence[set[int]], material: InputText) -> bool:
+def _leave_no_victim(absent: Sequence[set[int]], input_text: InputText) -> bool:
     """Return whether the ranks that are missing from some collective are more than half of the job."""
-    sizes = [int(world[1]) for line in all_lines(material) if (world := _WORLD_SIZE.match(line))]
+    sizes = [int(world[1]) for line in all_lines(input_text) if (world := _WORLD_SIZE.match(line))]
     if set.intersection(*absent) and len(absent) > 1:  # one rank is missing everywhere
         return False
     ranks = set().union(*absent)
@@ -275,8 +275,8 @@ def _listing(inputs: Sequence[InputText]) -> tuple[set[int], set[int], dict[int,
     present: set[int] = set()
     empty: set[int] = set()
     listed: list[str] = []
-    for material in inputs:
-        for line in lines_with(material, "rank", form=LISTED):
+    for input_text in inputs:
+        for line in lines_with(input_text, "rank", form=LISTED):
             match = _LS_LINE.fullmatch(line) or _LISTED.fullmatch(line)
             named = _DUMP_NAME.fullmatch(match["path"]) if match else None
             if match and named and _TRACE_NAME.search(match["path"]) and len(present) < _RANKS_MAX:

@@ -135,8 +135,8 @@ def nccl(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
 def read(inputs: Sequence[InputText]) -> Reports:
     """Collect all lines that NCCL wrote."""
     reports, repeated = Reports(), Reports()
-    for material in inputs:
-        for line in log_lines(material, *_WORDS):
+    for input_text in inputs:
+        for line in log_lines(input_text, *_WORDS):
             if match := _PREFIX.match(line) or _PREFIX.match(undecorated(line)):
                 into, host, text, shown = reports, match["host"], match["text"], match.string
             else:

@@ -56,7 +56,7 @@ class Episode(msgspec.Struct):
     survived: bool = False  #: training went on afterwards
 
 
-def episodes(material: InputText, signs: Iterable[Sign]) -> list[Episode]:
+def episodes(input_text: InputText, signs: Iterable[Sign]) -> list[Episode]:
     """Return the episodes of an input, in its order."""
     failures = [Failure(sign) for sign in _thinned(signs)]
     for failure in failures:
@@ -69,7 +69,7 @@ def episodes(material: InputText, signs: Iterable[Sign]) -> list[Episode]:
     found: list[Episode] = []
     waiting = deque(failures)
     steps: set[float] = set()  # since the last failure
-    for piece in pieces_of(material):
+    for piece in pieces_of(input_text):
         lines: list[str] = []
         stamped: list[str] = []
         at = 0

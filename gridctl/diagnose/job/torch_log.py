@@ -135,11 +135,11 @@ def _diagnoses(watch: Watch) -> Iterator[Diagnosis]:
 def read(inputs: Sequence[InputText]) -> Watch:
     """Collect all watchdog lines and RAS tables."""
     watch = Watch()
-    for material in inputs:
-        for line in log_lines(material, *_WORDS):
+    for input_text in inputs:
+        for line in log_lines(input_text, *_WORDS):
             _line(watch, line)
-        if all(contains_any(material, word) for word in _RAS_WORDS):
-            _ras_table(watch, all_lines(material))
+        if all(contains_any(input_text, word) for word in _RAS_WORDS):
+            _ras_table(watch, all_lines(input_text))
     return watch
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from gridctl.diagnose.input.json_docs import documents
 from gridctl.diagnose.input.text import contains_any, sought, understood
-from gridctl.diagnose.kubernetes.objects import Cluster, Node, Report
+from gridctl.diagnose.kubernetes.objects import Cluster, Node, Symptom
 from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought("apiVersion")
@@ -17,12 +17,12 @@ _ANCHOR = re.compile(r"[\s\[{,:]&[\w-]")
 _YAML_CHARS_MAX = 1 << 20
 
 
-def read_documents(cluster: Cluster, material: InputText) -> bool:
+def read_documents(cluster: Cluster, input_text: InputText) -> bool:
     """Add the objects of an input to `cluster`; return whether it had any."""
-    if not contains_any(material, *_WORDS):
+    if not contains_any(input_text, *_WORDS):
         return False
     known = unknown = 0
-    for document in (*documents(material), *_yaml(material)):
+    for document in (*documents(input_text), *_yaml(input_text)):
         listed = _text(document, "kind").removesuffix("List")  # the API's own lists omit their items' kind
         for item in _list(document, "items") or [document]:
             reader = _READERS.get(_text(item, "kind") or listed)
@@ -30,12 +30,12 @@ def read_documents(cluster: Cluster, material: InputText) -> bool:
                 reader(cluster, item)
             known, unknown = known + (reader is not None), unknown + (reader is None)
     if known and not unknown:
-        understood(material)
+        understood(input_text)
     return known > 0
 
 
-def _yaml(material: InputText) -> Iterator[object]:
-    text = material.head(_YAML_CHARS_MAX + 1)
+def _yaml(input_text: InputText) -> Iterator[object]:
+    text = input_text.head(_YAML_CHARS_MAX + 1)
     if len(text) <= _YAML_CHARS_MAX and (begin := _YAML.search(text, 0, 4096)) and not _ANCHOR.search(text):
         import yaml  # 15 ms
 
@@ -90,24 +90,24 @@ def _pod(cluster: Cluster, item: object) -> None:
     states += [one for one in _list(item, "status", "conditions") if _text(one, "reason") == "Unschedulable"]
     for state in states:
         cluster.add_state(
-            Report(reason=_text(state, "reason"), message=_text(state, "message"), node=node, pod=pod)
+            Symptom(reason=_text(state, "reason"), message=_text(state, "message"), node=node, pod=pod)
         )
     if _text(item, "status", "phase") in ("Failed", "Unknown", "Pending") and not any(
         _text(one, "reason") for one in states
     ):
-        cluster.add_state(Report(reason=_text(item, "status", "phase"), node=node, pod=pod))
+        cluster.add_state(Symptom(reason=_text(item, "status", "phase"), node=node, pod=pod))
 
 
 def _event(cluster: Cluster, item: object) -> None:
     about = _at(item, "involvedObject") or _at(item, "regarding")
     name, is_node = _text(about, "name"), _text(about, "kind") == "Node"
-    report = Report(
+    symptom = Symptom(
         reason=_text(item, "reason"),
         message=_text(item, "message") or _text(item, "note"),
         node=name if is_node else _text(item, "source", "host") or _text(item, "deprecatedSource", "host"),
         pod="" if is_node else name,
     )
-    cluster.add_event(_text(item, "type"), report)
+    cluster.add_event(_text(item, "type"), symptom)
 
 
 _STATES = (("state", "terminated"), ("state", "waiting"), ("lastState", "terminated"))

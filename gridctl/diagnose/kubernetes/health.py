@@ -13,7 +13,7 @@ from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought, understood
 from gridctl.diagnose.kubernetes.devices import missing_devices
 from gridctl.diagnose.kubernetes.documents import read_documents
-from gridctl.diagnose.kubernetes.objects import Cluster, Report
+from gridctl.diagnose.kubernetes.objects import Cluster, Symptom
 from gridctl.diagnose.kubernetes.printed import read_printed
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.classify import classify_event
@@ -61,17 +61,17 @@ _LOG_WORDS = sought(
 _OOM = re.compile(r"[Rr]eason\W{1,20}OOMKilled")
 #: Warnings that only repeat another, or that every node logs when it starts.
 _REPEATS = re.compile(r"(?:Init:)?(?:CrashLoop)?BackOff|InvalidDiskCapacity|CgroupV1|ContainerStatusUnknown")
-_REPORTS_MAX = 65_536
+_SYMPTOMS_MAX = 65_536
 
 
 def kubernetes(inputs: Sequence[InputText], policy: DetectPolicy | None = None) -> Iterator[Diagnosis]:
     """Diagnose kubectl's output. `policy` decides about Xids; the default is the built-in one."""
     cluster = Cluster()
-    for material in inputs:
-        if not read_documents(cluster, material):
-            read_printed(cluster, material)
-            _read_log(cluster, material)
-    found = [*_reports(cluster, policy), *missing_devices(cluster.nodes)]
+    for input_text in inputs:
+        if not read_documents(cluster, input_text):
+            read_printed(cluster, input_text)
+            _read_log(cluster, input_text)
+    found = [*_symptoms(cluster, policy), *missing_devices(cluster.nodes)]
     yield from found
     ready = [node.name for node in cluster.nodes if node.ready]
     if not found and (ready or cluster.pods or cluster.events):
@@ -82,57 +82,57 @@ def kubernetes(inputs: Sequence[InputText], policy: DetectPolicy | None = None) 
         yield diagnosis_for_rule("kubernetes.well", [what, *more], event_count=0)
 
 
-def _read_log(cluster: Cluster, material: InputText) -> None:
-    known = tuple({report.message.strip() for report in cluster.reports[-256:]} - {""})
+def _read_log(cluster: Cluster, input_text: InputText) -> None:
+    known = tuple({symptom.message.strip() for symptom in cluster.symptoms[-256:]} - {""})
     pods = cluster.pods
-    for line in log_lines(material, *_LOG_WORDS):
+    for line in log_lines(input_text, *_LOG_WORDS):
         reason = "FailedScheduling" if "Insufficient " in line else "OOMKilled" if _OOM.search(line) else ""
-        report = Report(reason=reason, message=line.strip(), node=line.host)
-        if not (_XID.search(line) or _rule(report)):
+        symptom = Symptom(reason=reason, message=line.strip(), node=line.host)
+        if not (_XID.search(line) or _rule(symptom)):
             continue
         understood(line)
         described = line.rstrip().endswith(known) or (reason == "OOMKilled" and pods)
-        if not described and len(cluster.reports) < _REPORTS_MAX:
-            cluster.reports.append(report)
+        if not described and len(cluster.symptoms) < _SYMPTOMS_MAX:
+            cluster.symptoms.append(symptom)
 
 
-def _said(report: Report) -> str:
-    reason = f"{report.reason}={report.status}" if report.status else report.reason
-    return ": ".join(filter(None, (reason, report.message[:2000])))
+def _said(symptom: Symptom) -> str:
+    reason = f"{symptom.reason}={symptom.status}" if symptom.status else symptom.reason
+    return ": ".join(filter(None, (reason, symptom.message[:2000])))
 
 
-def _rule(report: Report) -> str:
-    if report.status == "Unknown" and report.reason != "Ready":
+def _rule(symptom: Symptom) -> str:
+    if symptom.status == "Unknown" and symptom.reason != "Ready":
         return ""  # the check did not run; its message may name the fault that it looks for
-    said = _said(report)
+    said = _said(symptom)
     return next((rule for rule, pattern in _RULES.items() if re.search(pattern, said)), "")
 
 
-def _reports(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnosis]:
+def _symptoms(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnosis]:
     ready = {node.name for node in cluster.nodes if node.ready}
-    silent = {one.node for one in cluster.reports if (one.reason, one.status) == ("Ready", "Unknown")}
-    by_rule: dict[str, list[Report]] = {}
-    by_xid: dict[int, list[Report]] = {}
-    for report in cluster.reports:
-        if report.node in silent and report.reason != "Ready" and report.status == "Unknown":
+    silent = {one.node for one in cluster.symptoms if (one.reason, one.status) == ("Ready", "Unknown")}
+    by_rule: dict[str, list[Symptom]] = {}
+    by_xid: dict[int, list[Symptom]] = {}
+    for symptom in cluster.symptoms:
+        if symptom.node in silent and symptom.reason != "Ready" and symptom.status == "Unknown":
             continue  # nobody reports any condition of that node
-        if report.reason == "NodeNotReady" and (report.node in ready or report.node in silent):
+        if symptom.reason == "NodeNotReady" and (symptom.node in ready or symptom.node in silent):
             continue  # its condition is newer
-        xids = dict.fromkeys(map(int, _XID.findall(_said(report))))
-        if report.reason == "XidCriticalError":  # GKE lists them as {"79":true}
-            xids |= dict.fromkeys(map(int, re.findall(r'"([0-9]{1,3})": ?true', report.message)))
+        xids = dict.fromkeys(map(int, _XID.findall(_said(symptom))))
+        if symptom.reason == "XidCriticalError":  # GKE lists them as {"79":true}
+            xids |= dict.fromkeys(map(int, re.findall(r'"([0-9]{1,3})": ?true', symptom.message)))
         for xid in xids:
-            by_xid.setdefault(xid, []).append(report)
+            by_xid.setdefault(xid, []).append(symptom)
         if not xids:
-            by_rule.setdefault(_rule(report) or "kubernetes.unknown", []).append(report)
+            by_rule.setdefault(_rule(symptom) or "kubernetes.unknown", []).append(symptom)
     if by_xid:  # the plugin says so after each Xid, whether or not the GPU is at fault
         unhealthy = by_rule.get("kubernetes.gpus-unhealthy", [])
         unhealthy[:] = [one for one in unhealthy if "marked unhealthy" not in one.message]
         policy = policy or builtin()
-        for number, reports in by_xid.items():
+        for number, symptoms in by_xid.items():
             if meaning := classify_event(policy, Xid(pci="", xid=number)):
                 yield build_diagnosis(
-                    meaning, _evidence(reports), events=_places(reports), lines=len(reports)
+                    meaning, _evidence(symptoms), events=_places(symptoms), lines=len(symptoms)
                 )
     explained = {one.pod for rule, some in by_rule.items() if rule != "kubernetes.unknown" for one in some}
     unknown = by_rule.get("kubernetes.unknown", [])
@@ -142,28 +142,28 @@ def _reports(cluster: Cluster, policy: DetectPolicy | None) -> Iterator[Diagnosi
         if not _REPEATS.fullmatch(one.reason)
         or (one.reason.endswith(("BackOff", "Unknown")) and one.pod not in explained)
     ]
-    for rule, reports in by_rule.items():
-        if places := _places(reports):
+    for rule, symptoms in by_rule.items():
+        if places := _places(symptoms):
             many = rule == "kubernetes.node-silent" and len(places) > limits().fleet["suspects_max"]
             yield diagnosis_for_rule(
                 "kubernetes.nodes-silent" if many else rule,
-                _evidence(reports),
+                _evidence(symptoms),
                 events=places,
                 event_count=len(places),
-                raw_lines=len(reports),
+                raw_lines=len(symptoms),
             )
 
 
-def _evidence(reports: Sequence[Report]) -> list[str]:
-    """Return a line for each report. Of a long one the end is kept, as Go programs put the cause last."""
+def _evidence(symptoms: Sequence[Symptom]) -> list[str]:
+    """Return a line for each symptom. Of a long one the end is kept, as Go programs put the cause last."""
     lines = []
-    for report in reports[:16]:
-        where, said = " on ".join(filter(None, (report.pod, report.node))), _said(report)
+    for symptom in symptoms[:16]:
+        where, said = " on ".join(filter(None, (symptom.pod, symptom.node))), _said(symptom)
         said = said if len(said) <= 170 else f"{said[:60]} ... {said[-105:]}"
         lines.append(f"{where}: {said}" if where else said)
     return list(dict.fromkeys(lines))
 
 
-def _places(reports: Sequence[Report]) -> list[dict[str, str | None]]:
-    places = dict.fromkeys((one.node, one.pod) for one in reports)
+def _places(symptoms: Sequence[Symptom]) -> list[dict[str, str | None]]:
+    places = dict.fromkeys((one.node, one.pod) for one in symptoms)
     return [{"node": node or None, "pod": pod or None} for node, pod in places]

@@ -5,7 +5,7 @@ import re
 import msgspec
 
 
-class Report(msgspec.Struct, kw_only=True):
+class Symptom(msgspec.Struct, kw_only=True):
     """Something that is wrong: a node's condition, a warning event, or why a pod or container ended."""
 
     reason: str  #: a condition's type, else Kubernetes' one-word reason
@@ -30,7 +30,7 @@ class Cluster(msgspec.Struct):
     """All that the inputs tell."""
 
     nodes: list[Node] = []
-    reports: list[Report] = []
+    symptoms: list[Symptom] = []
     pods: int = 0
     events: int = 0
 
@@ -39,31 +39,31 @@ class Cluster(msgspec.Struct):
         node.ready |= kind == "Ready" and status == "True"
         wanted = kind.endswith(("Ready", "Healthy", "IsVoter", "Passed", "Available", "Initialized"))
         if status != ("True" if wanted and "Not" not in kind else "False") and not kind.startswith(_NOTICES):
-            self.reports.append(Report(reason=kind, status=status, message=detail, node=node.name))
+            self.symptoms.append(Symptom(reason=kind, status=status, message=detail, node=node.name))
 
-    def add_event(self, kind: str, report: Report) -> None:
+    def add_event(self, kind: str, symptom: Symptom) -> None:
         """Record an event. Of the normal ones, only a node's loss matters."""
         self.events += 1
-        if kind != "Normal" or report.reason == "NodeNotReady":
-            self.reports.append(report)
-        elif report.reason == "NodeReady":
-            self.reports = [
-                one for one in self.reports if (one.reason, one.node) != ("NodeNotReady", report.node)
+        if kind != "Normal" or symptom.reason == "NodeNotReady":
+            self.symptoms.append(symptom)
+        elif symptom.reason == "NodeReady":
+            self.symptoms = [
+                one for one in self.symptoms if (one.reason, one.node) != ("NodeNotReady", symptom.node)
             ]
 
     def add_taints(self, node: Node, taints: str) -> None:
         """Record the taints with which monitors mark a fault."""
         if lost := re.search(r"node\.kubernetes\.io/(?:not-ready|unreachable)", taints):
-            self.reports.append(Report(reason="NodeNotReady", message=lost[0], node=node.name))
+            self.symptoms.append(Symptom(reason="NodeNotReady", message=lost[0], node=node.name))
         if match := _FAULT_TAINT.search(taints[:2000]):
-            self.reports.append(Report(reason="Tainted", message=match[0], node=node.name))
+            self.symptoms.append(Symptom(reason="Tainted", message=match[0], node=node.name))
 
-    def add_state(self, report: Report) -> None:
+    def add_state(self, symptom: Symptom) -> None:
         """Record the state of a pod or container."""
         if (
-            report.reason and report.reason not in _ORDINARY and not report.reason[5:6].isdecimal()
+            symptom.reason and symptom.reason not in _ORDINARY and not symptom.reason[5:6].isdecimal()
         ):  # Init:0/2
-            self.reports.append(report)
+            self.symptoms.append(symptom)
 
 
 _FAULT_TAINT = re.compile(r"(?<!\S)\S*?(?:health|fault(?<!default)|error|xid|quarantin)\S*", re.IGNORECASE)

@@ -5,7 +5,7 @@ import re
 from gridctl.diagnose.input.blocks import blocks
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import lines_with, sought, understood
-from gridctl.diagnose.kubernetes.objects import Cluster, Node, Report
+from gridctl.diagnose.kubernetes.objects import Cluster, Node, Symptom
 from gridctl.model.health.diagnosis import InputText
 
 _WORDS = sought(
@@ -95,15 +95,15 @@ _RESTARTS_MANY = 10  #: where kubectl does not say when the last was
 _LABEL = re.compile(r"(?:^|\s)(nvidia\.com/[\w.-]{1,63})=(\S{1,63})")
 
 
-def read_printed(cluster: Cluster, material: InputText) -> None:
+def read_printed(cluster: Cluster, input_text: InputText) -> None:
     """Add what an input's text tells to `cluster`."""
     patterns = (_HEADING, _CONDITION, _DESCRIBED_EVENT, _LISTED_EVENT, _LISTED_NODE, _LISTED_POD)
     if not any(
         _OWN_KEY.fullmatch(line) or any(pattern.match(line) for pattern in patterns)
-        for line in lines_with(material, *_WORDS)
+        for line in lines_with(input_text, *_WORDS)
     ):
         return  # the words alone may be in a large log
-    for block in blocks(material, *_WORDS):
+    for block in blocks(input_text, *_WORDS):
         named = re.search(r"describe (nodes?|pods?|no|po)[ /]([a-z0-9][\w.-]{0,253})", block.command)
         described = _Described(cluster, named[2] if named else "")
         for line in block.lines:
@@ -124,17 +124,17 @@ def _listed(cluster: Cluster, line: Line) -> bool:
         is_node = row["kind"].lower() == "node"
         node, pod = (row["name"], "") if is_node else ("", row["name"])
         cluster.add_event(
-            row["type"], Report(reason=row["reason"], message=row["message"], node=node, pod=pod)
+            row["type"], Symptom(reason=row["reason"], message=row["message"], node=node, pod=pod)
         )
     elif row := _LISTED_NODE.match(line):
         cluster.nodes.append(
             Node(row["name"], ready=row["status"] == "Ready", cordoned=bool(row["cordoned"]))
         )
         if row["status"] != "Ready":
-            cluster.reports.append(Report(reason="NodeNotReady", node=row["name"]))
+            cluster.symptoms.append(Symptom(reason="NodeNotReady", node=row["name"]))
     elif row := _LISTED_POD.match(line):
         cluster.pods += 1
-        cluster.add_state(Report(reason=_pod_status(row), pod=row["name"], node=row["node"] or ""))
+        cluster.add_state(Symptom(reason=_pod_status(row), pod=row["name"], node=row["node"] or ""))
     return row is not None
 
 
@@ -164,8 +164,8 @@ class _Described:
         self._values: dict[str, str] = {}
         self._lines: list[Line] = []
         self._counts: list[tuple[Line, str, str]] = []  #: of GPUs, cut out with grep
-        self._states: list[Report] = []
-        self._events: list[tuple[str, Report]] = []
+        self._states: list[Symptom] = []
+        self._events: list[tuple[str, Symptom]] = []
 
     def row(self, line: Line) -> bool:
         """Read a condition or an event; return whether the line is one."""
@@ -175,8 +175,8 @@ class _Described:
                 self._node, row["type"], row["status"], " ".join(row["detail"].split())
             )
         elif row := _DESCRIBED_EVENT.match(line):
-            report = Report(reason=row["reason"], message=row["message"], node=row["node"] or "")
-            self._events.append((row["type"], report))
+            symptom = Symptom(reason=row["reason"], message=row["message"], node=row["node"] or "")
+            self._events.append((row["type"], symptom))
         return row is not None
 
     def feed(self, line: Line, key: re.Match[str] | None) -> None:
@@ -211,9 +211,9 @@ class _Described:
         elif self._section == "Labels":
             self._node.labels.update(_LABEL.findall(line))
         elif name == "Reason" and self._section.endswith(("Containers", "Reason")):
-            self._states.append(Report(reason=value))
+            self._states.append(Symptom(reason=value))
         elif name == "Message" and self._section.endswith(("Containers", "Message")):
-            self._states = self._states or [Report(reason="Failed")]
+            self._states = self._states or [Symptom(reason="Failed")]
             self._states[-1].message = value
 
     def end(self) -> None:
@@ -246,10 +246,10 @@ class _Described:
             if self._values.get("Status") in ("Failed", "Unknown", "Pending") and not (
                 self._states or self._events
             ):
-                self._states.append(Report(reason=self._values["Status"]))
-        for report in (*self._states, *(report for _, report in self._events)):
-            report.node, report.pod = report.node or node, "" if is_node else self._node.name
-        for report in self._states if is_pod else ():
-            self._cluster.add_state(report)
-        for kind, report in self._events:
-            self._cluster.add_event(kind, report)
+                self._states.append(Symptom(reason=self._values["Status"]))
+        for symptom in (*self._states, *(symptom for _, symptom in self._events)):
+            symptom.node, symptom.pod = symptom.node or node, "" if is_node else self._node.name
+        for symptom in self._states if is_pod else ():
+            self._cluster.add_state(symptom)
+        for kind, symptom in self._events:
+            self._cluster.add_event(kind, symptom)

@@ -59,10 +59,10 @@ class _Job(msgspec.Struct):
 def slurm_jobs(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for each state in which jobs ended."""
     found: dict[str, list[_Job]] = {}
-    for material in inputs:
-        if not any(_BEGINS.search(line) or _LONE_ROW.match(line) for line in lines_with(material, *_WORDS)):
+    for input_text in inputs:
+        if not any(_BEGINS.search(line) or _LONE_ROW.match(line) for line in lines_with(input_text, *_WORDS)):
             continue  # jobs print their own number too
-        for block in blocks(material, *_WORDS):
+        for block in blocks(input_text, *_WORDS):
             for job in (*_table(block.lines), *_records(block.lines), *_efficiency(block.lines)):
                 if rule := next((rule for state, rule in _RULES.items() if job.state.startswith(state)), ""):
                     understood(*job.lines)

@@ -69,9 +69,9 @@ class CountChanged(msgspec.Struct, frozen=True):
 def read_nodes(inputs: Sequence[InputText]) -> Iterator[Node]:
     """Yield the nodes in any of Slurm's formats; a node may appear several times."""
     count = 0
-    for material in inputs:
+    for input_text in inputs:
         for source in (_scontrol, _json, sinfo, _controller_log):
-            for node in source(material):
+            for node in source(input_text):
                 count += 1
                 if count > NODES_MAX:
                     return
@@ -81,22 +81,22 @@ def read_nodes(inputs: Sequence[InputText]) -> Iterator[Node]:
 def count_changes(inputs: Sequence[InputText]) -> dict[str, CountChanged]:
     """Return the GPU count changes in slurmctld's log, by node."""
     found: dict[str, CountChanged] = {}
-    for material in inputs:
-        for line in lines_with(material, *_COUNT_WORDS):
+    for input_text in inputs:
+        for line in lines_with(input_text, *_COUNT_WORDS):
             if (match := _CTLD_COUNT.match(bare(line))) and len(found) < NODES_MAX:
                 understood(line)
                 found[match["node"]] = CountChanged(match["node"], int(match["want"]), int(match["seen"]))
     return found
 
 
-def _scontrol(material: InputText) -> Iterator[Node]:
+def _scontrol(input_text: InputText) -> Iterator[Node]:
     """Parse `scontrol show node`, also with -o: a record begins at a line that begins with NodeName=."""
     if not any(
-        "NodeName=" in line or _LONE_REASON.match(line) for line in lines_with(material, *_SCONTROL_WORDS)
+        "NodeName=" in line or _LONE_REASON.match(line) for line in lines_with(input_text, *_SCONTROL_WORDS)
     ):
         return
     record: list[str] = []
-    for line in all_lines(material):
+    for line in all_lines(input_text):
         if line.lstrip().startswith("NodeName="):
             yield from _record(record)
             record = [line]
@@ -151,9 +151,9 @@ def _reason(line: str) -> tuple[str, str]:
     return without_stamp(text)
 
 
-def _json(material: InputText) -> Iterator[Node]:
+def _json(input_text: InputText) -> Iterator[Node]:
     described = False
-    for document in documents(material, "state"):
+    for document in documents(input_text, "state"):
         nodes = field(document, "nodes", "sinfo") if isinstance(document, dict) else None
         if isinstance(nodes, dict):
             nodes = [{"name": name, **node} for name, node in nodes.items() if isinstance(node, dict)]
@@ -161,21 +161,21 @@ def _json(material: InputText) -> Iterator[Node]:
             if isinstance(node, dict):
                 described = True
                 for one in _rest(node) if not isinstance(node.get("nodes"), dict) else _group(node):
-                    understood(material)
+                    understood(input_text)
                     yield one
-    if not described and looks_like_json(material):
-        yield from _json_rows(material)
+    if not described and looks_like_json(input_text):
+        yield from _json_rows(input_text)
 
 
-def _json_rows(material: InputText) -> Iterator[Node]:
-    for row in rows_of(material, "state"):
+def _json_rows(input_text: InputText) -> Iterator[Node]:
+    for row in rows_of(input_text, "state"):
         if any(row.get(key) is not None for key in _DEVICE_KEYS):
             continue
         value = row.get("state", "node_state")
         state = parse_state(value, row.get("state_flags", "flags")) if value is not None else None
         name = row.text("host") or row.text("name")
         if state is not None and (name or (isinstance(value, str) and "+" in value)):
-            understood(material)
+            understood(input_text)
             reason, user = without_stamp(row.text("reason"))
             yield Node(name=name, state=state, reason=reason, user=row.text("by") or user, source="rows")
 
@@ -214,9 +214,9 @@ def _rest(node: dict[str, object]) -> Iterator[Node]:
     )
 
 
-def _controller_log(material: InputText) -> Iterator[Node]:
+def _controller_log(input_text: InputText) -> Iterator[Node]:
     """Parse the states and reasons that slurmctld logs when it sets them."""
-    for line in lines_with(material, *_CTLD_WORDS):
+    for line in lines_with(input_text, *_CTLD_WORDS):
         message = bare(line)
         if _CTLD_REFUSED.match(message):  # repeated for as long as the reason holds
             understood(line)

@@ -47,13 +47,13 @@ _COMMON = {
 }
 
 
-def sinfo(material: InputText) -> Iterator[Node]:
+def sinfo(input_text: InputText) -> Iterator[Node]:
     """Yield the nodes of all tables with a header, or of an input that is one table without a header."""
-    if looks_like_json(material):
+    if looks_like_json(input_text):
         return
-    lines = (line for line in _first_lines(material) if line.strip())
+    lines = (line for line in _first_lines(input_text) if line.strip())
     first = list(islice(lines, _HEAD_LINES))
-    if any(map(_heading, first)) or (contains_any(material, *_HEAD_WORDS) and len(first) == _HEAD_LINES):
+    if any(map(_heading, first)) or (contains_any(input_text, *_HEAD_WORDS) and len(first) == _HEAD_LINES):
         yield from _tables(chain(first, lines))
     elif _without_header(first):  # the first lines rule out most texts
         for line, nodes in _without_header([*first, *islice(lines, NODES_MAX)]):
@@ -61,9 +61,9 @@ def sinfo(material: InputText) -> Iterator[Node]:
             yield from nodes
 
 
-def _first_lines(material: InputText) -> Iterator[Line]:
+def _first_lines(input_text: InputText) -> Iterator[Line]:
     chars = 0
-    for line in all_lines(material):
+    for line in all_lines(input_text):
         chars += len(line) + 1
         if chars > _CHARS_MAX:
             return

@@ -38,8 +38,8 @@ def slurmstepd(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     stuck: dict[str, str] = {}
     killed: dict[str, str] = {}
     failed: dict[str, str] = {}
-    for material in inputs:
-        for line in log_lines(material, *_WORDS):
+    for input_text in inputs:
+        for line in log_lines(input_text, *_WORDS):
             message = bare(line)
             if match := _STEPD.match(message):
                 seen, places = stuck, [match["node"]]

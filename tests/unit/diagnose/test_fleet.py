@@ -277,9 +277,9 @@ def test_other_serials_names_and_placeholders_do_not_match() -> None:
 
 @given(st.lists(st.dictionaries(KEYS, JSON, max_size=8), max_size=8))
 def test_no_telemetry_makes_these_layers_raise(rows: list[dict[str, Any]]) -> None:
-    for materials in (lines(*rows), [InputText("quarantine.json", json.dumps(rows))]):
+    for input_texts in (lines(*rows), [InputText("quarantine.json", json.dumps(rows))]):
         for layer in (fleet, progress, spares):
-            for one in layer(materials):
+            for one in layer(input_texts):
                 assert one.why.evidence
 
 

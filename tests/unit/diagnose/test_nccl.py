@@ -17,7 +17,7 @@ SILENT = ("peer_unreachable", "isolate_suspect_peer", True)
 FLAP = ("link_flap", "drain_and_check_cable", False)
 
 
-def materials(*texts: str) -> list[InputText]:
+def input_texts(*texts: str) -> list[InputText]:
     return [InputText(f"input{number}", text) for number, text in enumerate(texts)]
 
 
@@ -26,7 +26,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
 
 
 def of_nccl(*lines: str) -> list[Diagnosis]:
-    return list(nccl(materials("\n".join(lines))))
+    return list(nccl(input_texts("\n".join(lines))))
 
 
 def completion(host: str, peer: str, status: int = 12, own: str = "", vendor: int = 129) -> str:
@@ -173,12 +173,12 @@ def test_a_storm_of_completions_is_one_event_with_bounded_evidence() -> None:
 
 def test_completions_that_the_kernel_prints() -> None:
     line = "[ 812.5] infiniband mlx5_4: dump_cqe:272:(pid 88): WC error: {s}, Message: {m}"
-    error = list(rdma(materials(line.format(s=12, m="transport retry counter exceeded"))))
+    error = list(rdma(input_texts(line.format(s=12, m="transport retry counter exceeded"))))
     assert [one.kind for one in error] == ["rdma_cqe_errors"]
-    flushed = list(rdma(materials(line.format(s=5, m="Work Request Flushed Error"))))
+    flushed = list(rdma(input_texts(line.format(s=5, m="Work Request Flushed Error"))))
     assert [(one.kind, one.fault) for one in flushed] == [("rdma_cqe_errors", "app")]
     fake = "Feb  3 04:05:06 h1 python[1]: mlx5_4: dump_cqe:272:(pid 88): dump error cqe"
-    assert list(rdma(materials(fake))) == []
+    assert list(rdma(input_texts(fake))) == []
 
 
 def test_tasks_that_could_not_be_killed() -> None:
@@ -187,12 +187,12 @@ def test_tasks_that_could_not_be_killed() -> None:
         "NOT ENDING WITH "
         "SIGNALS ***"
     )
-    assert [one.kind for one in slurmstepd(materials(line))] == ["kill_task_failed"]
+    assert [one.kind for one in slurmstepd(input_texts(line))] == ["kill_task_failed"]
     line = (
         "slurmstepd: error: Detected 2 oom_kill events in StepId=77.0. Some of the step tasks have "
         "been OOM Killed."
     )
-    assert [one.kind for one in slurmstepd(materials(line))] == ["host_oom"]
+    assert [one.kind for one in slurmstepd(input_texts(line))] == ["host_oom"]
 
 
 VICTIMS = [completion(f"h{n}", "10.7.0.40", own=f"10.7.0.{n}") for n in range(1, 5)]
@@ -231,6 +231,6 @@ PIECES = st.sampled_from(
 @given(st.lists(st.one_of(PIECES, st.text(max_size=20)), max_size=30).map("".join))
 def test_no_text_makes_these_layers_raise(text: str) -> None:
     for layer in (nccl, rdma, slurmstepd, torch_log, flight_recorder):
-        for one in layer(materials(text, text)):
+        for one in layer(input_texts(text, text)):
             assert one.why.evidence
             assert not any(ord(letter) < 32 for line in one.why.evidence for letter in line)

@@ -52,11 +52,11 @@ def test_the_sample_lines_trigger_every_line_based_layer() -> None:
 
 @given(st.text(alphabet="ab\n{é"), st.sets(st.integers(0, 20)))
 def test_the_lines_are_those_of_the_whole(text: str, cuts: set[int]) -> None:
-    material = InputText("m", in_pieces(text, cuts))
-    assert list(all_lines(material)) == list(lines_of(text))
-    assert list(lines_with(material, "a", "é")) == [n for n in lines_of(text) if "a" in n or "é" in n]
-    assert material.head(5) == text[:5]
-    assert material.whole() == text
+    input_text = InputText("m", in_pieces(text, cuts))
+    assert list(all_lines(input_text)) == list(lines_of(text))
+    assert list(lines_with(input_text, "a", "é")) == [n for n in lines_of(text) if "a" in n or "é" in n]
+    assert input_text.head(5) == text[:5]
+    assert input_text.whole() == text
 
 
 @given(st.binary(max_size=200) | st.text(alphabet="aé€😀\n\ufeff").map(str.encode), st.integers(1, 40))
@@ -126,8 +126,8 @@ def test_large_files_and_pipes_can_be_read_repeatedly(
         for stdin in (io.BytesIO(STORM.encode()), redirected):
             monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(stdin))
             with open_inputs([path, Path("-")]) as given:
-                for material in given:
-                    both = zip(material.pieces(), material.pieces(), strict=True)
+                for input_text in given:
+                    both = zip(input_text.pieces(), input_text.pieces(), strict=True)
                     assert "".join(one for one, other in both if one == other) == STORM
                 assert len(list(given[1].pieces())) > 10
                 assert diagnose(given[:1])[0].event_count == 40

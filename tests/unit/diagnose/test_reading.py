@@ -160,10 +160,10 @@ def test_findings_of_all_layers_are_sorted_by_severity() -> None:
 
 @given(st.text(max_size=300))
 def test_reading_never_raises(text: str) -> None:
-    material = InputText("m", text)
-    for row in rows_of(material):
+    input_text = InputText("m", text)
+    for row in rows_of(input_text):
         row.time_s()
-    list(documents(material))
+    list(documents(input_text))
     for line in lines_of(text):
         bare(line)
     ranks_in(text)

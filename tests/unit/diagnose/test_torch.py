@@ -13,7 +13,7 @@ STACKS = ("collective_timeout", "collect_stacks", False)
 MISMATCH = ("collective_mismatch", "fix_app", False)
 
 
-def materials(*texts: str) -> list[InputText]:
+def input_texts(*texts: str) -> list[InputText]:
     return [InputText(f"input{number}", text) for number, text in enumerate(texts)]
 
 
@@ -22,7 +22,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
 
 
 def of_torch(*lines: str) -> list[Diagnosis]:
-    return list(torch_log(materials("\n".join(lines))))
+    return list(torch_log(input_texts("\n".join(lines))))
 
 
 def timeout(rank: int, enqueued: int, completed: int = 500, group: str = "0", label: bool = True) -> str:
@@ -167,13 +167,13 @@ def test_a_stuck_watchdog_is_secondary_until_proven() -> None:
     ],
 )
 def test_analyser_text_output(text: str, expected: tuple[str, str, bool], ranks: list[int]) -> None:
-    found = list(flight_recorder(materials(text)))
+    found = list(flight_recorder(input_texts(text)))
     assert brief(found) == [expected]
     assert [event["rank"] for event in found[0].events] == ranks
 
 
 def described(**more: object) -> list[Diagnosis]:
-    return list(flight_recorder(materials(json.dumps(more))))
+    return list(flight_recorder(input_texts(json.dumps(more))))
 
 
 def test_the_rank_without_a_dump_is_the_suspect() -> None:
@@ -204,9 +204,9 @@ def test_a_verdict_of_the_analyser_as_json() -> None:
 
 def test_a_listing_of_dumps_shows_the_missing_ranks() -> None:
     listing = "\n".join(f"{4000 * (rank != 9)} nccl_trace_rank_{rank}" for rank in range(12) if rank != 3)
-    found = list(flight_recorder(materials(listing)))
+    found = list(flight_recorder(input_texts(listing)))
     assert [event["rank"] for event in found[0].events] == [3, 9]
-    assert list(flight_recorder(materials("100 model_rank_0.pt\n100 model_rank_1.pt"))) == []
+    assert list(flight_recorder(input_texts("100 model_rank_0.pt\n100 model_rank_1.pt"))) == []
 
 
 def dump(rank: int, sizes: list[list[int]], enqueued: int = 40) -> InputText:
