@@ -1,4 +1,4 @@
-"""Each runbook, described once. `control/runs/planner.py` has the builder of each."""
+"""Each runbook, described once. `BUILDERS` in `control/runs/*_plans.py` has the builder of each."""
 
 import msgspec
 
@@ -23,11 +23,15 @@ class Runbook(msgspec.Struct, frozen=True):
     command: str  #: plans it; this and `purpose` take the fields of `Plan._format`
     purpose: str
     apply_group: str = "recover"  #: the command group whose `apply` is advised
+    #: The module under `gridctl.runbook` with the `CHECKS` that its steps name, and `settled` if it commits.
+    checks: str = ""
     on_job: bool = True  #: it acts on one job, and not on whoever uses the node
     cutover: bool = False  #: it starts a new generation of the job's live processes
     takes_spares: bool = False
     replaces: bool = False  #: its purpose is to take ranks away from a node, a GPU or a dead process
     vacates: bool = False  #: all ranks leave the node, which is cordoned
+    adapts: bool = False  #: it becomes a recovery if the ranks are dead, or an evacuation of the named GPUs
+    rolls_back: bool = False  #: state comes from a snapshot, even if a live rank has it
     same_node: bool = False  #: a spare on the rank's own node will do
     dead_only: bool = False  #: it moves the job's dead ranks, wherever they ran
     needs_stall: bool = False
@@ -36,6 +40,10 @@ class Runbook(msgspec.Struct, frozen=True):
     adds_standby: bool = False
     borrows: bool = False  #: its spares only compute, and are parked again; it gives way to any other run
     restarts: bool = False  #: all ranks are killed, and start again from a checkpoint
+    resets: bool = False  #: it resets a GPU or reboots the node
+    sets_snapshots: bool = False
+    sets_checkpoints: bool = False
+    saves: bool = False  #: it writes one checkpoint at once
     irreversible: str = ""  #: why a finished run cannot be undone
     moves_title: str = "Ranks that move"
     pause: str = ""  #: how it holds up training, if not by a cutover or a restart
@@ -53,7 +61,8 @@ def _setting(command: str, purpose: str, pause: str = _NO_PAUSE, **traits: bool 
 
 
 def _handover(command: str, purpose: str, **traits: bool | str) -> Runbook:
-    return msgspec.structs.replace(Runbook(command, purpose, cutover=True, takes_spares=True), **traits)
+    base = Runbook(command, purpose, checks="engine.checks", cutover=True, takes_spares=True)
+    return msgspec.structs.replace(base, **traits)
 
 
 #: Those that a request can name, besides `RESET`.
@@ -64,6 +73,7 @@ RUNBOOKS = {
         apply_group="swap",
         replaces=True,
         vacates=True,
+        adapts=True,
     ),
     EVACUATE_DEVICE: _handover(
         "recover device {node} {gpu}",
@@ -82,7 +92,9 @@ RUNBOOKS = {
     RECOVER_NODE: _handover(
         "recover node {node}", "{job} leaves {node}", replaces=True, vacates=True, needs_stall=True
     ),
-    ROLLBACK: _handover("recover rollback {job}", "{job} rolls back to a snapshot", dead_only=True),
+    ROLLBACK: _handover(
+        "recover rollback {job}", "{job} rolls back to a snapshot", dead_only=True, rolls_back=True
+    ),
     GROW: _handover(
         "grow {job}",
         "{job} gets lost ranks back",
@@ -93,6 +105,7 @@ RUNBOOKS = {
     RESTART: Runbook(
         "recover restart {job}",
         "{job} starts again from its checkpoint",
+        checks="restart.plan",
         restarts=True,
         irreversible="the old processes are gone",
     ),
@@ -121,15 +134,22 @@ RUNBOOKS = {
     ),
     "standby-drop": _setting("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": _setting(
-        "replicate {job} --every {every}", "{job} changes its snapshot settings", "a pause for each snapshot"
+        "replicate {job} --every {every}",
+        "{job} changes its snapshot settings",
+        "a pause for each snapshot",
+        sets_snapshots=True,
     ),
     "checkpoint": _setting(
-        "checkpoint start {job}", "{job} changes its checkpoint settings", "a pause for each checkpoint"
+        "checkpoint start {job}",
+        "{job} changes its checkpoint settings",
+        "a pause for each checkpoint",
+        sets_checkpoints=True,
     ),
     CHECKPOINT_NOW: _setting(
         "checkpoint now {job}",
         "{job} writes a checkpoint",
         _WRITES,
+        saves=True,
         irreversible="a checkpoint changes nothing",
     ),
     "shares": _setting(
@@ -139,18 +159,24 @@ RUNBOOKS = {
     ),
     "power-cap": _setting("degrade power {node}", "GPUs of {node} get a new power limit", on_job=False),
 }
-_ALL = {
+ALL_RUNBOOKS = {
     **RUNBOOKS,
     RESET: _setting(
         "reset plan {node} {reset_option}",
         "{reset_effect}",
         "no rank runs on the node",
         apply_group="reset",
+        checks="reset",
+        resets=True,
         on_job=False,
         irreversible="a reset cannot be undone",
     ),
     REJOIN: _handover(
-        "swap plan {node}", "{job} gives rank {ranks} of {node} to a spare", quorum=True, pause=_NO_PAUSE
+        "swap plan {node}",
+        "{job} gives rank {ranks} of {node} to a spare",
+        checks="quorum.plan",
+        quorum=True,
+        pause=_NO_PAUSE,
     ),
 }
 _UNKNOWN = Runbook("swap plan {node}", "{job} leaves {node}", on_job=False)
@@ -158,9 +184,4 @@ _UNKNOWN = Runbook("swap plan {node}", "{job} leaves {node}", on_job=False)
 
 def traits_of(runbook: str) -> Runbook:
     """Return a runbook's description; one without any trait for a name that this version lacks."""
-    return _ALL.get(runbook, _UNKNOWN)
-
-
-def runbooks_with_cutover() -> list[str]:
-    """Return the runbooks whose commit is a cutover."""
-    return [name for name, traits in _ALL.items() if traits.cutover]
+    return ALL_RUNBOOKS.get(runbook, _UNKNOWN)

@@ -1,18 +1,16 @@
-"""The checks of all runbooks, for the engine."""
+"""Gather the checks of all runbooks for the engine, from the modules that their traits name."""
 
-from gridctl.model.runbooks import REJOIN, RESET, RESTART, runbooks_with_cutover
-from gridctl.runbook import reset
-from gridctl.runbook.engine import checks
+from importlib import import_module
+
+from gridctl.model.runbooks import ALL_RUNBOOKS
 from gridctl.runbook.engine.machine import Checks
-from gridctl.runbook.quorum import checks as rejoin
-from gridctl.runbook.restart import checks as restart
 
+MODULES = {
+    name: import_module(f"gridctl.runbook.{traits.checks}")
+    for name, traits in ALL_RUNBOOKS.items()
+    if traits.checks
+}
 CHECKS = Checks(
-    by_name={**checks.CHECKS, **reset.CHECKS, **rejoin.CHECKS, **restart.CHECKS},
-    settled={
-        **dict.fromkeys(runbooks_with_cutover(), checks.settled),
-        RESET: reset.settled,
-        REJOIN: rejoin.settled,
-        RESTART: restart.settled,
-    },
+    by_name={name: check for module in MODULES.values() for name, check in module.CHECKS.items()},
+    settled={name: module.settled for name, module in MODULES.items() if hasattr(module, "settled")},
 )

@@ -10,7 +10,6 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import WAITING, Node, join_names, spares
 from gridctl.model.plans import Move, Plan, Request, Step
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import CHECKPOINT_NOW
 from gridctl.model.security.attestation import ATTEST, ATTESTED, REFUSAL
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.references import result_reference
@@ -68,11 +67,9 @@ def stores_state(request: Request | None) -> bool:
     """Return whether the request has nodes keep each other's snapshots or checkpoints."""
     if request is None:
         return False
-    if request.runbook == "checkpoint":
+    if request.traits.sets_checkpoints:
         return bool(request.schedule.every_steps or request.schedule.every_s)
-    return request.runbook == CHECKPOINT_NOW or (
-        request.runbook == "replicate" and bool(request.cadence.memory_steps)
-    )
+    return request.traits.saves or (request.traits.sets_snapshots and bool(request.cadence.memory_steps))
 
 
 def of_keepers(

@@ -11,13 +11,14 @@ from gridagent.wire import (
     SessionReport,
 )
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.plan_inputs import Inputs, describe, new_id
+from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id
 from gridctl.control.runs.survey import survey_for
 from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
 from gridctl.model.plans import PROPOSER, Plan, Request, Step
 from gridctl.model.recovery.protection import CHECKPOINTS, SNAPSHOTS
+from gridctl.model.runbooks import CHECKPOINT_NOW, FENCE
 from gridctl.model.runs import Incident
 from gridctl.runbook import (
     attestation,
@@ -205,3 +206,14 @@ async def plan_reset(fleet: FleetState, request: Request) -> Plan:
     )
     gates.check_nodes(plan, fleet.state.claims(now_unix_s))
     return plan
+
+
+BUILDERS: dict[str, Builder] = {
+    FENCE: plan_fence,
+    "standby-drop": plan_standby_drop,
+    "replicate": plan_snapshots,
+    "checkpoint": plan_checkpoints,
+    CHECKPOINT_NOW: plan_checkpoint_now,
+    "shares": plan_shares,
+    "power-cap": plan_power_cap,
+}

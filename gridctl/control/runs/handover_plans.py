@@ -15,7 +15,7 @@ from gridctl.assess.rehearsal import plan_notes
 from gridctl.assess.spares import Candidate
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.loans import check_lent
-from gridctl.control.runs.plan_inputs import Inputs, describe, new_id, snapshot_copies
+from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, snapshot_copies
 from gridctl.control.runs.pod_check import check_pods
 from gridctl.control.runs.snapshot_keys import check_releasable
 from gridctl.control.runs.survey import concerned
@@ -25,6 +25,7 @@ from gridctl.model.fleet import Job
 from gridctl.model.plans import Move, Plan, Request
 from gridctl.model.recovery.proofs import SILENT_CORRUPTION
 from gridctl.model.recovery.rehearsals import Combination
+from gridctl.model.runbooks import GROW, PROVE, RUNBOOKS
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook import (
     tenant_domain,
@@ -185,3 +186,10 @@ async def _launch_doubts(fleet: FleetState, selection: Selection, launches: list
         adopter = selection.donor(move)
         doubts += launch_doubts(move, own, await fleet.agents.launch(adopter.url, own.job, adopter.rank))
     return doubts
+
+
+BUILDERS: dict[str, Builder] = {
+    **{name: plan_handover for name, traits in RUNBOOKS.items() if traits.takes_spares},
+    GROW: plan_grow,
+    PROVE: plan_proof,
+}

@@ -10,12 +10,15 @@ from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs import admission, command_plans, handover_plans, loans, restart_plans
 from gridctl.control.runs.placement import Candidates
-from gridctl.control.runs.plan_inputs import Builder, Inputs
+from gridctl.control.runs.plan_inputs import Inputs
 from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import JobIndex, Node, join_names
 from gridctl.model.plans import Plan, Request
-from gridctl.model.runbooks import CHECKPOINT_NOW, FENCE, GROW, HOT_SWAP, PROVE, RESET, RESTART, RUNBOOKS
+from gridctl.model.runbooks import (
+    RUNBOOKS,
+    traits_of,
+)
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import (
     attestation,
@@ -24,19 +27,7 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.quorum import selection as rejoin
 
 #: A builder for each of `RUNBOOKS`.
-BUILDERS: dict[str, Builder] = {
-    **{name: handover_plans.plan_handover for name, traits in RUNBOOKS.items() if traits.takes_spares},
-    GROW: handover_plans.plan_grow,
-    PROVE: handover_plans.plan_proof,
-    RESTART: restart_plans.plan_restart,
-    FENCE: command_plans.plan_fence,
-    "standby-drop": command_plans.plan_standby_drop,
-    "replicate": command_plans.plan_snapshots,
-    "checkpoint": command_plans.plan_checkpoints,
-    CHECKPOINT_NOW: command_plans.plan_checkpoint_now,
-    "shares": command_plans.plan_shares,
-    "power-cap": command_plans.plan_power_cap,
-}
+BUILDERS = handover_plans.BUILDERS | restart_plans.BUILDERS | command_plans.BUILDERS
 _LOAN_ROUNDS = 4
 _LACK_OF_SPARES = ("no-spare", "spare-barred", "other-user", "other-tenant")
 
@@ -114,7 +105,7 @@ class Planner:
     async def _build_once(
         self, request: Request, poll_only: set[str] | None, *, preview: bool, without: Collection[str] = ()
     ) -> Plan:
-        if request.runbook == RESET:  # it concerns no job, so it needs none of what follows
+        if request.traits.resets:  # it concerns no job, so it needs none of what follows
             return await command_plans.plan_reset(self._fleet, request)
         if request.runbook not in RUNBOOKS:
             has = f"this version has {', '.join(RUNBOOKS)} and reset"
@@ -180,9 +171,9 @@ def _without_spares(node: Node) -> Node:
 def _title(request: Request, plan: Plan) -> str:
     """Return the title of the incident that a plan opens."""
     devices = ", ".join(plan.devices)
-    if request.runbook == RESET:
+    if request.traits.resets:
         goal = f"a reset of {devices} on {plan.node}" if devices else "a reboot"
-    elif plan.requested_runbook == HOT_SWAP:
+    elif traits_of(plan.requested_runbook).adapts:
         goal = f"a swap of {plan.job} off {f'{devices} of ' if devices else ''}{plan.node}"
     else:
         goal = f"a plan: {plan.purpose}"

@@ -10,12 +10,13 @@ from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.loans import check_lent
-from gridctl.control.runs.plan_inputs import Inputs, new_id
+from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, JobIndex, join_names
 from gridctl.model.plans import Plan, Request
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import Launch, launches
+from gridctl.model.runbooks import RESTART
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.drains.proposals import adapt_to_drain
 from gridctl.runbook.engine import gates
@@ -122,3 +123,6 @@ async def _spec(fleet: FleetState, launch: Launch) -> tuple[str, LaunchSpec]:
 def in_place_of(request: Request, launch: Launch) -> Request:
     """Return the request for the restart that does what a swap or a live recovery was asked to."""
     return replace(request, job=launch.job, node="" if request.traits.dead_only else request.node)
+
+
+BUILDERS: dict[str, Builder] = {RESTART: plan_restart}

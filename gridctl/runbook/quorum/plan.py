@@ -1,4 +1,4 @@
-"""The plan of a rejoin. No generation ends, and no secret of the job passes the controller. Pure."""
+"""The steps and checks of a rejoin. No generation ends, and no job secret passes the controller. Pure."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import Blocker, LaunchSpec, Member, SessionReport
 from gridagent.wire.quorum import QUORUM_STEPS
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import ACTIVE_STATES, JobIndex, Node, spares
 from gridctl.model.plans import NOT_TAKEN, Cost, Plan, Step
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.quorum import NOT_IDENTICAL, name_replicas
@@ -14,8 +14,10 @@ from gridctl.model.runbooks import REJOIN
 from gridctl.runbook import attestation
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.calls import ENDING, GONE
+from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.engine.references import result_reference
+from gridctl.runbook.quorum.selection import why_needed
 from gridctl.runbook.swap.plan import report_blockers
 from gridctl.runbook.swap.selection import Selection, refuse_if_fatal
 from gridctl.runbook.swap.steps import Steps, launch_of
@@ -174,3 +176,34 @@ class _RejoinSteps(Steps):
             hasty=True,
             commits=True,
         )
+
+
+def _can_spare(context: Context) -> Problem | None:
+    """Check right before the stop that the job keeps its quorum without the replicas."""
+    plan = context.plan
+    job = JobIndex(context.nodes.values()).get(plan.job)
+    if job is None or job.quorum is None:
+        return Problem("job-lost", f"no agent reports {plan.job} any more; nothing was stopped")
+    replicas = {job.quorum.replica_of(move.rank) for move in plan.moves}
+    why = "" if replicas <= set(job.quorum.left_out) else why_needed(job, replicas)
+    return Problem("stale-plan", f"{why}. Nothing was stopped") if why else None
+
+
+def settled(context: Context, *, final: bool) -> Problem | None:
+    """Infer how a rejoin ended whose call failed; None while that is unknown."""
+    targets = [move.target for move in context.plan.moves]
+    joined = {name for name, rank in context.ranks.items() if rank.state in (*ACTIVE_STATES, "finished")}
+    if not (missing := [target for target in targets if target.session not in joined]):
+        return Problem("committed", "the new processes hold their ranks")
+    trying = {s.session for s in spares(context.nodes.values()) if s.state in ("specialising", "warm")}
+    for target in missing:
+        node = context.nodes.get(target.node)
+        is_known = node and node.reachable and node.status and node.status.complete
+        if is_known and (final or target.session not in trying):
+            why = f" ({context.failure.text})" if context.failure else ""
+            text = f"the spare on {target.node} did not join{why}; rank {target.rank} is still left out"
+            return Problem("target-lost", text)
+    return None
+
+
+CHECKS: dict[str, Check] = {"quorum-holds": _can_spare}

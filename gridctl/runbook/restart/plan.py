@@ -1,4 +1,4 @@
-"""The steps of a restart. Pure."""
+"""The steps and checks of a restart. Pure."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -13,6 +13,7 @@ from gridctl.model.recovery.launches import Launch, Runner
 from gridctl.model.runbooks import RESTART
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.calls import GONE, LEFT, to_node, to_session, with_fan_out
+from gridctl.runbook.engine.checks import Check, Context, Problem
 from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.engine.references import launch_reference, result_reference
 from gridctl.runbook.restart.lost_work import Resume
@@ -255,3 +256,21 @@ class Restart:
         node = self._nodes.get(self._request.node)
         if node and node.status and (why := must_stay_up(node.status)):
             yield f"keep {node.name} up: {why}"
+
+
+def _started(context: Context) -> Problem | None:
+    calls = [call for call, value in zip(context.step.calls, context.values, strict=True) if value is None]
+    if not calls:
+        return None
+    return Problem(
+        "job-lost", f"a runner on {calls[0].node} did not start: `{context.plan.command}` tries again"
+    )
+
+
+def settled(context: Context, *, final: bool) -> Problem | None:
+    """Fail the run whose ranks were not all stopped. Another restart can begin from any such state."""
+    why = context.failure.text if context.failure else "a runner did not answer"
+    return Problem("step-failed", f"{why}; some ranks may be stopped: `{context.plan.command}` tries again")
+
+
+CHECKS: dict[str, Check] = {"started": _started}

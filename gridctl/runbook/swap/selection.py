@@ -12,7 +12,7 @@ from gridctl.model.cluster.topology import Ranked
 from gridctl.model.fleet import GIVEN_UP, Job, JobIndex, Node, Rank, Spare, jobs, join_names, ranks_of
 from gridctl.model.plans import Move, Request
 from gridctl.model.policy import Policy
-from gridctl.model.runbooks import EVACUATE_DEVICE, HOT_SWAP, RECOVER_NODE, Runbook, traits_of
+from gridctl.model.runbooks import EVACUATE_DEVICE, RECOVER_NODE, Runbook, traits_of
 from gridctl.runbook import tenant_domain
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight, shrinking
@@ -64,11 +64,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def runbook(self) -> str:
         """The runbook's name, derived from what the swap moves."""
-        if self.request.runbook != HOT_SWAP:
+        if not self.request.traits.adapts:
             return self.request.runbook
         if any(move.dead for move in self.moves):
             return RECOVER_NODE
-        return EVACUATE_DEVICE if self.request.devices else HOT_SWAP
+        return EVACUATE_DEVICE if self.request.devices else self.request.runbook
 
     @property
     def traits(self) -> Runbook:

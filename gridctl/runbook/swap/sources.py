@@ -13,7 +13,6 @@ from gridagent.wire import TIERS, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank, Spare
 from gridctl.model.plans import Request, Source
-from gridctl.model.runbooks import ROLLBACK
 
 LIVE = ("standby", "replica")
 _STEPS_NAMED = 8
@@ -61,7 +60,7 @@ def choose_live_sources(
     request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]
 ) -> StateSources:
     """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
-    if request.runbook == ROLLBACK or request.source in TIERS or request.step >= 0:
+    if request.traits.rolls_back or request.source in TIERS or request.step >= 0:
         raise Refused("state-lost", "a snapshot was requested")
     live, sources = {}, []
     for rank in dead:

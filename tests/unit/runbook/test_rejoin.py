@@ -16,8 +16,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.runbooks import RUNBOOKS
 from gridctl.runbook.engine.checks import Context
 from gridctl.runbook.engine.gates import for_a_person
-from gridctl.runbook.quorum.checks import CHECKS, settled
-from gridctl.runbook.quorum.plan import build
+from gridctl.runbook.quorum.plan import CHECKS, build, settled
 from gridctl.runbook.quorum.selection import quorum_job, select
 from support.samples.replicas import replicas
 from support.samples.runbook_world import NOW, fleet, launch, node, rank, report, spare, status
