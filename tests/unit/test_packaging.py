@@ -31,6 +31,11 @@ def test_the_bundled_agent_has_the_requirements_extras_and_command_of_the_separa
     assert AGENT["scripts"].items() <= CONSOLE["scripts"].items()
 
 
+def test_the_manual_names_every_extra() -> None:
+    page = (ROOT / "docs/start/install.md").read_text()
+    assert [extra for extra in CONSOLE["optional-dependencies"] if f"`{extra}`" not in page] == []
+
+
 def test_the_test_environment_has_every_optional_feature() -> None:
     extras = CONSOLE["optional-dependencies"]
     assert {*extras["objects"], *extras["serve"], *extras["checkpoints"]} <= set(extras["dev"])
