@@ -55,7 +55,7 @@ matrix: .venv/with-torchtitan .venv/ready .venv/test-packages .venv/kubernetes .
 	PYTHON=$(BIN)/python bash .ci/newest-torch
 	PYTHON=$(BIN)/python bash .ci/newer-slurm
 
-# The table of docs/train/frameworks.md.
+# The table of docs/reference/frameworks.md.
 support: .venv/with-torchtitan .venv/deepspeed $(RELEASES:%=.venv/releases/%)
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
 		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_releases.py tests/real/train/test_parallelisms.py

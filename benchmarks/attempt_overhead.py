@@ -6,7 +6,6 @@ RANKS (default 2) DDP ranks run over gloo on this machine, each with a fake agen
 Blocks of steps with and without attempts alternate in the same processes. The parts are timed inside the
 attempts, in wall and CPU time: sending and voting wait for the slowest rank, and for a core if ranks share
 them. The floor is a plain step and two bare barriers, one for each wait.
-Target, with one rank a core: 3 % of the step.
 """
 
 import importlib
@@ -28,7 +27,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-AIM = 0.03
 BLOCKS = 8
 #: name -> (width of the layers, steps in a block, batch)
 MODELS = {
@@ -161,7 +159,7 @@ def report(name: str, with_s: float, without_s: float, parts: Parts, steps: int)
         share = wall_us[part] / without_s / 1e6
         print(f"  {part:34} {wall_us[part]:7.0f} us {share:6.2%}   CPU {cpu_us[part]:5.0f} us")
     share, busy = (sum(us.values()) / without_s / 1e6 for us in (wall_us, cpu_us))
-    print(f"  {'total':34} {sum(wall_us.values()):7.0f} us {share:6.2%}   CPU {busy:.2%}   target {AIM:.0%}")
+    print(f"  {'total':34} {sum(wall_us.values()):7.0f} us {share:6.2%}   CPU {busy:.2%}")
 
 
 def apart(spent_s: dict[str, float], steps: int) -> dict[str, float]:

@@ -5,7 +5,8 @@
 The demo's Trainer and Lightning scripts (5 M parameters) on two ranks, one a core, each under a real agent.
 The same script runs without gridctl, with GRIDAGENT_RECOVERY=0, and with recovery. All three jobs live at
 once and take turns of two seconds, the others stopped, so that the machine's drift hits them alike.
-Target: 2 % of a step of 200 ms.
+Half of the cost is reading the rank's state, and half is the vote and two messages to the buddy. The vote
+cannot travel with the gradients: a rank may have them while a peer does not, and must not apply them then.
 """
 
 import itertools

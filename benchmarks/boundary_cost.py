@@ -1,7 +1,6 @@
 """Measure an idle step boundary: microseconds per `end_step`.
 
 Compares a session that reports steps to a fake agent, one without an agent, and an empty Python call.
-Target: 50 us.
 """
 
 import os
@@ -16,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-AIM_US = 50.0
 CALLS, ROUNDS = 2000, 25
 
 
@@ -67,7 +65,6 @@ def main() -> None:
     }
     for name, (median_us, high_us) in rows.items():
         print(f"{name:34} median {median_us:7.2f} us   95 % of rounds below {high_us:7.2f} us")
-    print(f"target: {AIM_US:.0f} us")
     dist.destroy_process_group()
 
 

@@ -58,11 +58,6 @@ ONE_LINE = [
     "from textual.app import App; from textual.widgets import Static\n"
     "class One(App):\n def compose(self): yield Static('> r000-n00')\nOne().run()",
 ]
-#: Targets, by the suffix of a figure's name.
-AIMS = {
-    1250: {"CPU % of a core": 5, "kB/s": 8, "first paint, ms": 800, "resident, MiB": 160, "p95 ms": 50},
-    10000: {"p95 ms": 80},
-}
 
 
 # The terminal
@@ -323,24 +318,20 @@ def _swallow(connection: socket.socket) -> None:
         pass
 
 
-def aim(nodes: int, name: str) -> str:
-    return next((f"<= {most}" for end, most in AIMS.get(nodes, {}).items() if name.endswith(end)), "-")
-
-
 def measure(nodes: int, seconds: float) -> None:
     with fleet(nodes) as (home, server):
         rate = lines_per_s(home, seconds)
         ours = console(home, nodes, seconds)
         theirs = datatable(home, seconds) if nodes <= COMPARED_MAX else {}
         none, one, many = listeners(home, server, seconds)
-    print(f"\n| {nodes} nodes of 8 GPUs | console | DataTable | target |\n|---|---|---|---|")
+    print(f"\n| {nodes} nodes of 8 GPUs | console | DataTable |\n|---|---|---|")
     for name, value in ours.items():
         beside = f"{theirs[name]:.1f}" if name in theirs else "-"
-        print(f"| {name} | {value:.1f} | {beside} | {aim(nodes, name)} |")
-    print(f"| updates received per second | {rate:.2f} | - | 1 |")
+        print(f"| {name} | {value:.1f} | {beside} |")
+    print(f"| updates received per second | {rate:.2f} | - |")
     each = (many - one) / (LISTENERS - 1)
-    print(f"| server: first client, CPU % of a core | {one - none:.1f} | - | - |")
-    print(f"| server: each further client | {each:.1f} | - | - |", flush=True)
+    print(f"| server: first client, CPU % of a core | {one - none:.1f} | - |")
+    print(f"| server: each further client | {each:.1f} | - |", flush=True)
     with tempfile.TemporaryDirectory(prefix="console-") as folder:
         console_fleet.make_home(Path(folder))
         spent = subprocess.run(

@@ -6,6 +6,10 @@
 `--times` multiplies all rates, of faults and of noise alike: more events in fewer days. `--docs` writes the
 table into docs/internals/detection.md. Each seed has its own process; `--at-a-time` of them run in parallel.
 `--seed N --keep DIR` runs one seed only, on any machine; a later run with `--keep DIR` merges the files.
+
+A month takes 20 to 50 minutes of CPU time, because routine records that would change nothing are skipped;
+tests/unit/detect/test_months.py checks that. The bound on unnecessary preemptions is Clopper-Pearson's,
+one-sided: getting it below 1 % takes 300 preemptions.
 """
 
 import argparse

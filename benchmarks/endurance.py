@@ -4,6 +4,9 @@
             and with the controller down. Nobody gives a command; dead nodes are switched on again
   torchrun  the same kills under `torchrun --max-restarts`, with a restart in place, and with live recovery
 
+`torchrun` counts as lost how much later the third step after a kill ends. GRIDCTL_DEMO_STEP_S sets the least
+time of a step, and GRIDCTL_DEMO_SAVE_STEPS the interval of the plain script's checkpoints.
+
 usage: python benchmarks/endurance.py [night|torchrun] [--scripts ddp fsdp trainer plain] [--faults 100]
 """
 

@@ -80,7 +80,7 @@ def measure(links: Links, pipe: Connection, options: argparse.Namespace) -> None
     links.limit(options.mbit_per_s)
     third_s = mbit / (2 * options.mbit_per_s) / 3
     rounds = [[move(links, pipe, state, *way, third_s) for way in WAYS] for _ in range(options.repetitions)]
-    print(f"{'':<22}{'median s':>9}{'Mbit/s':>8}{'losses seen':>13}  x one link (aim 1.7 without a loss)")
+    print(f"{'':<22}{'median s':>9}{'Mbit/s':>8}{'losses seen':>13}  x one link")
     for at, (mechanism, lost) in enumerate(WAYS):
         name = (mechanism or "one link") + ("" if lost is None else f", link {lost} lost")
         took_s, seen = statistics.median(one[at][0] for one in rounds), sum(one[at][1] for one in rounds)

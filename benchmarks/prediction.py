@@ -1,7 +1,7 @@
 """Compare what plans predict with what their runs measure: real agents, a controller, a job of two ranks.
 
 One rank is swapped again and again. The first plan of each kind has no run of that kind to go by, and is
-shown apart. The aim for the pause is 0.7 to 1.5.
+shown apart.
 
 usage: python benchmarks/prediction.py [--megabytes 100] [--swaps 4]
 """

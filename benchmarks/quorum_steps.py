@@ -6,6 +6,7 @@ gridctl's jobs run under real agents and a controller, which replaces the replic
 
 Throughput counts only samples whose gradient was applied: none of a dropped gradient or a repeated step.
 It is measured from the end of the third step, so start-up does not count.
+torchft runs with short timeouts (heartbeat 0.5 s, collectives and join 1 s), and waits for the slow replica.
 
 usage: python benchmarks/quorum_steps.py [--install-torchft] [--seeds 3] [--slowdown 2] [--only WORD ...]
 """

@@ -11,6 +11,10 @@ it is done for the first time. For gridctl from prepare to the end of watch, els
 Redone: steps that a rank did once more, at most. Identical: do all losses of all ranks equal, bit by bit,
 those of the same system's undisturbed run?
 
+torchrun's losses differ because DDP rebuilds its buckets after every start, which changes the order of
+summation; `find_unused_parameters=True` pins them. torchft's differ because the leaving group's rank goes to
+a group with its own buffers, and the ring shrinks. Its 1 s timeouts must stay above the skew between groups.
+
 torchrun runs with TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1: without it torch 2.13 keeps one store for all
 restarts, new gloo workers read the addresses of dead ones, and the job uses up its restarts and ends (pytorch
 issues 135712, 167288). torchft is no dependency of ours: `--install-torchft` installs torchft-nightly, for

@@ -2,7 +2,7 @@
 
 Two processes run `send_state` and `receive_state` over one encrypted loopback connection, on a model with
 AdamW (parameters and two moments). Both hold their state beforehand. "peak" is the highest resident memory
-during the transfer, minus that before the state was created. Targets: 1.25 x state to send, 1.1 x to receive.
+during the transfer, minus that before the state was created.
 
 usage: python benchmarks/transfer_memory.py [--megabytes 1000]
 """
@@ -12,7 +12,7 @@ import multiprocessing
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-AIMS = {"source": 1.25, "target": 1.1}
+ROLES = ("source", "target")
 HANDOVER = "ho-memory"
 
 
@@ -75,17 +75,17 @@ def main() -> None:
     context = multiprocessing.get_context("spawn")
     pipes: dict[str, Connection] = {}
     processes = []
-    for role in AIMS:
+    for role in ROLES:
         pipes[role], far = context.Pipe()
         processes.append(context.Process(target=end, args=(role, far, megabytes)))
         processes[-1].start()
     pipes["target"].send(pipes["source"].recv())
     pipes["source"].send(pipes["target"].recv())
-    for role, aim in AIMS.items():
+    for role in ROLES:
         state, before, peak = pipes[role].recv()
         print(
             f"{role}: state {state / 1e6:.0f} MB, held before {before / state:.3f} x, "
-            f"peak {peak / state:.3f} x (target: {aim} x)"
+            f"peak {peak / state:.3f} x"
         )
     for process in processes:
         process.join()

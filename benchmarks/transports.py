@@ -123,7 +123,7 @@ def run(pipe: Connection, options: argparse.Namespace, sends: bool) -> None:
 
 def show(gbit_per_s: float, nbytes: int, rounds: list[dict[str, tuple[float, float]]]) -> None:
     print(f"\n{nbytes / 1e6:.0f} MB over {f'{gbit_per_s:g} Gbit/s' if gbit_per_s else 'plain loopback'}")
-    print(f"{'':<14}{'median ms':>10}{'GB/s':>7}{'CPU ms':>8}  x bare (aim 1.3)")
+    print(f"{'':<14}{'median ms':>10}{'GB/s':>7}{'CPU ms':>8}  x bare")
     for name in rounds[0]:
         took_s, cpu_s = (statistics.median(one[name][at] for one in rounds) for at in (0, 1))
         line = f"{name:<14}{took_s * 1e3:>10.0f}{nbytes / took_s / 1e9:>7.2f}{cpu_s * 1e3:>8.0f}"

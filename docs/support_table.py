@@ -1,4 +1,4 @@
-"""Write the table of docs/train/frameworks.md from test results: python docs/support_table.py JUNIT.xml ...
+"""Write docs/reference/frameworks.md from test results: python docs/support_table.py JUNIT.xml ...
 
 A test claims a cell by a property named "support". The cell says yes if all tests that claim it have passed.
 Cells that no test claims stay as they are, so that a part of the tests can be run again.
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-PAGE = Path(__file__).parent / "train/frameworks.md"
+PAGE = Path(__file__).parent / "reference/frameworks.md"
 COLUMNS = ("swap", "kill", "standby", "checkpoint", "restart")
 LINES = "lines changed"
 

@@ -1,8 +1,19 @@
 """Write a release's fixtures with that release's code, which comes from the repository's history.
 
-    PYTHONPATH=tests python -m compatibility.record COMMIT [PART ...]
+To pin a release, add its commit to `RELEASES` in releases.py, run these, and commit the new folder:
 
-It needs gcc and PostgreSQL. The keys in the fixtures are made here and protect nothing.
+    PYTHONPATH=tests python -m compatibility.record COMMIT [PART ...]    # 4 minutes on two cores
+    python -m pytest tests/compatibility
+    python -m pytest tests/real/control/test_ingest.py -k earlier_release    # its agents, today's controller
+
+  surface   offered.txt, routes.txt: commands, flags, exit codes, Python names, keys and routes
+  homes     homes.tar.gz, facts.json: the homes of a controller and three agents, and the JSON keys of queries
+  runbooks  runbooks.tar.gz: a plan and a run of every runbook, a maintenance, a quarantine, a quorum's record
+  cluster   cluster.tar.gz: a home with a tenant and a split key, as a backup and as a dump of PostgreSQL
+
+Recording needs gcc and PostgreSQL, and fails until record_runbooks.py runs each of the release's runbooks.
+9a4530d has only the first two parts. The folders 355ced88, 8353acba and d4f620e2 hold single files in the
+formats of dbd376b4, written by those earlier commits. The fixtures' keys are made here and protect nothing.
 """
 
 import json

@@ -9,7 +9,7 @@ from typing import Any
 from gridagent.local.environment import ATTEMPT
 from gridagent.train.exit import print_notice
 
-#: The rows of docs/train/frameworks.md. Any other release is trusted once a proof has passed.
+#: The rows of docs/reference/frameworks.md. Any other release is trusted once a proof has passed.
 TESTED = {
     "transformers": ("4.57", "5.0", "5.27"),
     "accelerate": ("1.0", "1.16"),

@@ -1,4 +1,4 @@
-"""The script printed in docs/train/own-loop.md stays bit-identical when a rank moves."""
+"""The longer example of docs/train/own-loop.md stays bit-identical when a rank moves."""
 
 import re
 from pathlib import Path
@@ -6,13 +6,13 @@ from pathlib import Path
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
 
-GUIDE = Path(__file__).parents[3] / "docs" / "train/own-loop.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "examples/train_stateful.py"
 SEED = "torch.manual_seed(100 + rank)"
 LOOP = "    for batch in session.batches(loader):"
 
 
 def test_the_guides_script(trained: TrainingFleet, tmp_path: Path) -> None:
-    (text,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    text = GUIDE.read_text()
     script = tmp_path / "train.py"
     # Two changes: pace the steps, and seed the generators that the script does not use but the digests cover.
     for line, changed in (

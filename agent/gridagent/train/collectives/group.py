@@ -8,7 +8,8 @@ and swapped in together (`GroupRegistry.switch`).
 Facts this rests on (torch 2.13): a registered backend may return a `ProcessGroup` subclass, which
 torch then uses as it is; C++ callers (DDP's reducer, functional collectives) reach Python overrides
 under the method names below; `ProcessGroup` itself cannot be asked for its name without a backend,
-hence the overridden names.
+hence the overridden names. torch's `shrink_group` cannot add a member and needs the communicator that a death
+aborts; its `reconfigure` changes a group in place, which leaves no way back.
 """
 
 import contextlib
