@@ -97,7 +97,7 @@ def test_config_validate_names_a_mistake(tmp_path: Path, text: str, cause: str) 
 def test_config_show_lists_the_manuals_example(tmp_path: Path) -> None:
     manual = (Path(__file__).parents[3] / "docs/operate/costs.md").read_text()
     (tmp_path / "finops.toml").write_text(
-        re.findall(r"### Scenario files.*?```toml\n(.*?)```", manual, re.S)[0]
+        re.findall(r"### Scenario files.*?```toml.*?\n(.*?)```", manual, re.S)[0]
     )
     found = {one.key: one for one in settings(Home.at(tmp_path), "finops")}
     assert (found["repair_h"].value, found["usd_per_gpu_h"].value) == (72, [2, 2.4, 3.5])

@@ -107,7 +107,7 @@ def test_losses_around_swaps(classes: list[Evidence], tmp_path: Path) -> None:
 
 def test_the_manuals_candidates_however_they_are_saved(tmp_path: Path) -> None:
     manual = (Path(__file__).parents[3] / "docs/operate/costs.md").read_text()
-    plain = offers(tmp_path, manual.split("```csv")[1].split("```")[0])
+    plain = offers(tmp_path, manual.split("```csv")[2].split("```")[0])
     cards = nodes.compute(Scenario(), [], plain).cards
     assert [(c.score.value, c.score.high, c.process_checkpointing) for c in cards] == [
         (1, 1, "offered"),
