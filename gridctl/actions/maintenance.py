@@ -55,12 +55,12 @@ def propose(client: "Client", terms: Terms, replaces: str, who: str, *, preview:
 
 def swap_doubt(client: "Client", plan: Maintenance) -> str:
     """Preview one swap of each job, and return why the first would not be made unattended, or ""."""
-    from gridctl.runbook.engine.gates import for_a_person
+    from gridctl.runbook.engine.gates import reasons_against_auto
 
     nodes = {job: entry.node for entry in reversed(plan.entries) if not entry.blocked for job in entry.jobs}
     for job, node in sorted(nodes.items()):
         try:
-            why = for_a_person(client.preview(Request(node=node, job=job, who="")))
+            why = reasons_against_auto(client.preview(Request(node=node, job=job, who="")))
         except Refused as error:
             return f"{job} could not be swapped off {node} now: {error}"
         if why:

@@ -170,6 +170,10 @@ class TenantShare:
             return run in self.runs or run in self._restores
         if kind not in _KINDS or "sending" in data or "rehearsal" in data:  # these cover the whole site
             return False
+        return self._shows_by_subject(kind, data)
+
+    def _shows_by_subject(self, kind: str, data: _Data) -> bool:
+        """Decide a record that belongs to no run by its incident, job or node."""
         stake = self.incidents.get(data.get("incident", ""), 0)
         if data.get("incident") and not stake:
             return False

@@ -17,7 +17,7 @@ from gridctl.home import Home
 
 if TYPE_CHECKING:
     from gridctl.history.report.document import Document
-    from gridctl.history.report.facts import Report
+    from gridctl.history.report.facts import IncidentReport
 
 Other = Annotated[
     str,
@@ -103,7 +103,7 @@ def output_report(name: str, facts: object, document: "Document", form: Form, ou
     print_notice(f"{name}: {out}")
 
 
-def _reports(home: Home, *incidents: str) -> "list[Report]":
+def _reports(home: Home, *incidents: str) -> "list[IncidentReport]":
     from gridctl.control.hosted.reports import incident_sources
     from gridctl.history.report.derive import report
 

@@ -122,21 +122,17 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         ]
     gates.check_confirmed(job.name, request.gate)
     _check(fleet, [nodes[name] for name in {rank.node for rank in job.ranks}], job.name)
-    epochs = [rank.epoch for node in nodes.values() for rank in ranks_of(node) if rank.job == job.name]
-    epochs += [c.epoch for c in catalog.checkpoints]
-    epochs += [epoch + 1 for _, epoch, _ in fleet.state.marks.rewinds.get(found[0].series, [])]
-    schedule = schedule_of([c for c in catalog.checkpoints if c.series == found[0].series])
-    run, trials = _Restore(fleet, job, nodes, request.gate, max(epochs) + 1, schedule), []
+    series = found[0].series
+    epoch = _unused_epoch(fleet, job.name, nodes, catalog.checkpoints, series)
+    schedule = schedule_of([c for c in catalog.checkpoints if c.series == series])
+    run, trials = _Restore(fleet, job, nodes, request.gate, epoch, schedule), []
     await fleet.take_lease(run.name, Scope.of_job(rank.node for rank in job.ranks))
     try:
         run.audit("begun", request.name, **opening(of_restore(run.name, job.name, members_of(job, nodes))))
         for checkpoint in found:
             if checkpoint not in candidates:
-                trials.append(
-                    Trial(
-                        checkpoint.id, "passed over", objections[checkpoint.id] or "too many failed attempts"
-                    )
-                )
+                why = objections[checkpoint.id] or "too many failed attempts"
+                trials.append(Trial(checkpoint.id, "passed over", why))
                 continue
             trials.append(await run.attempt(checkpoint, force=request.force))
             if trials[-1].outcome == "restored":
@@ -145,6 +141,15 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     finally:
         await fleet.lease.drop(run.name)
     return trials
+
+
+def _unused_epoch(
+    fleet: FleetState, job: str, nodes: Mapping[str, Node], checkpoints: Sequence[Checkpoint], series: str
+) -> int:
+    """Return a generation above those of the job's ranks, its checkpoints and its earlier restores."""
+    epochs = [rank.epoch for node in nodes.values() for rank in ranks_of(node) if rank.job == job]
+    epochs += [epoch + 1 for _, epoch, _ in fleet.state.marks.rewinds.get(series, [])]
+    return max(epochs + [checkpoint.epoch for checkpoint in checkpoints]) + 1
 
 
 def _for_tenant(

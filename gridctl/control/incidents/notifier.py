@@ -409,8 +409,8 @@ class Notifier:
         if not found.is_quiet:
             return bool(found.why) and name in incidents.handling.by_incident
         cause = incidents.get(incident.part_of)
-        kin = (name, *(cause.members if cause else ()))
-        told = {receiver for other in kin for receiver in history.noticed.get(other, ())}
+        same_cause = (name, *(cause.members if cause else ()))
+        told = {receiver for other in same_cause for receiver in history.noticed.get(other, ())}
         route = self._config.route_for(self._subject(incident, found).labels)
         return route is not None and not told.issuperset(route.receivers)
 

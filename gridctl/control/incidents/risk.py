@@ -29,7 +29,7 @@ from gridctl.model.health.findings import Finding
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
 from gridctl.model.runs import Incident
-from gridctl.runbook.engine.gates import for_a_person
+from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.spares import Chosen, choose
@@ -264,7 +264,7 @@ class _FleetView:
         policy, rollout = self._fleet.policy, self._fleet.state.rollout
         if plan is None:
             return rollout.why_not_armed(policy, job.name if job else "", [node])
-        why = [rollout.why_plan_waits(policy, plan), *for_a_person(plan, policy.auto_steps_lost_max)]
+        why = [rollout.why_plan_waits(policy, plan), *reasons_against_auto(plan, policy.auto_steps_lost_max)]
         return "; ".join(filter(None, why))
 
     def _run_on(self, job: str) -> str:

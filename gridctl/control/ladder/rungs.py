@@ -16,9 +16,10 @@ from gridctl.detect.job.troubles import JobObservation
 from gridctl.errors import Refused
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
-from gridctl.model.fleet import spares, state_of
+from gridctl.model.fleet import Rank, spares, state_of
 from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
 from gridctl.model.recovery.ladder import Trouble
+from gridctl.model.recovery.launches import Runner
 from gridctl.model.runbooks import FENCE, RECOVER_NODE, RECOVER_RANK, RESTART
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.swap.owners import park_args
@@ -132,24 +133,12 @@ class Rungs:
     async def _park_in_place(self) -> None:
         """Get a spare on the GPU of each dead rank, and wait for it. Without one, the pool serves."""
         began_s, is_asked = time.monotonic(), False
-        told: set[str] = set()
+        asked: set[str] = set()
         while (waited_s := time.monotonic() - began_s) < _PARK_S:
             observed = self._observer.of(self._job)
-            followed = standbys_of(observed.ranks, observed.nodes)
-            dead = [rank for rank in observed.ranks if rank.state == "lost" and rank.rank not in followed]
-            dead = [rank for rank in dead if state_of(observed.nodes[rank.node]) == "ready"]
-            parked = Counter(_parked_for(self._job, observed, {rank.node for rank in dead}))
-            lacking = []
-            for rank in dead:
-                parked[rank.node] -= 1
-                lacking += [rank] if parked[rank.node] < 0 else []
+            lacking = _without_spare(self._job, observed)
             runners = {rank: r for rank, r in observed.holders.items() if r.answers}
-            idle = [runners[r.rank] for r in lacking if r.rank in runners]
-            if idle := [r for r in idle if r.of.state == "failed" and r.of.id not in told]:
-                told.update(runner.of.id for runner in idle)
-                calls = [to_node(r.node, "runner.park", self._job, {"session": r.of.id}, 5.0) for r in idle]
-                with contextlib.suppress(Refused):  # they park by themselves a little later
-                    await operate_all(self._fleet, calls, POLICY)
+            await self._ask_to_park([runners[r.rank] for r in lacking if r.rank in runners], asked)
             if own := [r for r in lacking if r.rank not in runners and not r.seat.managed and not is_asked]:
                 is_asked = True
                 await self._park([(rank.node, park_args(rank.gpus, rank.owner)) for rank in own])
@@ -162,6 +151,14 @@ class Rungs:
                 return
             await _pause(began_s)
             await self._fleet.poll_now({rank.node for rank in lacking})
+
+    async def _ask_to_park(self, runners: list[Runner], asked: set[str]) -> None:
+        """Ask each runner whose rank has failed to park a spare, unless it is in `asked`; add it there."""
+        if idle := [r for r in runners if r.of.state == "failed" and r.of.id not in asked]:
+            asked.update(runner.of.id for runner in idle)
+            calls = [to_node(r.node, "runner.park", self._job, {"session": r.of.id}, 5.0) for r in idle]
+            with contextlib.suppress(Refused):  # they park by themselves a little later
+                await operate_all(self._fleet, calls, POLICY)
 
     async def _park_for_runners(self) -> None:
         """Get a spare on the GPU of each runner that was killed, unless a scheduler owns that GPU."""
@@ -184,6 +181,20 @@ class Rungs:
 async def _pause(began_s: float) -> None:
     """Sleep the longer, the longer the wait has been: most are short, and the job is stalled."""
     await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (time.monotonic() - began_s) / 8)))
+
+
+def _without_spare(job: str, observed: JobObservation) -> list[Rank]:
+    """Return the dead ranks on ready nodes that have neither a standby nor a spare parked there."""
+    followed = standbys_of(observed.ranks, observed.nodes)
+    dead = [rank for rank in observed.ranks if rank.state == "lost" and rank.rank not in followed]
+    dead = [rank for rank in dead if state_of(observed.nodes[rank.node]) == "ready"]
+    parked = Counter(_parked_for(job, observed, {rank.node for rank in dead}))
+    lacking = []
+    for rank in dead:
+        parked[rank.node] -= 1
+        if parked[rank.node] < 0:
+            lacking.append(rank)
+    return lacking
 
 
 def _parked_for(job: str, observed: JobObservation, names: set[str]) -> list[str]:

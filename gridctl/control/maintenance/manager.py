@@ -160,10 +160,7 @@ class MaintenanceManager:
             for entry in (entry for entry in current.entries if entry.phase == "waiting"):
                 self._begin(current, entry)
             return
-        active = (m for m in self._all.values() if m.state in ACTIVE and not is_automatic(m))
-        busy = [
-            (m.terms, v) for m in active for v in m.entries if v.phase in OUT or (m.id, v.node) in self._tasks
-        ]
+        busy = self._busy()
         taken, cases = {entry.node for _, entry in busy}, self._fleet.state.maintenance.cases
         busy = [(terms, entry) for terms, entry in busy if not (terms.work == "none" and entry.node in cases)]
         limits = [current.terms, *(terms for terms, _ in busy)]
@@ -177,6 +174,12 @@ class MaintenanceManager:
             if fits and self._begin(current, entry):
                 racks[entry.rack] += 1
                 slots -= 1
+
+    def _busy(self) -> list[tuple[Terms, MaintenanceEntry]]:
+        """Return the nodes that operators' maintenances have taken out, or are about to."""
+        active = (m for m in self._all.values() if m.state in ACTIVE and not is_automatic(m))
+        entries = ((m, entry) for m in active for entry in m.entries)
+        return [(m.terms, e) for m, e in entries if e.phase in OUT or (m.id, e.node) in self._tasks]
 
     def _end_if_over(self, current: Maintenance) -> None:
         phases = Counter(entry.phase for entry in current.entries)

@@ -377,7 +377,7 @@ class NodeMaintenance:
             )
         if plan.standing or (plan.moves_job and self._maintenance.state != "running"):
             raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._maintenance.why)
-        if why := gates.for_a_person(plan, may_restart=True):
+        if why := gates.reasons_against_auto(plan, may_restart=True):
             if (opened := fleet.state.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
                 close_incident(fleet.state, opened.id, f"{self._id} leaves {self._name} to an operator")
             raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")

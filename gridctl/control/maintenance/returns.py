@@ -85,16 +85,23 @@ class Returns:
             return partial(self._cordon, name)
         if status.complete and (why := why_repeat_offender(self._fleet, name)):
             return partial(self._give_up, name, why)
-        began_unix_s, test_id = state.maintenance.pool_tests.get(name, (0.0, ""))
-        test = state.maintenance.maintenances.get(test_id)
-        if test and test.state == "ended" and began_unix_s > (swapped_unix_s or lost_unix_s):
-            return partial(self._give_up, name, f"its test did not finish: {test.entries[0].why or test.why}")
+        if why := self._why_test_ended(name, swapped_unix_s or lost_unix_s):
+            return partial(self._give_up, name, why)
         if not (why := self._why_not_well(name, status) or why_not_idle(status, processes)):
             return partial(self._start_test, name, status)
         self._waiting_s[name] = waiting_s
         if own and time.monotonic() - waiting_s > _WAIT_S_MAX:
             return partial(self._give_up, name, f"it came back, but cannot be tested: {why}")
         return why
+
+    def _why_test_ended(self, name: str, since_unix_s: float) -> str:
+        """Return why the node's test did not finish, if one was begun since then; else ""."""
+        records = self._fleet.state.maintenance
+        began_unix_s, test_id = records.pool_tests.get(name, (0.0, ""))
+        test = records.maintenances.get(test_id)
+        if test and test.state == "ended" and began_unix_s > since_unix_s:
+            return f"its test did not finish: {test.entries[0].why or test.why}"
+        return ""
 
     def _swapped_unix_s(self, name: str, status: NodeStatus) -> float:
         """Return when the automatic swap began whose cordon the node has; 0 if the cordon is another's."""

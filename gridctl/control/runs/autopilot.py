@@ -27,7 +27,7 @@ from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.recovery.launches import launches
 from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Incident, Run
-from gridctl.runbook.engine.gates import for_a_person
+from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.standby import covered, nodes_to_poll
 
 #: Transient refusals: nodes answer again, or another action ends.
@@ -74,7 +74,7 @@ class Autopilot:
                 return taken
             choice = self._assessor.choice_for(fleet.state.incident(incident.id))
             plan = await self._or_restart(plan)
-            operator_reasons = self._for_a_person(plan, fleet.policy.auto_steps_lost_max)
+            operator_reasons = self._reasons_against_auto(plan, fleet.policy.auto_steps_lost_max)
             run = None
             async with self._applying:  # a criterion may trip while a plan waits for its turn
                 journal_rollout(fleet)
@@ -109,12 +109,17 @@ class Autopilot:
                         plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
                     )
 
-    def _for_a_person(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
-        return for_a_person(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
+    def _reasons_against_auto(self, plan: Plan, steps_lost_max: int = 0) -> list[str]:
+        return reasons_against_auto(plan, steps_lost_max, may_restart=self._fleet.policy.unattended)
 
     async def _or_restart(self, plan: Plan) -> Plan:
         """Return a restart in place of a live swap that would wait for a person, if there can be one."""
-        if self._fleet.policy.unattended and plan.has_cutover and for_a_person(plan) and not plan.standing:
+        if (
+            self._fleet.policy.unattended
+            and plan.has_cutover
+            and reasons_against_auto(plan)
+            and not plan.standing
+        ):
             with contextlib.suppress(Refused):
                 return await self._plan_restart(plan)
         return plan
@@ -137,7 +142,7 @@ class Autopilot:
         plan = await self._plan_restart(swap)
         if not (
             plan.standing
-            or self._for_a_person(plan)
+            or self._reasons_against_auto(plan)
             or state.rollout.why_plan_waits(self._fleet.policy, plan)
         ):
             reason = f"run {name} could not move the ranks live"
@@ -152,7 +157,11 @@ class Autopilot:
             return False
         fleet.check_may_start(plan.job)
         journal_rollout(fleet)
-        why = [*objections, *self._for_a_person(plan), *self._assessor.restraints(plan.node, plan.job)]
+        why = [
+            *objections,
+            *self._reasons_against_auto(plan),
+            *self._assessor.restraints(plan.node, plan.job),
+        ]
         if unarmed := fleet.state.rollout.why_plan_waits(fleet.policy, plan):
             self._leave_to_operator(plan, [unarmed, *why])
         elif why:

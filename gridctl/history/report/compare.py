@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from gridctl.history.report.document import Clock
-from gridctl.history.report.facts import Report
+from gridctl.history.report.facts import IncidentReport
 from gridctl.model.display import units
 
 UNKNOWN = "unknown"
@@ -24,7 +24,7 @@ class Row(NamedTuple):
         return ["-" if value is None else value if isinstance(value, str) else show(value) for value in self]
 
 
-def compare(a: Report, b: Report) -> list[Row]:
+def compare(a: IncidentReport, b: IncidentReport) -> list[Row]:
     """Compare the attributes, durations, costs and signals of two incidents."""
     clock = Clock(None)
     return [
@@ -41,7 +41,7 @@ def compare(a: Report, b: Report) -> list[Row]:
     ]
 
 
-def _attributes(report: Report) -> Iterator[tuple[str, str]]:
+def _attributes(report: IncidentReport) -> Iterator[tuple[str, str]]:
     incident, node = report.incident, report.node
     yield "kind", incident.kind
     yield "state", incident.state
@@ -55,7 +55,7 @@ def _attributes(report: Report) -> Iterator[tuple[str, str]]:
     yield "runs", ", ".join(f"{run.id} {run.state}" for run in report.runs) or "none"
 
 
-def _measurements(report: Report) -> Iterator[tuple[str, float | None]]:
+def _measurements(report: IncidentReport) -> Iterator[tuple[str, float | None]]:
     times, cost = report.times, report.cost
     yield "detect_s", times.detect_s
     yield "decide_s", times.decide_s
@@ -67,7 +67,7 @@ def _measurements(report: Report) -> Iterator[tuple[str, float | None]]:
     yield "cost_usd", cost.usd if cost else None
 
 
-def _signals(a: Report, b: Report) -> Iterator[Row]:
+def _signals(a: IncidentReport, b: IncidentReport) -> Iterator[Row]:
     """Compare signals by kind only; devices and messages are specific to each incident."""
     kinds_a, other = ({found.kind for found in report.evidence} for report in (a, b))
     yield Row("signals in common", *[", ".join(sorted(kinds_a & other)) or "none"] * 2)

@@ -29,7 +29,7 @@ CLOCK_SKEW_MAX_S = 60.0
 _MALFORMED = (LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError)
 
 
-def report(source: Source) -> facts.Report:
+def report(source: Source) -> facts.IncidentReport:
     """Build the report. Equal sources give equal reports."""
     folded = _IncidentState(source)
     incident = folded.incident
@@ -44,7 +44,7 @@ def report(source: Source) -> facts.Report:
             suppressed.append(found)
     times = _times(folded, evidence, cutovers)
     marks = list(_marks(folded, cutovers))
-    made = facts.Report(
+    made = facts.IncidentReport(
         incident=msgspec.structs.replace(
             incident, merged=source.merged, part_of=source.part_of, timeline=[], findings=[], evidence=[]
         ),

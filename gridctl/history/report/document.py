@@ -7,7 +7,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridctl.history.report.charts import Chart
-from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
+from gridctl.history.report.facts import Choice, Cut, Evidence, IncidentReport, Plot, Suppressed
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display import units
@@ -98,7 +98,7 @@ class Clock:
         return f"{utc} UTC ({local})" if local else utc
 
 
-def document(report: Report, zone: datetime.tzinfo | None) -> Document:
+def document(report: IncidentReport, zone: datetime.tzinfo | None) -> Document:
     """Lay out a report. Equal reports and zones give equal documents."""
     clock = Clock(zone)
     made = (
@@ -129,7 +129,7 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[Tabl
         yield Table(heads, kept)
 
 
-def _facts(report: Report, clock: Clock) -> Iterator[tuple[str, str]]:
+def _facts(report: IncidentReport, clock: Clock) -> Iterator[tuple[str, str]]:
     incident, node = report.incident, report.node
     facts = (
         ("state", incident.state),
@@ -155,7 +155,7 @@ def _facts(report: Report, clock: Clock) -> Iterator[tuple[str, str]]:
     return ((name, text) for name, text in facts if text)
 
 
-def _follow_ups(report: Report) -> Iterator[Block]:
+def _follow_ups(report: IncidentReport) -> Iterator[Block]:
     if report.follow_ups:
         yield Items([(found.what, found.command) for found in report.follow_ups])
     else:
@@ -166,7 +166,7 @@ def _seconds(seconds: float | None, fallback: str) -> str:
     return fallback if seconds is None else units.duration(seconds)
 
 
-def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
+def _durations_and_cost(report: IncidentReport) -> Iterator[tuple[str, str]]:
     times, cost = report.times, report.cost
     done = any(run.state == "done" for run in report.runs)
     undecided = report.runs and report.evidence and not report.decisions
@@ -191,7 +191,7 @@ def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
     yield "cost in USD", known + at
 
 
-def _timeline(report: Report, clock: Clock) -> Table:
+def _timeline(report: IncidentReport, clock: Clock) -> Table:
     rows = [[*clock.utc_and_local(m.t_unix_s), m.kind, _short(m.what)] for m in report.timeline]
     return Table(["UTC", "local", "kind", "what"], rows)
 
@@ -201,7 +201,7 @@ def _short(text: str) -> str:
     return text if len(text) <= ENTRY_CHARS_MAX else f"{text[:ENTRY_CHARS_MAX]}…"
 
 
-def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
+def _evidence(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     if not report.evidence:
         by = "maintenance or quarantine" if report.incident.kind in TICKETS else "an operator"
         by = {
@@ -234,7 +234,7 @@ def _lines(found: Evidence | Suppressed) -> Iterator[Block]:
         yield Raw(found.raw)
 
 
-def _decisions(report: Report, clock: Clock) -> Iterator[Block]:
+def _decisions(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     if not report.decisions and not report.choices:
         yield Text("Nothing was decided.")
     for decision in report.decisions:
@@ -267,7 +267,7 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
     yield from _table(["alternative", "loss in 24 h", "USD", "rejected because", "breakdown"], rows)
 
 
-def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
+def _suppressed(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     for found in report.suppressed:
         yield Text(
             f"{clock.format(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}"
@@ -275,7 +275,7 @@ def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
         yield from _lines(found)
 
 
-def _plans(report: Report, clock: Clock) -> Iterator[Block]:
+def _plans(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     heads = ["plan", "UTC", "local", "by", "what", "expected pause", "applied as"]
     yield from _table(
         heads,
@@ -302,7 +302,7 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
     )
 
 
-def _runs(report: Report, clock: Clock) -> Iterator[Block]:
+def _runs(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     for run in report.runs:
         why = f" ({' '.join(filter(None, (run.code, run.text)))})" if run.code or run.text else ""
         yield Text(f"{run.id} by {run.who or 'an unknown user'}, plan {run.plan}: {run.state}{why}")
@@ -324,7 +324,7 @@ def _step_duration(step: StepRun) -> str:
     return (units.duration(took_s) if took_s >= 0 else CLOCK_CHANGED) if step.ended_unix_s else ""
 
 
-def _handover(report: Report, clock: Clock) -> Iterator[Block]:
+def _handover(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     yield from _table(
         ["phase", "UTC", "local", "last", "reports"],
         (
@@ -370,7 +370,7 @@ def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
     yield "parts", ", ".join(f"{name} {ms:.3f} ms" for name, ms in sorted(cutover.parts_ms.items()))
 
 
-def _losses(report: Report) -> Iterator[Block]:
+def _losses(report: IncidentReport) -> Iterator[Block]:
     for cutover in report.cuts:
         durations = [
             f"{name} {units.step_time(value)}"
@@ -396,7 +396,7 @@ def _losses(report: Report) -> Iterator[Block]:
     )
 
 
-def _notes_and_links(report: Report, clock: Clock) -> Iterator[Block]:
+def _notes_and_links(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     for note in report.incident.notes:
         yield Text(f"{clock.format(note['t_unix_s'])}: {note['who']}")
         yield Raw(str(note["reason"]).splitlines())
@@ -404,7 +404,7 @@ def _notes_and_links(report: Report, clock: Clock) -> Iterator[Block]:
         yield Links([(f"{link['who']}: {link['reason']}", str(link["value"])) for link in links])
 
 
-def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
+def _earlier(report: IncidentReport, clock: Clock) -> Iterator[Block]:
     rows = (
         [earlier.incident, *clock.utc_and_local(earlier.opened_unix_s), earlier.kind]
         for earlier in report.earlier
@@ -412,7 +412,7 @@ def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(["incident", "UTC", "local", "kind"], rows)
 
 
-def _origin(report: Report) -> Iterator[Block]:
+def _origin(report: IncidentReport) -> Iterator[Block]:
     yield Text(
         f"Records {report.first_seq} to {report.last_seq} of the journal; the last has the hash"
         f" {report.last_hash}. Check the hash chain with gridctl journal verify."

@@ -207,7 +207,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     serial: str = ""
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class IncidentReport(msgspec.Struct, frozen=True, kw_only=True):
     """The whole report. `first_seq`, `last_seq` and `last_hash` identify its source records."""
 
     report: int = 1  #: format version

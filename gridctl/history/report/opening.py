@@ -12,7 +12,7 @@ from gridagent.common.plural import plural
 from gridagent.journal import Record
 from gridctl.detect.job import dead_ranks
 from gridctl.detect.job.dead_jobs import JOB_DIED
-from gridctl.history.report.facts import Report
+from gridctl.history.report.facts import IncidentReport
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display.plan_text import routes_of
 from gridctl.model.display.units import duration, gpu_time
@@ -29,7 +29,7 @@ _STALLS = (*dead_ranks.KINDS, *ladder.KINDS)
 _OUTCOMES = {"done": "completed", "aborted": "was aborted", "rolled-back": "was rolled back"}
 
 
-def opening(report: Report, plans: Mapping[str, Plan], records: Sequence[Record]) -> list[str]:
+def opening(report: IncidentReport, plans: Mapping[str, Plan], records: Sequence[Record]) -> list[str]:
     """Return the sentences. `plans` are the incident's, by id, and `records` its own."""
     story = _Story(report, plans, records)
     sentences = {
@@ -64,7 +64,7 @@ def ladder_events(records: Sequence[Record]) -> Iterator[LadderEvent]:
 
 
 class _Story:
-    def __init__(self, report: Report, plans: Mapping[str, Plan], records: Sequence[Record]) -> None:
+    def __init__(self, report: IncidentReport, plans: Mapping[str, Plan], records: Sequence[Record]) -> None:
         self._report, self._plans, self._incident = report, plans, report.incident
         self._job = f"job {self._incident.job}" if self._incident.job else "the job"
         self._events = list(ladder_events(records))

@@ -289,21 +289,27 @@ def settled(context: Context, *, final: bool) -> Problem | None:
         )
     if {member.session for member in plan.members if member.role != "target"} <= _lost(context):
         return Problem("job-lost", "all training processes have exited: the job must be requeued")
-    if final:
-        if any(_is_training(rank, plan.epoch_to) for rank in survivors):
-            return Problem("committed", "the survivors are training in the new generation: cutover committed")
-        if all(_is_training(rank, plan.epoch_from) for rank in sources):
-            return Problem(
-                "cut-aborted", "the old members are still training in the old generation: cutover aborted"
-            )
-        if plan.standing and all(rank and rank.state == "standing" for rank in survivors):
-            return Problem("cut-aborted", "the other ranks are still stalled: cutover aborted")
-        if all(_status(context, m.node) for m in plan.members) and not any(
-            rank.job == plan.job and rank.state in ("training", "standing", "frozen", "unknown")
-            for node in context.nodes.values()
-            for rank in ranks_of(node)
-        ):
-            return Problem("job-lost", "the job has no live process: it must be requeued")
+    return _after_deadlines(context, sources, survivors) if final else None
+
+
+def _after_deadlines(
+    context: Context, sources: list[Rank | None], survivors: list[Rank | None]
+) -> Problem | None:
+    """Infer the end of a cutover from ranks whose state no longer changes."""
+    plan = context.plan
+    if any(_is_training(rank, plan.epoch_to) for rank in survivors):
+        return Problem("committed", "the survivors are training in the new generation: cutover committed")
+    if all(_is_training(rank, plan.epoch_from) for rank in sources):
+        text = "the old members are still training in the old generation: cutover aborted"
+        return Problem("cut-aborted", text)
+    if plan.standing and all(rank and rank.state == "standing" for rank in survivors):
+        return Problem("cut-aborted", "the other ranks are still stalled: cutover aborted")
+    if all(_status(context, m.node) for m in plan.members) and not any(
+        rank.job == plan.job and rank.state in ("training", "standing", "frozen", "unknown")
+        for node in context.nodes.values()
+        for rank in ranks_of(node)
+    ):
+        return Problem("job-lost", "the job has no live process: it must be requeued")
     return None
 
 

@@ -55,7 +55,7 @@ def check_confirmation(plan: Plan, gate: Gate) -> None:
     check_confirmed(plan.name, gate)
 
 
-def for_a_person(plan: Plan, steps_lost_max: int = 0, *, may_restart: bool = False) -> list[str]:
+def reasons_against_auto(plan: Plan, steps_lost_max: int = 0, *, may_restart: bool = False) -> list[str]:
     """Return why only an operator may apply this plan: what keeps it from being proven bit-identical.
 
     Differences that the site has accepted are allowed in a live swap, but not in a recovery, since a dead

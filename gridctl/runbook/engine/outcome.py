@@ -24,7 +24,6 @@ def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
         sent_s = cut.parts_ms.get("send_total", cut.cut_ms) / 1e3
         sent = [Transferred(transport="tcp", sent_bytes=cut.state_bytes, sent_s=sent_s)]
     planned, used = plan.cost.transfer, {rank.transport for rank in sent}
-    slowest_s = max((rank.sent_s for rank in sent), default=0.0)
     return Outcome(
         job=plan.job,
         transport="mixed" if len(used) > 1 else "".join(used),
@@ -41,11 +40,16 @@ def outcome_of(plan: Plan, done: Mapping[str, Sequence[Any]]) -> Outcome | None:
             bytes_per_s=planned.bytes_per_s if planned else None,
             standby_step_s=(planned.standby_step_s or None) if planned else None,
         ),
-        measured=Figures(
-            pause_s=cut.cut_ms / 1e3 if cut else None,
-            bytes_per_s=sum(rank.sent_bytes for rank in sent) / slowest_s if slowest_s > 0 else None,
-            standby_step_s=max((rank.standby_step_s for rank in sent), default=0.0) or None,
-        ),
+        measured=_measured(cut, sent),
+    )
+
+
+def _measured(cut: CutReport | None, sent: list[Transferred]) -> Figures:
+    slowest_s = max((rank.sent_s for rank in sent), default=0.0)
+    return Figures(
+        pause_s=cut.cut_ms / 1e3 if cut else None,
+        bytes_per_s=sum(rank.sent_bytes for rank in sent) / slowest_s if slowest_s > 0 else None,
+        standby_step_s=max((rank.standby_step_s for rank in sent), default=0.0) or None,
     )
 
 

@@ -22,7 +22,7 @@ from gridctl.history.report.compare import compare
 from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.excerpt import excerpt
-from gridctl.history.report.facts import Report
+from gridctl.history.report.facts import IncidentReport
 from gridctl.history.report.plots import NOT_STORED
 from gridctl.history.report.source import Source, read
 from support.samples.incident_story import HOSTILE, INCIDENT, NOW, STORY, UNCORDON, write
@@ -320,7 +320,7 @@ def test_two_side_by_side(source: Source, tmp_path: Path) -> None:
 
 def test_json_has_everything_and_reads_back(source: Source) -> None:
     made = report(measured(source))
-    again = msgspec.json.decode(msgspec.json.encode(made), type=Report)
+    again = msgspec.json.decode(msgspec.json.encode(made), type=IncidentReport)
     assert again == made
     assert json.loads(msgspec.json.encode(made))["cuts"][0]["digests"]["1"]["parameters"] == "a" * 64
     assert made.earlier[0].incident == "i-before"

@@ -93,8 +93,8 @@ def test_a_finished_run_says_what_was_verified(
 
 def test_unverified_identity_blocks_an_automatic_swap_but_not_a_recovery() -> None:
     plan = planned(unverified=["no source"])
-    assert gates.for_a_person(plan) == ["unverified: no source"]
-    assert gates.for_a_person(replace(plan, standing=True)) == []
+    assert gates.reasons_against_auto(plan) == ["unverified: no source"]
+    assert gates.reasons_against_auto(replace(plan, standing=True)) == []
 
 
 def test_a_plan_of_an_older_journal_keeps_its_digest() -> None:

@@ -15,7 +15,7 @@ from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runbooks import RUNBOOKS
 from gridctl.runbook.engine.checks import Context
-from gridctl.runbook.engine.gates import for_a_person
+from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.quorum.plan import CHECKS, build, settled
 from gridctl.runbook.quorum.selection import quorum_job, select
 from support.samples.replicas import replicas
@@ -51,7 +51,7 @@ def test_no_swap_costs_a_job_its_quorum(others, shards, number):
     assert jobs(after.values())[0].state == jobs(nodes.values())[0].state
     assert [move.rank // shards for move in plan.moves] == [number - 1] * shards
     assert plan.identity == "no"
-    assert for_a_person(plan)
+    assert reasons_against_auto(plan)
 
 
 @pytest.mark.parametrize(
