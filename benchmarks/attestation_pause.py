@@ -18,7 +18,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from swap_pause import PEERS, span
 
-from gridctl.model.security.attestation import Attestations, Selection
+from gridctl.client import routes
+from gridctl.model.security.attestation import Selection
 from support.fleets.attested import AttestedFleet, attested_fleet
 from support.fleets.command_line import gridctl
 from support.fleets.drill import Drill, drill
@@ -32,7 +33,7 @@ os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 def swap(fleet: AttestedFleet, it: Drill, mode: str) -> dict[str, float]:
     """Return the durations of one swap, in ms."""
     it.home.policy_file.write_text("watch_steps = 3\n" + fleet.tpms.policy(mode))
-    it.client.call("POST", "/v1/attest/verify", Attestations, Selection(), 120)  # no routine quote is due
+    it.client.request(routes.ATTEST, Selection())  # no routine quote is due
     source = it.run.ranks[1].agent.name
     it.park(3 if source == "n2" else 2)
     plan = it.plan(node=source, shadow=False)

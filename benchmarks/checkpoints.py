@@ -18,8 +18,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import Schedule
+from gridctl.client import routes
 from gridctl.model.plans import Gate, Request
-from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import controller_of, ended
@@ -44,7 +45,7 @@ def measure(megabytes: int, rows: int, rounds: int, peers_rounds: int) -> None:
             )
             ended(client, client.apply(plan.id, Gate(who="me", digest=plan.digest, reason="-", yes=True)).id)
             assert run.ranks[0].process.wait() == 0, run.logs()
-            last = client.checkpoint("show", CheckpointRequest(name=run.name), Checkpoint)
+            last = client.request(routes.CHECKPOINT, CheckpointRequest(name=run.name))
         finally:
             client.stop()
         results = json.loads((run.folder / "results.json").read_text())

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from gridctl.client.digest import fetch_digest
+from gridctl.client.queries import fetch_digest
 from gridctl.demo import DemoError, in_temporary_folder
 from gridctl.demo.fleet import read_log
 from gridctl.demo.night.faults import FAULTS, Outcome, suffer

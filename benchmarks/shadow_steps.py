@@ -16,6 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
+from gridctl.client import routes
 from gridctl.model.plans import Gate
 from support.fleets.forkserver import TRAINING
 from support.fleets.scripts import Script, ScriptDrill, ScriptFleet, script
@@ -49,7 +50,7 @@ def pause_ms(it: ScriptDrill, *, proves: bool) -> float:
         time.sleep(0.05)
     ended = it.ended(run.id)
     assert (ended.state, ended.proof) == ("done", "identical" * proves), ended.text
-    it.client.uncordon(origin, Gate(who="ann", reason="benchmark", yes=True))
+    it.client.request(routes.UNCORDON, Gate(who="ann", reason="benchmark", yes=True), origin)
     return float(it.cut(plan)["cut_ms"])
 
 

@@ -25,6 +25,7 @@ import swap_pause
 from swap_pause import PEERS, Torchft, Torchrun, span
 
 from gridagent.journal import read
+from gridctl.client import routes
 from gridctl.model.plans import Gate
 from support.fleets import drill as drills
 from support.fleets import fleet as fleets
@@ -129,7 +130,7 @@ def swap(it: Drill, *, shadow: bool) -> tuple[float, float, float]:
         p["t_unix_s"] for p in phases if (p["phase"], p["detail"]["party"]) == ("prepared", "chair")
     ]
     worst_s = max(b - a for a, b in itertools.pairwise(times(it)) if begun_unix_s < b < stood_unix_s)
-    it.client.uncordon(here, Gate(who="benchmark", reason="the next round", yes=True))
+    it.client.request(routes.UNCORDON, Gate(who="benchmark", reason="the next round", yes=True), here)
     return (resumed_unix_s - stood_unix_s) * 1e3, (worst_s - step_s) * 1e3, step_s * 1e3
 
 

@@ -1,10 +1,10 @@
 """Verify nodes, record their reference values, and forget a replaced TPM."""
 
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Verb
+from gridctl.client import routes
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
 from gridctl.model.security.attestation import (
@@ -19,28 +19,25 @@ from gridctl.model.security.attestation import (
 if TYPE_CHECKING:
     from gridctl.client.api import Client
 
-#: For the quotes of a whole fleet.
-_QUOTES_S = 900.0
-
 
 def status(client: "Client", nodes: str = "") -> Attestations:
     """Return the current verdicts."""
-    return client.call("POST", "/v1/attest/status", Attestations, Selection(nodes=nodes))
+    return client.request(routes.ATTESTATIONS, Selection(nodes=nodes))
 
 
 def verify(client: "Client", nodes: str) -> Attestations:
     """Return the verdicts on fresh quotes."""
-    return client.call("POST", "/v1/attest/verify", Attestations, Selection(nodes=nodes), _QUOTES_S)
+    return client.request(routes.ATTEST, Selection(nodes=nodes))
 
 
 def measure(client: "Client", nodes: str) -> Baseline:
     """Return the reference values that the nodes lack."""
-    return client.call("POST", "/v1/attest/baseline", Baseline, Selection(nodes=nodes), _QUOTES_S)
+    return client.request(routes.MEASURE_BASELINE, Selection(nodes=nodes))
 
 
 def save(client: "Client", references: list[Reference], gate: Gate) -> str:
     """Add reference values to policy.toml."""
-    return client.call("POST", "/v1/attest/save", str, BaselineApproval(references=references, gate=gate))
+    return client.request(routes.SAVE_BASELINE, BaselineApproval(references=references, gate=gate))
 
 
 def _record(client: "Client", nodes: str, gate: Gate) -> str:
@@ -82,7 +79,7 @@ FORGET = Verb(
     "forget its TPM: the board was replaced",
     DISRUPTIVE,
     "attest forget {name}",
-    lambda client, name, gate: client.call("POST", f"/v1/attest/{quote(name, safe='')}/forget", str, gate),
+    lambda client, name, gate: client.request(routes.FORGET_TPM, gate, name),
     lambda _, text: text,
 )
 VERBS = (VERIFY, RECORD, FORGET)

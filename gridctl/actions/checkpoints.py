@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from gridagent.common.plural import plural
 from gridctl.actions.values import optional, whole
 from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Param, Verb
+from gridctl.client import routes
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
 from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, Difference, Removal, Trial
@@ -23,22 +24,24 @@ def remarks(checkpoint: Checkpoint) -> str:
 
 
 def _verify(client: "Client", name: str, gate: Gate, on: str = "") -> list[Trial]:
-    return client.checkpoint("verify", CheckpointRequest(name=name, other=on, gate=gate), list[Trial])
+    return client.request(
+        routes.CHECKPOINT_TRIAL, CheckpointRequest(name=name, other=on, gate=gate), verb="verify"
+    )
 
 
 def _restore(
     client: "Client", name: str, gate: Gate | None, into: str = "", force: bool = False
 ) -> list[Trial]:
     request = CheckpointRequest(name=name, other=into, force=force, gate=gate)
-    return client.checkpoint("restore", request, list[Trial])
+    return client.request(routes.CHECKPOINT_TRIAL, request, verb="restore")
 
 
 def _prune(client: "Client", job: str, gate: Gate | None, keep: int = 0) -> list[Removal]:
-    return client.checkpoint("gc", CheckpointRequest(name=job, keep=keep, gate=gate), list[Removal])
+    return client.request(routes.CHECKPOINT_GC, CheckpointRequest(name=job, keep=keep, gate=gate))
 
 
 def _diff(client: "Client", name: str, _: Gate | None, other: str) -> list[Difference]:
-    return client.checkpoint("diff", CheckpointRequest(name=name, other=other), list[Difference])
+    return client.request(routes.CHECKPOINT_DIFF, CheckpointRequest(name=name, other=other))
 
 
 def _trials(trials: list[Trial]) -> list[str]:
@@ -61,7 +64,7 @@ def _differences(name: str, found: list[Difference]) -> str:
 
 def _pinning(verb: str, key: str, text: str, command: str) -> Verb[Checkpoint]:
     def call(client: "Client", name: str, gate: Gate) -> Checkpoint:
-        return client.checkpoint(verb, CheckpointRequest(name=name, gate=gate), Checkpoint)
+        return client.request(routes.CHECKPOINT_PIN, CheckpointRequest(name=name, gate=gate), verb=verb)
 
     return Verb(
         verb,

@@ -1,37 +1,35 @@
 """Check the paths between nodes, and set up a node's queues and MPTCP."""
 
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire.fabric import PROBE_S_MAX, RATE_MBIT_MAX, Setup, SetupRequest
+from gridagent.wire.fabric import RATE_MBIT_MAX, Setup, SetupRequest
 from gridctl.actions.nodes import unknown_node
 from gridctl.actions.verb import DISRUPTIVE, FLEET, REVERSIBLE, Param, Verb
+from gridctl.client import routes
 from gridctl.errors import Refused
-from gridctl.model.cluster.fabric import CHECK_S, LOAD, Fabric, FabricQuery, SetupOrder
+from gridctl.model.cluster.fabric import LOAD, Fabric, FabricQuery, SetupOrder
 from gridctl.model.plans import Gate
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
 
-_WAIT_S = CHECK_S + 3 * PROBE_S_MAX
-
 
 def paths(client: "Client", query: FabricQuery) -> Fabric:
     """Return the newest results."""
-    return client.call("POST", "/v1/fabric/paths", Fabric, query)
+    return client.request(routes.FABRIC_PATHS, query)
 
 
 def check(client: "Client", query: FabricQuery) -> Fabric:
     """Probe now."""
-    return client.call("POST", "/v1/fabric/check", Fabric, query, _WAIT_S)
+    return client.request(routes.FABRIC_CHECK, query)
 
 
 def preview(client: "Client", node: str, request: SetupRequest) -> Setup:
     """Return what the node would run."""
-    return client.call("POST", f"/v1/fabric/{quote(node, safe='')}/preview", Setup, request, _WAIT_S)
+    return client.request(routes.FABRIC_PREVIEW, request, node)
 
 
 def lines(setup: Setup) -> list[str]:
@@ -50,8 +48,7 @@ def nothing_to_do(node: str, shown: Setup) -> str:
 def change(client: "Client", node: str, request: SetupRequest, shown: Setup, gate: Gate) -> str:
     """Run exactly the commands that were shown."""
     order = SetupOrder(request=replace(request, shown=shown.commands), gate=gate)
-    path = f"/v1/fabric/{quote(node, safe='')}/{'undo' if request.undo else 'setup'}"
-    done = client.call("POST", path, Setup, order, _WAIT_S)
+    done = client.request(routes.FABRIC_CHANGE, order, node, "undo" if request.undo else "setup")
     lasts = "" if request.undo else f"; they hold until a reboot or `gridctl fabric undo {node}`"
     return f"{node}: ran {plural(len(done.commands), 'command')}{lasts}"
 

@@ -5,7 +5,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from gridctl.actions.planning import planned
-from gridctl.client.stalls import stalls_of
+from gridctl.client.queries import stalls_of
 from gridctl.errors import Refused, UsageError
 from gridctl.model.display.live import IncidentRow, Picture
 from gridctl.model.display.rows import incident_row

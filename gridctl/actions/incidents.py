@@ -4,6 +4,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import REVERSIBLE, Param, Verb
+from gridctl.client import routes
 from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Incident, IncidentAction
@@ -18,7 +19,9 @@ def _verb(
     verb: str, key: str, text: str, result: str, *params: Param, state: str = "", **more: Any
 ) -> Verb[Incident]:
     def call(client: "Client", name: str, gate: Gate, value: str = "") -> Incident:
-        return client.act(name, verb, IncidentAction(who=gate.who, reason=gate.reason, value=value))
+        return client.request(
+            routes.UPDATE_INCIDENT, IncidentAction(who=gate.who, reason=gate.reason, value=value), name, verb
+        )
 
     def unless(picture: Picture, name: str) -> str:
         found = next((row for row in picture.incidents if row.id == name), None)

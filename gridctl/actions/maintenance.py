@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from gridagent.common import duration
 from gridagent.common.plural import plural
 from gridctl.actions.verb import DISRUPTIVE, READ_ONLY, REVERSIBLE, Answers, Param, Verb
+from gridctl.client import routes
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import (
@@ -34,17 +35,18 @@ WORKS = {
 
 def maintain(client: "Client", verb: str, **request: Any) -> Maintenance:
     """Send a request about one maintenance."""
-    return client.maintenance(f"maintain/{verb}", MaintenanceRequest(**request), Maintenance)
+    route = routes.SHOW_MAINTENANCE if verb in ("show", "preview") else routes.MAINTAIN
+    return client.request(route, MaintenanceRequest(**request), verb=verb)
 
 
 def maintenances(client: "Client") -> list[Maintenance]:
     """Return all maintenances, oldest first."""
-    return client.maintenance("maintain/list", MaintenanceRequest(), list[Maintenance])
+    return client.request(routes.MAINTENANCES, MaintenanceRequest())
 
 
-def quarantine(client: "Client", verb: str = "list", **request: Any) -> list[QuarantineCase]:
-    """Send a request about the quarantine, and return all cases."""
-    return client.maintenance(f"quarantine/{verb}", MaintenanceRequest(**request), list[QuarantineCase])
+def quarantine(client: "Client") -> list[QuarantineCase]:
+    """Return the nodes in quarantine."""
+    return client.request(routes.QUARANTINED, MaintenanceRequest())
 
 
 def propose(client: "Client", terms: Terms, replaces: str, who: str, *, preview: bool) -> Maintenance:
@@ -133,9 +135,7 @@ class _MarkDone(Verb[Maintenance]):
 
 def _return(client: "Client", name: str, gate: Gate, *, replaced: bool, soak_s: float) -> Maintenance:
     terms = Terms(work="replace" if replaced else "repair", soak_s=soak_s)
-    return client.maintenance(
-        "quarantine/return", MaintenanceRequest(node=name, terms=terms, gate=gate), Maintenance
-    )
+    return client.request(routes.QUARANTINE_RETURN, MaintenanceRequest(node=name, terms=terms, gate=gate))
 
 
 def _case(client: "Client", name: str, _: Gate) -> list[str]:
@@ -188,7 +188,7 @@ QUARANTINE: Verb[list[QuarantineCase]] = Verb(
     "keep it out of service until it passes a test; its ranks keep running",
     DISRUPTIVE,
     "quarantine add {name}",
-    lambda client, name, gate: quarantine(client, "add", node=name, gate=gate),
+    lambda client, name, gate: client.request(routes.QUARANTINE, MaintenanceRequest(node=name, gate=gate)),
     lambda name, _: f"{name} is in quarantine",
     opens="quarantined",
 )
@@ -214,7 +214,9 @@ RELEASE: Verb[list[QuarantineCase]] = Verb(
     "end its quarantine without a test; it stays cordoned",
     DISRUPTIVE,
     "quarantine release {name}",
-    lambda client, name, gate: quarantine(client, "release", node=name, gate=gate),
+    lambda client, name, gate: client.request(
+        routes.QUARANTINE_RELEASE, MaintenanceRequest(node=name, gate=gate)
+    ),
     lambda name, _: f"{name} is released without a test. To return it to service: gridctl uncordon {name}",
     preview=_case,
 )

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Param, Verb
+from gridctl.client import routes
 from gridctl.model.cluster.hostlist import expand
 from gridctl.model.display.live import Picture
 from gridctl.model.fleet import Node
@@ -13,7 +14,6 @@ from gridctl.model.recovery.rehearsals import CONFIRMATION, Rehearsal, Rehearsal
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.client.rehearsals import Rehearsals
 
 
 def unknown_node(picture: Picture, name: str) -> str:
@@ -44,15 +44,9 @@ def _collected(_: str, found: CollectedEvidence) -> str:
     return f"{found.node}: evidence saved to {found.file}; {missing}"
 
 
-def _rehearsals(client: "Client") -> "Rehearsals":
-    from gridctl.client.rehearsals import Rehearsals
-
-    return Rehearsals(client)
-
-
 def preview_rehearsal(client: "Client", nodes: list[str]) -> Rehearsal:
     """Check that the nodes are idle, and return what `REHEARSE` would do on them."""
-    return _rehearsals(client).preview(RehearsalRequest(nodes=nodes)).rehearsal
+    return client.request(routes.REHEARSAL_PREVIEW, RehearsalRequest(nodes=nodes)).rehearsal
 
 
 COLLECT = Verb(
@@ -75,7 +69,7 @@ CORDON: Verb[Node] = Verb(
     "move no rank to it; its own keep training",
     DISRUPTIVE,
     "cordon {name}",
-    lambda client, name, gate: client.cordon(name, gate),
+    lambda client, name, gate: client.request(routes.CORDON, gate, name),
     lambda name, _: f"{name}: cordoned",
     _cordoned,
 )
@@ -86,7 +80,7 @@ UNCORDON: Verb[Node] = Verb(
     "return the repaired node to service",
     DISRUPTIVE,
     "uncordon {name}",
-    lambda client, name, gate: client.uncordon(name, gate),
+    lambda client, name, gate: client.request(routes.UNCORDON, gate, name),
     lambda name, _: f"{name}: uncordoned",
     _uncordoned,
 )
@@ -97,7 +91,9 @@ REHEARSE: Verb[Rehearsal] = Verb(
     "try a swap, a kill and a restore on idle nodes",
     DISRUPTIVE,
     "rehearse --nodes {name}",
-    lambda client, name, gate: _rehearsals(client).start(RehearsalRequest(nodes=expand(name), gate=gate)),
+    lambda client, name, gate: client.request(
+        routes.REHEARSAL_START, RehearsalRequest(nodes=expand(name), gate=gate)
+    ),
     lambda _, started: f"{started.id} started",
     unknown_node,
     opens="rehearsals",
@@ -111,7 +107,7 @@ STOP: Verb[Rehearsal] = Verb(
     "stop the rehearsal and clean up its nodes",
     DISRUPTIVE,
     "rehearse --stop {name}",
-    lambda client, name, gate: _rehearsals(client).stop(name, gate),
+    lambda client, name, gate: client.request(routes.REHEARSAL_STOP, gate, name),
     lambda name, stopped: f"{name}: {stopped.state}",
 )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from gridagent.common import duration
 from gridctl.actions.verb import FLEET, REVERSIBLE, Param, Verb
+from gridctl.client import routes
 from gridctl.errors import UsageError
 from gridctl.model.cluster import hostlist, name_patterns
 from gridctl.model.display.notices import Silence, SilenceRequest, format_matchers
@@ -73,7 +74,9 @@ def _preview(client: "Client", _: str, __: Gate, match: dict[str, str], until: f
 
 
 def _silence(client: "Client", _: str, gate: Gate, match: dict[str, str], until: float) -> Silence:
-    return client.silence(SilenceRequest(match=match, until_unix_s=until, who=gate.who, reason=gate.reason))
+    return client.request(
+        routes.SILENCE, SilenceRequest(match=match, until_unix_s=until, who=gate.who, reason=gate.reason)
+    )
 
 
 def _silenced(_: str, found: Silence) -> str:
@@ -119,7 +122,7 @@ UNSILENCE: Verb[Silence] = Verb(
     "end this silence now",
     REVERSIBLE,
     "notify unsilence {name}",
-    lambda client, name, gate: client.unsilence(name, gate),
+    lambda client, name, gate: client.request(routes.UNSILENCE, gate, name),
     lambda _, found: f"{found.id}: notifications for {format_matchers(found.match)} resumed",
 )
 TEST = Verb(

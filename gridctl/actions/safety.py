@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import BLAST, DISRUPTIVE, FLEET, REVERSIBLE, Verb
+from gridctl.client import routes
 from gridctl.model.display.live import Picture
 from gridctl.model.plans import Gate
 from gridctl.model.recovery.rollout import RolloutStatus
@@ -73,7 +74,7 @@ REARM: Verb[RolloutStatus] = Verb(
     "arm auto again after a rollback criterion tripped",
     DISRUPTIVE,
     "policy rearm",
-    lambda client, _, gate: client.rearm(gate),
+    lambda client, _, gate: client.request(routes.REARM, gate),
     lambda _, status: f"auto is {status.state}",
     _disarmed,
 )

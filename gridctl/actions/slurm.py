@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from gridagent.common import duration
 from gridctl.actions.values import whole
 from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
+from gridctl.client import routes
 from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.plans import Gate
 
@@ -39,7 +40,7 @@ def _verb(
 ) -> SlurmVerb:
     def call(client: "Client", name: str, gate: Gate | None, **values: Any) -> tuple[str, str]:
         values.setdefault("target", "" if on == FLEET else name)
-        return client.slurm(verb, SlurmRequest(gate=gate, **values), str)
+        return client.request(routes.SLURM_CHANGE, SlurmRequest(gate=gate, **values), verb=verb)
 
     return Verb(
         "unhold" if verb == "release" else verb,  # `:release` ends a quarantine

@@ -4,6 +4,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gridctl.actions.verb import DISRUPTIVE, FLEET, Param, Verb
+from gridctl.client import routes
 from gridctl.model.plans import Gate
 from gridctl.model.security.tenants import TenantRequest, TenantRow
 
@@ -38,7 +39,7 @@ def _call(
 ) -> list[TenantRow]:
     lists = {kind: [w.strip() for w in text.split(",") if w.strip()] for kind, text in texts.items()}
     request = TenantRequest(name=tenant or name, gate=gate, lists=lists, drop=drop)
-    return client.call("POST", f"/v1/tenants/{verb}", list[TenantRow], request)
+    return client.request(routes.CHANGE_TENANT, request, verb=verb)
 
 
 def _preview(verb: str, client: "Client", name: str, _: Gate, **values: Any) -> list[str]:

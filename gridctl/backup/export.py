@@ -15,6 +15,7 @@ from gridagent.checkpoint.reader import Reader
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host.fsync import sync_folder
 from gridagent.wire import Holder
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.recovery.checkpoints import EXPORTER, Checkpoint, CheckpointRequest, Exported, ExportGrant
@@ -30,15 +31,16 @@ class ControllerSource:
         self._client = client
 
     def find(self, request: CheckpointRequest) -> Checkpoint:
-        return self._client.checkpoint("export", request, Checkpoint)
+        return self._client.request(routes.CHECKPOINT_EXPORT, request)
 
     def grant(self, request: CheckpointRequest) -> ExportGrant:
-        return self._client.checkpoint("export", request, ExportGrant)
+        route = routes.CHECKPOINT_EXPORT
+        return self._client.call(route.method, route.target(), ExportGrant, request, route.timeout_s)
 
     def fetch(self, tier: str, holder: Holder, path: str) -> bytes:
         request = CheckpointRequest(name=path, other=holder.node, tier=tier)
         try:
-            return self._client.checkpoint("file", request, bytes)
+            return self._client.request(routes.CHECKPOINT_FILE, request)
         except Refused as error:
             kinds = {"unknown-checkpoint": FileNotFoundError, "node-unreachable": ConnectionError}
             raise kinds.get(error.code, OSError)(error.text) from None

@@ -7,30 +7,23 @@ from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import quote, urlencode
 
 import msgspec
 
 from gridagent.journal import Record
 from gridagent.wire import Blocker
+from gridctl.client import routes
+from gridctl.client.routes import READ_S, Apply, Freeze, Route, quoted
 from gridctl.client.transport import CONNECT_S, SOCKET, Controllers
 from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse, Refused
 from gridctl.home import Home
-from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
-from gridctl.model.cluster.slurm import SlurmRequest
-from gridctl.model.cluster.topology import Latency
 from gridctl.model.display.live import Live
-from gridctl.model.display.notices import NotifyStatus, Silence, SilenceRequest
-from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
-from gridctl.model.maintenance import MaintenanceRequest
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.recovery.checkpoints import CheckpointRequest
-from gridctl.model.recovery.rollout import RolloutStatus
-from gridctl.model.runs import Incident, IncidentAction, Run
-from gridctl.model.security.keys import KeyRequest, KeyStatus
+from gridctl.model.runs import Run
 from gridctl.ports.lines import Lines
 
+B = TypeVar("B")
 T = TypeVar("T")
 
 #: How long a client of several controllers looks for their leader.
@@ -39,19 +32,6 @@ FAILOVER_S = 10.0
 SWITCH_S = 5.0
 _RENEW_LINES = 3600
 _RETRY_S = 0.1
-#: For answers from the controller's own state. Longer than a slow disk can stall it.
-READ_S = 15.0
-#: A freeze calls all agents concurrently, and no call takes longer than this.
-FREEZE_S = 30.0
-#: Planning queries sessions, which answer at their next step boundary.
-PLAN_S = 120.0
-#: A node may take five minutes to collect; then its archive is fetched.
-EVIDENCE_S = 1200.0
-#: Several checkpoints may be tried, each for an hour.
-RESTORE_S = 12 * 3600.0
-#: The streams send a line every second.
-RECORDS_S = 15.0
-NAME_CHARS_MAX = 256
 _READ_BYTES = 1 << 16
 
 
@@ -114,21 +94,22 @@ class Client:
         for connection in list(self._open):
             connection.close()
 
+    def request(
+        self, route: Route[B, T], body: B | None = None, name: str = "", verb: str = "", **query: object
+    ) -> T:
+        """Call one of `routes`. `name` and `verb` fill in its path."""
+        return self.call(route.method, route.target(name, verb, **query), route.answer, body, route.timeout_s)
+
     def health(self) -> dict[str, Any]:
-        return self.call("GET", "/v1/health", dict[str, Any])
+        return self.request(routes.HEALTH)
 
     def view(self, what: str, kind: type[T], limit: int = 0) -> list[T]:
-        """Return a list of `model` or `assess` structs.
-
-        Args:
-            what: nodes, jobs, spares, incidents, open-incidents, plans, runs or risk.
-            limit: for incidents, how many of the newest to return; 0 for all.
-        """
+        """Return any of the lists below /v1/view, with items of `kind`. With `limit`, only the newest."""
         return self.call("GET", f"/v1/view/{what}?limit={limit}", list[kind])  # type: ignore[valid-type]
 
     def get(self, what: str, name: str, kind: type[T]) -> T:
         """Return a run, plan or incident by id; or a node's risk or findings, or a job's steps, by name."""
-        return self.call("GET", f"/v1/{what}/{_path(name)}", kind)
+        return self.call("GET", f"/v1/{what}/{quoted(name)}", kind)
 
     def driven_run(self, name: str) -> Run:
         """Return a run. If it is interrupted, a new leader first gets some time to take it up."""
@@ -143,144 +124,73 @@ class Client:
         return run
 
     def plan(self, request: Request) -> Plan:
-        return self._plan("/v1/plan", request)
+        return self._plan(routes.PLAN, request)
 
     def preview(self, request: Request) -> Plan:
         """Return a plan that cannot be applied. It opens no incident and claims no spare."""
-        return self._plan("/v1/preview", request)
+        return self._plan(routes.PREVIEW, request)
 
-    def _plan(self, path: str, request: Request) -> Plan:
+    def _plan(self, route: Route[Request, Plan], request: Request) -> Plan:
         try:
-            return self.call("POST", path, Plan, request, PLAN_S)
+            return self.request(route, request)
         except Refused as error:
             error.is_of_plan = True
             raise
 
     def dry_run(self, plan: str) -> list[DryCall]:
-        return self.call("POST", "/v1/apply", list[DryCall], {"plan": plan, "dry_run": True})
+        return self.call("POST", routes.APPLY.target(), list[DryCall], Apply(plan=plan, dry_run=True))
 
     def apply(self, plan: str, gate: Gate) -> Run:
-        """Start a run and return at once. Follow it with `one("run", ...)` or `events`."""
-        return self.call("POST", "/v1/apply", Run, {"plan": plan, "gate": gate}, PLAN_S)
+        """Start a run and return at once. Follow it with `driven_run` or `events`."""
+        return self.request(routes.APPLY, Apply(plan=plan, gate=gate))
 
     def abort(self, run: str, gate: Gate) -> Run:
-        return self.call("POST", f"/v1/run/{_path(run)}/abort", Run, gate, PLAN_S)
+        return self.request(routes.CONTROL_RUN, gate, run, "abort")
 
     def rollback(self, run: str, gate: Gate) -> Run:
-        return self.call("POST", f"/v1/run/{_path(run)}/rollback", Run, gate, PLAN_S)
+        return self.request(routes.CONTROL_RUN, gate, run, "rollback")
 
     def resume(self, run: str, gate: Gate) -> Run:
-        return self.call("POST", f"/v1/run/{_path(run)}/resume", Run, gate, PLAN_S)
+        return self.request(routes.CONTROL_RUN, gate, run, "resume")
 
     def dry_run_action(self, run: str, verb: str) -> list[DryCall]:
         """Return the calls that abort, rollback or resume would make."""
-        return self.call("POST", f"/v1/run/{_path(run)}/{verb}?dry_run=1", list[DryCall])
+        return self.call("POST", routes.CONTROL_RUN.target(run, verb, dry_run=1), list[DryCall])
 
     def freeze(self, scope: str, gate: Gate) -> list[dict[str, str]]:
-        """Freeze `scope` and return one {"node", "answer"} per node.
-
-        The answer is "ok" or why the node gets the freeze later; with a "refused" key, why it never will.
-        """
-        return self.call("POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
+        return self.request(routes.FREEZE, Freeze(scope=scope, gate=gate), verb="freeze")
 
     def thaw(self, scope: str, gate: Gate) -> list[dict[str, str]]:
-        return self.call("POST", "/v1/thaw", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
-
-    def rollout(self) -> RolloutStatus:
-        """Return whether and where `auto` is armed, and the counts of its rollback criteria."""
-        return self.call("GET", "/v1/rollout", RolloutStatus)
-
-    def rearm(self, gate: Gate) -> RolloutStatus:
-        """Arm `auto` again after it has disarmed itself."""
-        return self.call("POST", "/v1/rollout/rearm", RolloutStatus, gate)
-
-    def notify(self) -> NotifyStatus:
-        """Return who is notified of incidents, what is overdue, and the active silences."""
-        return self.call("GET", "/v1/notify", NotifyStatus)
-
-    def silence(self, request: SilenceRequest) -> Silence:
-        return self.call("POST", "/v1/silence", Silence, request)
-
-    def unsilence(self, name: str, gate: Gate) -> Silence:
-        return self.call("POST", f"/v1/silence/{_path(name)}/end", Silence, gate)
+        return self.request(routes.FREEZE, Freeze(scope=scope, gate=gate), verb="thaw")
 
     def collect(self, request: EvidenceRequest) -> CollectedEvidence:
-        """Collect evidence from a node, or from an incident's node."""
-        found = self.call("POST", "/v1/evidence", CollectedEvidence, request, EVIDENCE_S)
+        """Collect evidence, and copy it to this machine if the controller runs on another."""
+        found = self.request(routes.COLLECT, request)
         if self._home.context is None:
             return found
         from gridctl.client.hosted import fetch_evidence
 
         return fetch_evidence(self.send, found, Path(request.folder))
 
-    def checkpoint(self, verb: str, request: CheckpointRequest, answer: type[T]) -> T:
-        """Run a `gridctl checkpoint` subcommand. Restores and removals are serialized per job."""
-        read_s = 2 * PLAN_S if verb in ("ls", "show", "diff") else RESTORE_S
-        return self.call("POST", f"/v1/checkpoint/{verb}", answer, request, read_s)
-
-    def slurm(self, verb: str, request: SlurmRequest, answer: type[T]) -> tuple[T, str]:
-        """Run a `gridctl slurm` subcommand; return its result and why slurmrestd was skipped, if it was."""
-        return self.call("POST", f"/v1/slurm/{verb}", tuple[answer, str], request, 2 * PLAN_S)  # type: ignore[valid-type]
-
-    def kube_nodes(self) -> list[KubeNodeRow]:
-        """Return the nodes of Kubernetes."""
-        return self.call("GET", "/v1/kube/nodes", list[KubeNodeRow], None, 2 * PLAN_S)
-
-    def kube_jobs(self) -> list[KubeJobRow]:
-        """Return the Jobs of Kubernetes."""
-        return self.call("GET", "/v1/kube/jobs", list[KubeJobRow], None, 2 * PLAN_S)
-
-    def key_statuses(self) -> list[KeyStatus]:
-        """Return the state of each tenant's escrow."""
-        return self.call("GET", "/v1/keys", list[KeyStatus])
-
-    def change_key(self, verb: str, request: KeyRequest) -> KeyStatus:
-        """Split, unlock, lock or merge a tenant's escrow key."""
-        return self.call("POST", f"/v1/keys/{verb}", KeyStatus, request)
-
-    def kube_checks(self) -> list[tuple[str, str]]:
-        """Check the controller's access to Kubernetes; return each check's state and text."""
-        return self.call("GET", "/v1/kube/checks", list[tuple[str, str]], None, 2 * PLAN_S)
-
-    def maintenance(self, verb: str, request: MaintenanceRequest, answer: type[T]) -> T:
-        """Run `maintain/VERB` or `quarantine/VERB`."""
-        return self.call("POST", f"/v1/{verb}", answer, request, 2 * PLAN_S)
-
-    def latencies(self) -> list[Latency]:
-        """Measure latencies now."""
-        return self.call("POST", "/v1/latency", list[Latency], None, EVIDENCE_S)
-
-    def act(self, incident: str, verb: str, act: IncidentAction) -> Incident:
-        """Apply note, link, ack, assign, close, reopen or merge, and return the updated incident."""
-        return self.call("POST", f"/v1/incident/{_path(incident)}/{verb}", Incident, act)
-
     def records(self, nodes: Sequence[str]) -> Iterator[bytes]:
-        """Yield the lines of GET /v1/records: a `Beginning`, then records, and an empty line every second."""
-        yield from self.lines(f"/v1/records?{urlencode([('node', name) for name in nodes])}", RECORDS_S)
+        """Yield the lines of a recording: a `Beginning`, then records, and an empty line every second."""
+        yield from self.lines(routes.RECORDS.target(node=nodes), routes.RECORDS.timeout_s)
 
     def live(self) -> Iterator[Live]:
         """Yield one console update per second until the controller exits."""
-        read_s = RECORDS_S if len(self.controllers.urls) == 1 else SWITCH_S
-        for count, line in enumerate(self.lines("/v1/live", read_s), 1):
+        read_s = routes.LIVE.timeout_s if len(self.controllers.urls) == 1 else SWITCH_S
+        for count, line in enumerate(self.lines(routes.LIVE.target(), read_s), 1):
             yield msgspec.json.decode(line, type=Live)
             if count % _RENEW_LINES == 0:  # a console on a wall runs no other command for months
                 self.renew()
 
-    def cordon(self, node: str, gate: Gate) -> Node:
-        """Cordon a node and return its new state."""
-        return self.call("POST", f"/v1/node/{_path(node)}/cordon", Node, gate, PLAN_S)
-
-    def uncordon(self, node: str, gate: Gate) -> Node:
-        """Uncordon a repaired node and return its new state."""
-        return self.call("POST", f"/v1/node/{_path(node)}/uncordon", Node, gate, PLAN_S)
-
     def stop(self) -> None:
         """Stop the controller. Runs in progress are interrupted and can be resumed."""
-        self.call("POST", "/v1/stop", dict[str, Any])
+        self.request(routes.STOP)
 
     def events(self, after: int = 0) -> Iterator[Record]:
         """Yield journal records after seq `after`, then follow new ones until the controller exits."""
-        for line in self.lines(f"/v1/events?after={after}", None):
+        for line in self.lines(routes.EVENTS.target(after=after), None):
             yield msgspec.json.decode(line, type=Record)
 
     def lines(self, target: str, read_s: float | None) -> Iterator[bytes]:
@@ -382,13 +292,6 @@ def controller_pid(home: Home) -> str:
         return home.lock.read_text(encoding="utf-8", errors="replace").strip()[:20]
     except OSError:
         return ""
-
-
-def _path(name: str) -> str:
-    """Quote a name for use in a URL path. Raises `Refused` for a name that cannot exist."""
-    if not name.strip(".") or len(name) > NAME_CHARS_MAX:
-        raise Refused("unknown-name", f"unknown name {name[:40]!a}")
-    return quote(name, safe="")
 
 
 def _refusal(status: int, body: bytes) -> GridctlError | _Elsewhere:

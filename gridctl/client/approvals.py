@@ -4,7 +4,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from gridctl.client.api import Client, _path
+from gridctl.client import routes
+from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
 from gridctl.model.security.team import APPROVAL_HEADER, Approval, ApprovalRequest
@@ -14,12 +15,12 @@ POLL_S = 0.5
 
 def ask(client: Client, request: ApprovalRequest) -> Approval:
     """Ask for approval; or return the caller's open request for the same action."""
-    return client.call("POST", "/v1/approval", Approval, request)
+    return client.request(routes.ASK_APPROVAL, request)
 
 
 def answer(client: Client, name: str, verb: str, gate: Gate) -> Approval:
     """Approve or deny a request."""
-    return client.call("POST", f"/v1/approval/{_path(name)}/{verb}", Approval, gate)
+    return client.request(routes.ANSWER_APPROVAL, gate, name, verb)
 
 
 @contextmanager

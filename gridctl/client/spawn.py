@@ -5,8 +5,9 @@ import fcntl
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from gridctl.client import routes
 from gridctl.client.api import Client, controller_pid, is_listening
 from gridctl.client.transport import SOCKET
 from gridctl.errors import ConfigError, ControllerTimeout, GridctlError, NoResponse
@@ -129,14 +130,14 @@ class Connector:
 def stop_running(home: Home, request: "StopRequest") -> str:
     """Stop the controller so that it stays stopped. Return its pid, or "" if none was running."""
     if home.context:
-        return str(connect_running(home).call("POST", "/v1/stop", dict[str, Any], request)["pid"])
+        return str(connect_running(home).request(routes.STOP, request)["pid"])
     pid, until_s = "", time.monotonic() + START_S
     while home.lock.exists() and _locked(home):
         if time.monotonic() > until_s:
             raise ControllerTimeout(f"the controller does not stop: `kill -9 {controller_pid(home)}` ends it")
         if not pid and (running := _running(home)):  # it may still be starting
             pid = str(running.health()["pid"])
-            Client(home).call("POST", "/v1/stop", dict[str, Any], request)
+            Client(home).request(routes.STOP, request)
         elif pid and controller_pid(home) not in (pid, "") and is_listening(home):
             raise GridctlError(f"controller {pid} stopped, but another has started: is it a system service?")
         time.sleep(POLL_S)

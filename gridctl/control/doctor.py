@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import gridctl
 from gridagent.common.plural import plural
 from gridagent.wire import NodeStatus
-from gridctl.client.protection import protection_of
+from gridctl.client import routes
+from gridctl.client.queries import protection_of
 from gridctl.control import connect
 from gridctl.control.hosted.checks import Check, check_files, guarded
 from gridctl.errors import GridctlError, NoResponse, Refused
@@ -49,18 +50,18 @@ def _live(home: Home) -> Iterator[Check]:
         if warning := lag_warning(health.get("lag_s", 0.0)):
             yield Check(what="controller lag", state="warn", text=warning)
         with contextlib.suppress(Refused):  # an older controller has no rollout
-            yield from _rollout(controller.rollout())
+            yield from _rollout(controller.request(routes.ROLLOUT))
         with contextlib.suppress(Refused):  # an older controller knows no Kubernetes
-            for state, text in controller.kube_checks():
+            for state, text in controller.request(routes.KUBE_CHECKS):
                 yield Check(what="kubernetes", state=state, text=text)
         with contextlib.suppress(Refused):  # nor attestation
-            yield from _attestation(controller.call("POST", "/v1/attest/status", Attestations, Selection()))
+            yield from _attestation(controller.request(routes.ATTESTATIONS, Selection()))
         with contextlib.suppress(Refused):  # an older controller splits no keys
-            for key in controller.key_statuses():
+            for key in controller.request(routes.KEYS):
                 if key.todo:
                     state = "fail" if key.state in ("locked", "unreadable") else "warn"
                     yield Check(what="escrow", state=state, text=f"tenant {key.tenant}: {key.todo}")
-        notices = controller.notify()
+        notices = controller.request(routes.NOTIFY)
         if notices.read_only:
             text = f"NOBODY IS NOTIFIED of incidents by this controller: {notices.read_only}"
             yield Check(what="people", state="warn", text=text)

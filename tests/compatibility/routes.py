@@ -26,8 +26,10 @@ def choices(segment):
 
 
 def paths(template):
-    if template == "/v1/view/{what}":  # its handler knows the names, and the docs promise them
-        docs = (Path(gridctl.__file__).parents[1] / "docs/internals/formats.md").read_text()
+    if (
+        template == "/v1/view/{what}"
+    ):  # up to dbd376b4: its handler knows the names, and the docs promise them
+        docs = (Path(gridctl.__file__).parents[1] / "docs/api.md").read_text()
         template = "/v1/view/{what:" + re.search("/v1/view/{(.*?)}", docs)[1].replace(",", "|") + "}"
     parts = [choices(part) if part.startswith("{") else [part] for part in template.split("/")]
     return map("/".join, itertools.product(*parts))
@@ -37,8 +39,12 @@ def routes():
     with mock.patch.object(api.web.Application, "add_routes") as added:
         api.Service(mock.MagicMock()).application()
     controller = server.Service(mock.MagicMock(), mock.MagicMock())
-    for name, table in (("controller", controller.routes), ("agent", added.call_args.args[0])):
-        yield from (f"{name} {route.method} {path}" for route in table for path in paths(route.path))
+    served = controller.handlers if hasattr(controller, "handlers") else controller.routes
+    for name, table in (("controller", served), ("agent", added.call_args.args[0])):
+        for route in table:
+            yield from (
+                f"{name} {route.method} {path}" for path in paths(getattr(route, "pattern", route.path))
+            )
     yield from LISTENING
 
 

@@ -29,13 +29,12 @@ from gridctl.cli.page import (
     to_full_builtins,
     where_option,
 )
+from gridctl.client import routes
 from gridctl.errors import UsageError
 from gridctl.model.display.units import size
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
 from gridctl.model.recovery.checkpoints import (
-    Catalog,
-    Checkpoint,
     CheckpointRequest,
     Exported,
     Trial,
@@ -120,7 +119,7 @@ def ls(
 
     Reads the manifests; chunks are only listed, not read.
     """
-    found = Console.of(context).controller.checkpoint("ls", CheckpointRequest(name=job), Catalog)
+    found = Console.of(context).controller.request(routes.CHECKPOINTS, CheckpointRequest(name=job))
     empty = "no checkpoints: `gridctl checkpoint start JOB` schedules them"
     if job:
         empty += f". Only the exact name {job!r} was looked up; `gridctl checkpoint ls` lists all"
@@ -132,7 +131,7 @@ def ls(
 @app.command()
 def show(context: typer.Context, name: Name, output: Output = Format.table) -> None:
     """Show a checkpoint's origin, parts and copies."""
-    checkpoint = Console.of(context).controller.checkpoint("show", CheckpointRequest(name=name), Checkpoint)
+    checkpoint = Console.of(context).controller.request(routes.CHECKPOINT, CheckpointRequest(name=name))
     first = checkpoint.shards[0]
     facts: list[tuple[str, object]] = [
         *(
@@ -320,7 +319,7 @@ def pin(
 ) -> None:
     """Protect a checkpoint from removal, except in memory."""
     console = Console.of(context)
-    checkpoint = console.controller.checkpoint("show", CheckpointRequest(name=name), Checkpoint)
+    checkpoint = console.controller.request(routes.CHECKPOINT, CheckpointRequest(name=name))
     gate = _confirm(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes)
     found = (checkpoints.UNPIN if remove else checkpoints.PIN).call(console.controller, checkpoint.id, gate)
     present(listing([found], CHECKPOINTS, ""), output)
@@ -359,7 +358,7 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
     console = Console.of(context)
     console.require_writable("rotate a key")
     request = CheckpointRequest(name=tenant, gate=to_gate(consent(tenant, yes=yes, reason=reason)))
-    for job in console.controller.checkpoint("rotate", request, list[str]):
+    for job in console.controller.request(routes.CHECKPOINT_KEY, request, verb="rotate"):
         print_notice(
             f"to switch {job} to the new key, run `gridctl checkpoint start {job}`,"
             f" and `gridctl replicate {job}` for snapshots"
@@ -384,11 +383,11 @@ def retire(
     Checkpoints encrypted under the destroyed keys can never be read again.
     """
     console, request = Console.of(context), CheckpointRequest(name=tenant, force=force)
-    unreadable = console.controller.checkpoint("retire", request, list[str])
+    unreadable = console.controller.request(routes.CHECKPOINT_KEY, request, verb="retire")
     page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
     if not dry_run:
         confirmation = _confirm(console, page, tenant, reason, yes=yes)
-        console.controller.checkpoint("retire", replace(request, gate=confirmation), list[str])
+        console.controller.request(routes.CHECKPOINT_KEY, replace(request, gate=confirmation), verb="retire")
         print_notice("earlier backups still hold the destroyed keys: create a new one, and delete those")
     present(page, Format.table)
 

@@ -9,6 +9,7 @@ from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
+from gridctl.client import routes
 from gridctl.common import contexts
 from gridctl.model.display.lag import lag_warning
 from gridctl.model.security.team import StopRequest
@@ -65,7 +66,7 @@ def start(context: typer.Context, listen: Listen = "") -> None:
         check_listen(listen)
     console.home.stopped_file.unlink(missing_ok=True)
     if listen:
-        console.controller.call("POST", "/v1/listen", str, listen)
+        console.controller.request(routes.LISTEN, listen)
     health = console.controller.health()
     print_notice(f"controller {health['pid']} listens on {health.get('url') or console.home.socket}")
 

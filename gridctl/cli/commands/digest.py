@@ -25,7 +25,7 @@ def digest(
     Lists each fault with its recovery, the automatic swaps, and the nodes that are still out. `?` is an
     unknown figure. CSV has a row for each fault and swap.
     """
-    from gridctl.client.digest import fetch_digest
+    from gridctl.client.queries import fetch_digest
     from gridctl.history.query.ask import parse_time
     from gridctl.notify.digest import lines
 

@@ -18,7 +18,7 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.follow import Detach, confirm_and_apply, follow
 from gridctl.cli.output import STALLED, Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
-from gridctl.client.stalls import stalls_of
+from gridctl.client.queries import stalls_of
 from gridctl.errors import Refused
 from gridctl.model.display.plan_text import Fact
 from gridctl.model.fleet import Job

@@ -25,8 +25,7 @@ from gridctl.cli.page import (
     where_option,
 )
 from gridctl.cli.stalls import risk_facts, stall_facts
-from gridctl.client.protection import protection_of
-from gridctl.client.stalls import stalls_of
+from gridctl.client.queries import protection_of, stalls_of
 from gridctl.errors import Refused
 from gridctl.model.display.lag import lag_warning
 from gridctl.model.display.live import shown_state

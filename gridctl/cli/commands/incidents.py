@@ -23,7 +23,7 @@ from gridctl.cli.page import (
     where_option,
 )
 from gridctl.cli.stalls import stall_facts
-from gridctl.client.stalls import stalls_of
+from gridctl.client.queries import stalls_of
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.display import units
 from gridctl.model.price import AT_ASSUMED, dollars

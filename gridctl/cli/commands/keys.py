@@ -14,6 +14,7 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.client import routes
 from gridctl.errors import Refused, UsageError
 from gridctl.model.cluster import hostlist
 from gridctl.model.plans import Gate
@@ -41,7 +42,7 @@ def status(
     context: typer.Context, where: Annotated[str, where_option(STATUSES)] = "", output: Output = Format.table
 ) -> None:
     """Show each tenant's escrow key, and whose shares it waits for."""
-    found = Console.of(context).controller.key_statuses()
+    found = Console.of(context).controller.request(routes.KEYS)
     present(listing(found, STATUSES, "no escrow keys: a job's first checkpoint makes one", where), output)
 
 
@@ -81,7 +82,9 @@ def split(
     )
     gate = to_gate(consent(tenant, yes=yes, reason=reason))
     # Nothing depends on a proposal, and a refusal leaves no shares lying about.
-    found = console.controller.change_key("split", KeyRequest(tenant=tenant, gate=gate, split=made))
+    found = console.controller.request(
+        routes.KEY_SPLIT, KeyRequest(tenant=tenant, gate=gate, split=made), verb="split"
+    )
     shares.write(folder, tenant, made, dealt)
     print_notice(f"Give each holder their file from {folder}, then delete it there.")
     _report(found)
@@ -104,7 +107,7 @@ def unlock(
     console.require_writable("unlock a key")
     for words in [read_share(path) for path in share or ["-"]]:
         request = KeyRequest(tenant=tenant, gate=Gate(who=who()), share=words)
-        found = console.controller.change_key("unlock", request)
+        found = console.controller.request(routes.KEY_LOCK, request, verb="unlock")
         print_notice("the share is valid")
     _report(found)
 
@@ -118,7 +121,7 @@ def lock(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reaso
     console = Console.of(context)
     console.require_writable("lock a key")
     gate = to_gate(consent(tenant, yes=yes, reason=reason))
-    _report(console.controller.change_key("lock", KeyRequest(tenant=tenant, gate=gate)))
+    _report(console.controller.request(routes.KEY_LOCK, KeyRequest(tenant=tenant, gate=gate), verb="lock"))
 
 
 @app.command()
@@ -135,8 +138,8 @@ def merge(
     console = Console.of(context)
     console.require_writable("merge a key")
     gate = to_gate(consent(tenant, yes=yes, reason=reason))
-    found = console.controller.change_key(
-        "merge", KeyRequest(tenant=tenant, gate=gate, shares_lost=shares_lost)
+    found = console.controller.request(
+        routes.KEY_SPLIT, KeyRequest(tenant=tenant, gate=gate, shares_lost=shares_lost), verb="merge"
     )
     _report(found)
     if found.split:

@@ -7,6 +7,7 @@ import typer
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.client import routes
 from gridctl.model.cluster.hostlist import compress
 
 app = typer.Typer(no_args_is_help=True, help="List Kubernetes's nodes and Jobs.")
@@ -37,7 +38,7 @@ def nodes(
     context: typer.Context, where: Annotated[str, where_option(NODES)] = "", output: Output = Format.table
 ) -> None:
     """List the cluster's nodes and who cordoned them."""
-    found = Console.of(context).controller.kube_nodes()
+    found = Console.of(context).controller.request(routes.KUBE_NODES)
     present(listing(found, NODES, "the cluster has no nodes", where), output)
 
 
@@ -46,5 +47,5 @@ def jobs(
     context: typer.Context, where: Annotated[str, where_option(JOBS)] = "", output: Output = Format.table
 ) -> None:
     """List the cluster's Jobs and what trains in them."""
-    found = Console.of(context).controller.kube_jobs()
+    found = Console.of(context).controller.request(routes.KUBE_JOBS)
     present(listing(found, JOBS, "no Jobs in the watched namespaces", where), output)

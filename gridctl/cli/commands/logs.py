@@ -13,7 +13,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.job_names import resolve
 from gridctl.cli.output import Column, Format, as_csv, as_json, as_yaml, emit, print_notice
 from gridctl.cli.page import Output
-from gridctl.client.logs import POLL_S, fetch_logs
+from gridctl.client.queries import POLL_S, fetch_logs
 from gridctl.common.visible import visible
 from gridctl.errors import NoResponse, UsageError
 from gridctl.model.display.logs import LogLine, LogQuery, Logs

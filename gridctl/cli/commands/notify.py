@@ -10,6 +10,7 @@ from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
+from gridctl.client import routes
 from gridctl.model.display.notices import NotifyStatus, format_matchers
 
 app = typer.Typer(no_args_is_help=True, help="Test, inspect or silence notifications.")
@@ -44,7 +45,7 @@ TEST_RESULTS = (
 @app.command()
 def status(context: typer.Context, output: Output = Format.table) -> None:
     """Show receivers, undelivered notifications and silences."""
-    present(_status_page(Console.of(context).controller.notify()), output)
+    present(_status_page(Console.of(context).controller.request(routes.NOTIFY)), output)
 
 
 def _status_page(found: NotifyStatus) -> Page:

@@ -11,6 +11,7 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
+from gridctl.client import routes
 from gridctl.errors import Refused
 from gridctl.model.recovery.rollout import RolloutStatus
 
@@ -77,7 +78,7 @@ def status(context: typer.Context, output: Output = Format.table) -> None:
 
     Shows the rollout's stage, and the count of each rollback criterion.
     """
-    present(_status_page(Console.of(context).controller.rollout()), output)
+    present(_status_page(Console.of(context).controller.request(routes.ROLLOUT)), output)
 
 
 @app.command()
@@ -91,7 +92,7 @@ def rearm(
     console = Console.of(context)
     console.require_writable("policy rearm")
     if not yes:
-        if (before := console.controller.rollout()).state != "disarmed":
+        if (before := console.controller.request(routes.ROLLOUT)).state != "disarmed":
             raise Refused("not-now", "`auto` has not disarmed itself: see `gridctl policy status`")
         print_notice(f"disarmed by {before.why}")
         print_notice(f"this arms `auto` for {before.scope}")

@@ -22,6 +22,7 @@ from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, print_preview, to_full_builtins
+from gridctl.client import routes
 from gridctl.errors import GridctlError, NoResponse, UsageError
 from gridctl.model.display.units import duration, rate, size
 from gridctl.model.plans import Gate
@@ -115,8 +116,6 @@ def rehearse(
     7 unless all losses and final states are known to be bit-identical, and with 6 if it was stopped.
     Ctrl-C stops it and cleans up.
     """
-    from gridctl.client.rehearsals import Rehearsals
-
     console, deadline_s = Console.of(context), DEADLINE_S if deadline is None else deadline
     if [bool(nodes), local, bool(stop)].count(True) != 1:
         raise UsageError("give one of --nodes HOSTLIST, --local and --stop ID")
@@ -136,7 +135,9 @@ def rehearse(
     if stop:
         found = console.controller.get("rehearsal", stop, Rehearsal)
         if not dry_run:
-            found = Rehearsals(console.controller).stop(stop, to_gate(consent(stop, yes=yes, reason=reason)))
+            found = console.controller.request(
+                routes.REHEARSAL_STOP, to_gate(consent(stop, yes=yes, reason=reason)), stop
+            )
         present(_page(found), output)
         return
 
@@ -157,7 +158,7 @@ def rehearse(
         ended = _run_locally(request, confirm)
         _record(console, ended)
     else:
-        gate = confirm(Rehearsals(console.controller).preview(request))
+        gate = confirm(console.controller.request(routes.REHEARSAL_PREVIEW, request))
         ended = _run(console.controller, replace(request, gate=gate))
     present(_page(ended), output)
     _write_report(ended, report)
@@ -241,26 +242,22 @@ def _write_report(rehearsal: Rehearsal, path: Path | None) -> None:
 
 def _record(console: Console, rehearsal: Rehearsal) -> None:
     """Journal a local result in the user's own fleet. A failure must not cost them the report."""
-    from gridctl.client.rehearsals import Rehearsals
-
     if console.home.context is None and not console.home.fleet_file.exists():
         print_notice("the result is not journaled: this home has no fleet, so this report is the only copy")
         return
     try:
-        Rehearsals(console.controller).record(rehearsal)
+        console.controller.request(routes.REHEARSAL_RECORD, rehearsal)
     except GridctlError as error:
         print_notice(f"the result is not journaled: {error}")
 
 
 def _run(client: "Client", request: RehearsalRequest) -> Rehearsal:
     """Start a rehearsal and follow it to its end; stop it if this command is interrupted."""
-    from gridctl.client.rehearsals import Rehearsals
-
     signals: list[int] = []
     # Not an exception, which could come between the start and the answer that has the id.
     before = {number: signal.signal(number, lambda got, _: signals.append(got)) for number in _STOP_SIGNALS}
     try:
-        rehearsal, shown = Rehearsals(client).start(request), set()
+        rehearsal, shown = client.request(routes.REHEARSAL_START, request), set()
         while rehearsal.state == "running" and not signals:
             for position, trial in enumerate(rehearsal.trials, 1):
                 if trial.state == "running" and trial.name not in shown:
@@ -276,7 +273,9 @@ def _run(client: "Client", request: RehearsalRequest) -> Rehearsal:
         for number, handler in before.items():
             signal.signal(number, handler)
     if signals:
-        stopped = Rehearsals(client).stop(rehearsal.id, Gate(who=who(), reason="interrupted", yes=True))
+        stopped = client.request(
+            routes.REHEARSAL_STOP, Gate(who=who(), reason="interrupted", yes=True), rehearsal.id
+        )
         print_preview(_page(stopped))
         raise typer.Exit(Exit.INTERRUPTED)
     return rehearsal

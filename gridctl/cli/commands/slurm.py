@@ -12,8 +12,9 @@ from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Console, Reason, Yes, node_names, to_gate
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
+from gridctl.client import routes
 from gridctl.model.cluster.hostlist import compress
-from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
+from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 
 app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or reserve nodes; signal jobs.")
@@ -50,14 +51,16 @@ RESERVATIONS = (
 )
 
 
-def _add_list_command(what: str, kind: Any, columns: Sequence[Column], text: str) -> None:
+def _add_list_command(
+    what: str, route: routes.Route[SlurmRequest, Any], columns: Sequence[Column], text: str
+) -> None:
     @app.command(what, help=text)
     def command(
         context: typer.Context,
         where: Annotated[str, where_option(columns)] = "",
         output: Output = Format.table,
     ) -> None:
-        found, fallback_note = Console.of(context).controller.slurm(what, SlurmRequest(), kind)
+        found, fallback_note = Console.of(context).controller.request(route, SlurmRequest())
         present(listing(found, columns, f"Slurm has no {what}", where), output)
         if fallback_note:
             print_notice(fallback_note)
@@ -76,9 +79,9 @@ def _add_change_command(verb: str, text: str) -> None:
         change(context, verb, SlurmRequest(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
-_add_list_command("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who drained them.")
-_add_list_command("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
-_add_list_command("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
+_add_list_command("nodes", routes.SLURM_NODES, NODES, "List Slurm's nodes and who drained them.")
+_add_list_command("jobs", routes.SLURM_JOBS, JOBS, "List Slurm's jobs and their steps.")
+_add_list_command("reservations", routes.SLURM_RESERVATIONS, RESERVATIONS, "List Slurm's reservations.")
 _add_change_command("drain", "Drain nodes. Another person's reason is never overwritten.")
 _add_change_command(
     "resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained."

@@ -13,9 +13,10 @@ from gridctl.cli.confirm import consent
 from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, listing, local_time, present
+from gridctl.client import routes
 from gridctl.common import contexts
 from gridctl.errors import UsageError
-from gridctl.model.security.team import Approval, Member, TrustRequest
+from gridctl.model.security.team import Approval, TrustRequest
 
 app = typer.Typer(help="Invite colleagues to this controller, and list them.", no_args_is_help=True)
 
@@ -77,14 +78,12 @@ def invite(
 @app.command("list")
 def list_members(context: typer.Context, output: Output = Format.table) -> None:
     """List the people who have a valid certificate."""
-    present(
-        listing(Console.of(context).controller.call("GET", "/v1/team", list[Member]), MEMBERS, ""), output
-    )
+    present(listing(Console.of(context).controller.request(routes.TEAM), MEMBERS, ""), output)
 
 
 def approvals(context: typer.Context, output: Output = Format.table) -> None:
     """List the actions that wait for a second person."""
-    found = Console.of(context).controller.call("GET", "/v1/approvals", list[Approval])
+    found = Console.of(context).controller.request(routes.APPROVALS)
     present(listing(found, APPROVALS, "nothing waits for approval"), output)
 
 

@@ -9,6 +9,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.client import routes
 from gridctl.model.cluster.topology import Place
 
 
@@ -57,7 +58,7 @@ def latency(
     Covers pairs within and across racks. This is the kernel's TCP round-trip time between the agents'
     addresses, not RDMA. Exits with 7 unless all pairs meet the SLO.
     """
-    found = Console.of(context).controller.latencies()
+    found = Console.of(context).controller.request(routes.LATENCY)
     present(listing(found, LATENCIES, "fewer than two nodes respond", where), output)
     if not (found and all(link.met for link in found)):
         raise typer.Exit(Exit.NOT_VERIFIED)

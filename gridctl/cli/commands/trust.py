@@ -22,6 +22,7 @@ from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
+from gridctl.client import routes
 from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
 from gridctl.model.cluster import hostlist
@@ -58,7 +59,7 @@ def local_who(home: Home) -> str:
 def change_trust(console: Console, verb: str, request: TrustRequest) -> TrustChange:
     """Enrol, invite or revoke: through a context's controller, or in this home, which needs none."""
     if console.home.context:
-        return console.controller.call("POST", f"/v1/trust/{verb}", TrustChange, request)
+        return console.controller.request(routes.CHANGE_TRUST, request, verb=verb)
     from gridctl.control.fleet.trust import admissions
 
     gate = replace(request.gate, who=local_who(console.home))

@@ -7,6 +7,7 @@ import typer
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console
 from gridctl.cli.output import print_notice
+from gridctl.client import routes
 from gridctl.errors import NoResponse
 from gridctl.home import Home
 from gridctl.model.security.team import StopRequest
@@ -51,9 +52,7 @@ def _take_over(home: Home, listen: str) -> bool:
         return False
     if not client.health().get("background"):
         return False
-    client.call(
-        "POST", "/v1/listen", str, listen
-    )  # an unusable address must not cost the fleet its controller
+    client.request(routes.LISTEN, listen)  # an unusable address must not cost the fleet its controller
     pid = stop_running(home, StopRequest(who=who(), reason="`gridctl watch` takes over"))
     print_notice(f"took over from controller {pid}, which ran in the background")
     return True

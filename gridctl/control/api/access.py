@@ -1,14 +1,15 @@
 """Decide who sent a request, and whether their role allows it."""
 
 import asyncio
-from collections.abc import Iterable
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from gridctl.control.api.routes import ADMISSION, Admission, Route
+from gridctl.client.routes import Route
+from gridctl.control.api.call import ADMISSION, Admission
 from gridctl.errors import Refused
 from gridctl.journal.state import ACTOR
 from gridctl.model.security.team import ADMIN, Caller
@@ -26,17 +27,16 @@ class Denied(Refused):
 
 
 class Access:
-    """Guards one application. `remote`: it is served over TLS, not on the owner's Unix socket."""
+    """Checks roles for one application. With `remote` it is served over TLS, else on the owner's socket."""
 
     def __init__(self, trust: Path, *, remote: bool) -> None:
         self._trust, self._remote = trust, remote
-        self._routes: dict[web.AbstractRoute, Route] = {}
+        self._routes: dict[web.AbstractRoute, Route[Any, Any]] = {}
 
-    def add(self, app: web.Application, routes: Iterable[Route]) -> None:
-        """Add routes to the application."""
-        for route in routes:
-            for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
-                self._routes[app.router.add_route(method, route.path, route.handler)] = route
+    def add(self, app: web.Application, route: Route[Any, Any], handler: Handler) -> None:
+        """Add a route to the application. One that is added in another way is refused to everybody."""
+        for method in ("GET", "HEAD") if route.method == "GET" else (route.method,):
+            self._routes[app.router.add_route(method, route.pattern, handler)] = route
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:

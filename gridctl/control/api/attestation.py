@@ -1,11 +1,11 @@
-"""The routes of `gridctl attest`."""
+"""Handlers of the routes of `gridctl attest`. Only an admin changes what counts as attested."""
 
 import tomllib
 
 import msgspec
-from aiohttp import web
 
-from gridctl.control.api.routes import Route, any_segment, json_response, read_body
+from gridctl.client import routes
+from gridctl.control.api.call import Call, Handlers
 from gridctl.control.api.selection import select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
@@ -16,92 +16,88 @@ from gridctl.model.security.attestation import (
     BASELINE,
     Attestation,
     Attestations,
+    Baseline,
     BaselineApproval,
     Selection,
 )
-from gridctl.model.security.team import ADMIN, OPERATOR, VIEWER
 from gridctl.runbook.engine.gates import check_confirmed
 from gridctl.trust import write_file
 from gridctl.trust.tpm.baseline import baseline
 
+handlers = Handlers()
 
-class AttestationRoutes:
-    """Only an admin changes what counts as attested."""
 
-    def __init__(self, fleet: FleetState) -> None:
-        self._fleet = fleet
+@handlers.add(routes.ATTESTATIONS)
+async def _status(call: Call[Selection]) -> Attestations:
+    fleet = call.fleet
+    names = select_nodes(fleet, (await call.body()).nodes)
+    verdicts = [fleet.attestor.verdict(fleet.nodes[name]) for name in names]
+    return Attestations(mode=fleet.policy.attestation_mode, nodes=verdicts)
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("POST", "/v1/attest/status", VIEWER, self._status),
-            Route("POST", "/v1/attest/verify", OPERATOR, self._verify),
-            Route("POST", "/v1/attest/baseline", OPERATOR, self._baseline),
-            Route("POST", "/v1/attest/save", ADMIN, self._save),
-            Route("POST", f"/v1/attest/{any_segment('name')}/forget", ADMIN, self._forget),
-        ]
 
-    async def _status(self, request: web.Request) -> web.StreamResponse:
-        fleet, names = self._fleet, select_nodes(self._fleet, (await read_body(request, Selection)).nodes)
-        verdicts = [fleet.attestor.verdict(fleet.nodes[name]) for name in names]
-        return json_response(Attestations(mode=fleet.policy.attestation_mode, nodes=verdicts))
+@handlers.add(routes.ATTEST)
+async def _verify(call: Call[Selection]) -> Attestations:
+    verdicts = await _quote(call.fleet, await call.body())
+    return Attestations(mode=call.fleet.policy.attestation_mode, nodes=verdicts)
 
-    async def _verify(self, request: web.Request) -> web.StreamResponse:
-        verdicts = await self._quote(await read_body(request, Selection))
-        return json_response(Attestations(mode=self._fleet.policy.attestation_mode, nodes=verdicts))
 
-    async def _baseline(self, request: web.Request) -> web.StreamResponse:
-        selection = await read_body(request, Selection)
-        verdicts, named = await self._quote(selection), bool(split(selection.nodes))
-        return json_response(baseline(verdicts, self._fleet.policy.attestation, named=named))
+@handlers.add(routes.MEASURE_BASELINE)
+async def _baseline(call: Call[Selection]) -> Baseline:
+    selection = await call.body()
+    verdicts, named = await _quote(call.fleet, selection), bool(split(selection.nodes))
+    return baseline(verdicts, call.fleet.policy.attestation, named=named)
 
-    async def _save(self, request: web.Request) -> web.StreamResponse:
-        fleet, approval = self._fleet, await read_body(request, BaselineApproval)
-        self._check_may_change(BASELINE, approval.gate)
-        path = fleet.home.policy_file.resolve()
-        text = "; ".join(f"{reference.name} for {reference.nodes}" for reference in approval.references)
-        try:
-            before, mode = (path.read_bytes(), path.stat().st_mode & 0o777) if path.exists() else (b"", 0o644)
-            after = before + "".join(f"\n{reference.as_toml()}" for reference in approval.references).encode()
-            tomllib.loads(after.decode("utf-8-sig"))  # an inline table cannot be added to
-            write_file(path, after, mode)
-        except (OSError, ValueError) as error:
-            advice = "add what `gridctl attest baseline` prints by hand"
-            raise ConfigError(f"cannot add to {path} ({error}): {advice}") from None
-        try:
-            self._audit(
-                BASELINE,
-                approval.gate,
-                text,
-                references=msgspec.to_builtins(approval.references, str_keys=True),
-            )
-        except Refused:
-            write_file(path, before, mode)
-            raise
-        fleet.refresh()
-        return json_response(f"added to policy.toml: {text}")
 
-    async def _forget(self, request: web.Request) -> web.StreamResponse:
-        name, gate = request.match_info["name"], await read_body(request, Gate)
-        self._check_may_change(name, gate)
-        if (binding := self._fleet.state.attestations.bindings.get(name)) is None:
-            raise Refused("unknown-node", f"no TPM is bound to {name[:60]!a}: see `gridctl attest status`")
-        self._audit(FORGOTTEN, gate, f"endorsement key {binding.endorsement_key}", node=name)
-        self._fleet.attestor.show(name)
-        return json_response(f"forgot the TPM of {name}; its next attestation binds the one that it has then")
+@handlers.add(routes.SAVE_BASELINE)
+async def _save(call: Call[BaselineApproval]) -> str:
+    fleet, approval = call.fleet, await call.body()
+    _check_may_change(fleet, BASELINE, approval.gate)
+    path = fleet.home.policy_file.resolve()
+    text = "; ".join(f"{reference.name} for {reference.nodes}" for reference in approval.references)
+    try:
+        before, mode = (path.read_bytes(), path.stat().st_mode & 0o777) if path.exists() else (b"", 0o644)
+        after = before + "".join(f"\n{reference.as_toml()}" for reference in approval.references).encode()
+        tomllib.loads(after.decode("utf-8-sig"))  # an inline table cannot be added to
+        write_file(path, after, mode)
+    except (OSError, ValueError) as error:
+        advice = "add what `gridctl attest baseline` prints by hand"
+        raise ConfigError(f"cannot add to {path} ({error}): {advice}") from None
+    try:
+        references = msgspec.to_builtins(approval.references, str_keys=True)
+        _audit(fleet, BASELINE, approval.gate, text, references=references)
+    except Refused:
+        write_file(path, before, mode)
+        raise
+    fleet.refresh()
+    return f"added to policy.toml: {text}"
 
-    def _check_may_change(self, name: str, gate: Gate) -> None:
-        self._fleet.refresh()
-        self._fleet.check_may_act()
-        self._fleet.check_config_and_journal()
-        check_confirmed(name, gate)
 
-    def _audit(self, what: str, gate: Gate, value: str, **more: object) -> None:
-        self._fleet.state.append(
-            "audit", {"what": what, "who": gate.who, "reason": gate.reason, "value": value, **more}
-        )
+@handlers.add(routes.FORGET_TPM)
+async def _forget(call: Call[Gate]) -> str:
+    name, gate = call.name, await call.body()
+    _check_may_change(call.fleet, name, gate)
+    if (binding := call.fleet.state.attestations.bindings.get(name)) is None:
+        raise Refused("unknown-node", f"no TPM is bound to {name[:60]!a}: see `gridctl attest status`")
+    _audit(call.fleet, FORGOTTEN, gate, f"endorsement key {binding.endorsement_key}", node=name)
+    call.fleet.attestor.show(name)
+    return f"forgot the TPM of {name}; its next attestation binds the one that it has then"
 
-    async def _quote(self, selection: Selection) -> list[Attestation]:
-        fleet, names = self._fleet, select_nodes(self._fleet, selection.nodes)
-        fleet.check_config_and_journal()  # a verdict by the previous policy would mislead
-        await fleet.poll_now({name for name in names if not fleet.nodes[name].reachable})
-        return await fleet.attestor.attest_all(names)
+
+def _check_may_change(fleet: FleetState, name: str, gate: Gate) -> None:
+    fleet.refresh()
+    fleet.check_may_act()
+    fleet.check_config_and_journal()
+    check_confirmed(name, gate)
+
+
+def _audit(fleet: FleetState, what: str, gate: Gate, value: str, **more: object) -> None:
+    fleet.state.append(
+        "audit", {"what": what, "who": gate.who, "reason": gate.reason, "value": value, **more}
+    )
+
+
+async def _quote(fleet: FleetState, selection: Selection) -> list[Attestation]:
+    names = select_nodes(fleet, selection.nodes)
+    fleet.check_config_and_journal()  # a verdict by the previous policy would mislead
+    await fleet.poll_now({name for name in names if not fleet.nodes[name].reachable})
+    return await fleet.attestor.attest_all(names)

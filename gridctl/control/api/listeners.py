@@ -12,13 +12,13 @@ from typing import Any
 from aiohttp import web
 
 from gridagent.common.http_log import server_log
+from gridctl.client import routes
 from gridctl.client.spawn import BACKGROUND, LISTEN_OFF, check_not_stopped, split_listen
-from gridctl.control.api.routes import Route, caller, json_response, read_body
+from gridctl.control.api.call import Call
 from gridctl.control.api.server import Service
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.trust import joins
 from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.model.security.team import ADMIN
 from gridctl.trust import Authority, serve_join
 
 log = logging.getLogger("gridctl.control")
@@ -32,7 +32,7 @@ async def listening(controller: Controller, stop: asyncio.Event, listen: str) ->
         check_not_stopped(home)  # it may have waited for the lock of the one that was just stopped
     home.stopped_file.unlink(missing_ok=True)
     port = _Port(controller, service)
-    service.routes.append(Route("POST", "/v1/listen", ADMIN, port.handle, leader=False))
+    service.handlers[routes.LISTEN] = port.handle
     runner = web.AppRunner(
         service.application(), access_log=None, shutdown_timeout=1.0, logger=server_log("gridctl.http")
     )
@@ -91,15 +91,15 @@ class _Port:
         if close:
             await close()
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        if caller(request).remote:
+    async def handle(self, call: Call[str]) -> str:
+        if call.caller.remote:
             raise Refused("forbidden", "the address can only be changed on the controller's own machine")
-        listen, url = await read_body(request, str), self._service.url
+        listen, url = await call.body(), self._service.url
         if self._controller.fleet.role.name != "single" and url != f"https://{listen}":
             raise Refused("not-now", f"the other controllers know this one as {url}: change that in ha.toml")
         # In a context of its own, or the port's connections would inherit this caller as their actor.
         await asyncio.create_task(self.open(listen), context=contextvars.Context())
-        return json_response(self._service.url)
+        return self._service.url
 
     def _audit(self, data: dict[str, Any]) -> None:
         self._controller.fleet.state.append("audit", {"what": "join", **data})

@@ -6,21 +6,18 @@ from collections.abc import Iterator, Mapping
 from itertools import islice, pairwise
 from math import inf
 
-from aiohttp import web
-
 from gridagent.journal import Tail
 from gridagent.wire import job_of, uid_in
 from gridagent.wire.output import LINES_MAX, OutputQuery, OutputSegment
 from gridctl.common.visible import visible
+from gridctl.control.api.call import Call, shielded
 from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW, TenantView
-from gridctl.control.api.routes import Route, any_segment, json_response, read_body, shielded
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.journal.stays import RankStay, RankStays, tenants_of
 from gridctl.model.display.logs import LogLine, LogQuery, Logs
 from gridctl.model.fleet import JobIndex, join_names
 from gridctl.model.runbooks import RESTART
-from gridctl.model.security.team import VIEWER
 from gridctl.ports.agents import AgentError, AgentRefused
 
 ANSWER_S = 15.0
@@ -31,24 +28,20 @@ _LATE_S = 5.0
 _GAP = "gap"
 
 
-class LogRoutes:
-    """Reads the journal when it is first asked."""
+class LogReader:
+    """Serves `routes.LOGS`. It learns from the journal where each rank ran, starting at the first request."""
 
     def __init__(self, fleet: FleetState) -> None:
         self._fleet, self._stays, self._reading = fleet, RankStays(), asyncio.Lock()
         self._tail: Tail | None = None
 
-    def routes(self) -> list[Route]:
-        return [Route("POST", f"/v1/logs/{any_segment('id')}", VIEWER, self._logs)]
-
-    async def _logs(self, request: web.Request) -> web.StreamResponse:
-        query = await read_body(request, LogQuery)
+    async def handle(self, call: Call[LogQuery]) -> Logs:
+        query = await call.body()
         await shielded(self._catch_up())
         if query.cursor is None:
             await self._fleet.survey(set())
-        job, view = request.match_info["id"], request.get(TENANT_VIEW)
-        stream = _Stream(self._fleet, job, query, self._stays.by_job, view)
-        return json_response(await stream.gather())
+        view = call.request.get(TENANT_VIEW)
+        return await _Stream(self._fleet, call.name, query, self._stays.by_job, view).gather()
 
     async def _catch_up(self) -> None:
         async with self._reading:

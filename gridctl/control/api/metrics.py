@@ -13,12 +13,11 @@ from cryptography import x509
 
 from gridagent.telemetry.prometheus import PLAIN, Family
 from gridctl import __version__
-from gridctl.control.api.routes import Route, json_response
+from gridctl.control.api.call import Call
 from gridctl.control.controller import Controller
 from gridctl.model.fleet import Node, disk_warning, jobs, spares, state_of
 from gridctl.model.recovery.rehearsals import without_rehearsals
 from gridctl.model.runs import ENDS
-from gridctl.model.security.team import VIEWER
 
 #: Name after "gridctl_" -> help.
 METRICS = {
@@ -49,30 +48,25 @@ METRICS = {
 }
 
 
-def routes(controller: Controller, since_unix_s: float) -> list[Route]:
-    """Return the routes."""
-    fleet = controller.fleet
+async def metrics(since_unix_s: float, call: Call[None]) -> web.StreamResponse:
+    """Handle `routes.METRICS`."""
+    fleet, controller = call.fleet, call.controller
+    page, nodes = _Page(fleet.config.fleet.name), without_rehearsals(fleet.nodes.values())
+    page.add("start_time_seconds", since_unix_s)
+    _add_process(page, controller)
+    _add_certificates(page, controller, call.request.get_extra_info("peercert"))
+    if fleet.role.name != "standby":  # whose view may be old, and would count everything twice
+        _add_nodes(page, controller, nodes)
+        _add_work(page, controller, nodes)
+    return web.Response(body=page.text().encode(), headers={"Content-Type": PLAIN})
 
-    async def metrics(request: web.Request) -> web.StreamResponse:
-        page, nodes = _Page(fleet.config.fleet.name), without_rehearsals(fleet.nodes.values())
-        page.add("start_time_seconds", since_unix_s)
-        _add_process(page, controller)
-        _add_certificates(page, controller, request.get_extra_info("peercert"))
-        if fleet.role.name != "standby":  # whose view may be old, and would count everything twice
-            _add_nodes(page, controller, nodes)
-            _add_work(page, controller, nodes)
-        return web.Response(body=page.text().encode(), headers={"Content-Type": PLAIN})
 
-    async def targets(_: web.Request) -> web.StreamResponse:
-        labels = {"fleet": fleet.config.fleet.name}
-        return json_response(
-            [
-                {"targets": [urlsplit(url).netloc], "labels": {**labels, "node": node}}
-                for node, url in fleet.urls.items()
-            ]
-        )
-
-    return [Route("GET", "/metrics", VIEWER, metrics), Route("GET", "/v1/targets", VIEWER, targets)]
+async def targets(call: Call[None]) -> list[dict[str, object]]:
+    """Handle `routes.TARGETS`."""
+    return [
+        {"targets": [urlsplit(url).netloc], "labels": {"fleet": call.fleet.config.fleet.name, "node": node}}
+        for node, url in call.fleet.urls.items()
+    ]
 
 
 class _Page:

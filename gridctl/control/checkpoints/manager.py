@@ -37,20 +37,6 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.trust.escrow import Escrow
 
-VERBS = (
-    "ls",
-    "show",
-    "diff",
-    "verify",
-    "restore",
-    "pin",
-    "unpin",
-    "gc",
-    "rotate",
-    "retire",
-    "export",
-    "file",
-)
 #: Pause between a job's listings: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
 _PAUSE_S, _PAUSE_FACTOR = 2.0, 10
 _DROP_S = 600.0
@@ -76,7 +62,7 @@ class CheckpointManager:
         self.custody = Custody(fleet, on_unlocked=self._last_progress.clear)  # a job may wait for the key
 
     async def handle(self, verb: str, request: CheckpointRequest) -> Any:
-        """Handle one of `VERBS`."""
+        """Handle a verb of /v1/checkpoint."""
         match verb:
             case "ls":
                 await self._fleet.survey(set())

@@ -29,8 +29,6 @@ from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
 from gridctl.runbook.maintenance import FleetView
 
-VERBS = ("list", "show", "plan", "replan", "preview", "apply", "done", *TRANSITIONS)
-
 
 class MaintenanceManager:
     """One per controller. All persistent state is in the journal. Its methods raise `Refused`."""
@@ -49,7 +47,7 @@ class MaintenanceManager:
         self._blockers = Blockers(plans.scene)
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
-        """Handle one of `VERBS` and return the updated maintenance, or all of them for `list`."""
+        """Handle a verb of /v1/maintain and return the updated maintenance, or all of them for `list`."""
         fleet, gate = self._fleet, request.gate
         if verb == "list":
             return list(self._all.values())

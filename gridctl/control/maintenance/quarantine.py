@@ -20,8 +20,6 @@ from gridctl.model.maintenance import Maintenance, MaintenanceRequest
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 
-VERBS = ("list", "add", "return", "release")
-
 
 def why_repeat_offender(fleet: FleetState, name: str) -> str:
     """Return why a node's record calls for a quarantine, or "". Only new trouble undoes a release."""
@@ -45,7 +43,7 @@ class QuarantineManager:
         self._marking: asyncio.Task[None] | None = None
 
     async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
-        """Handle one of `VERBS` and return all cases; for `return`, the maintenance that tests the node."""
+        """Handle a verb of /v1/quarantine. Return all cases; for `return`, the maintenance that tests it."""
         fleet, name, gate = self._fleet, request.node, request.gate
         if verb != "list":
             fleet.check_may_start("fleet")

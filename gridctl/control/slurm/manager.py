@@ -26,7 +26,6 @@ from gridctl.runbook.slurm import drains
 
 _JOB_CHANGES = {"release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
-CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_JOB_CHANGES)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
 
 

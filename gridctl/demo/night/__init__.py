@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.client.digest import fetch_digest
+from gridctl.client.queries import fetch_digest
 from gridctl.demo import in_temporary_folder
 from gridctl.demo.night.faults import FAULTS, suffer
 from gridctl.demo.night.fleet import NightFleet

@@ -19,7 +19,7 @@ from gridagent.ops.lease import Lease
 from gridagent.signals.recent import RecentDevices
 from gridagent.wire import DeviceReport, GpuProcess
 from gridctl import __version__
-from gridctl.control.api.routes import json_response
+from gridctl.control.api.call import json_response
 from gridctl.demo.simulation import world
 
 CANNOT = "a simulated node cannot do this; `gridctl demo` swaps a node of a real job"

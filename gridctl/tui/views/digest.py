@@ -4,7 +4,7 @@ import shlex
 import time
 from functools import partial
 
-from gridctl.client.digest import NIGHT_S, fetch_digest
+from gridctl.client.queries import NIGHT_S, fetch_digest
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
 from gridctl.model.display.digest import Digest

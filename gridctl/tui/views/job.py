@@ -14,7 +14,7 @@ from textual.containers import Horizontal
 from textual.content import Content
 
 from gridagent.wire import StepEntry
-from gridctl.client.protection import protection_of
+from gridctl.client.queries import protection_of
 from gridctl.model.display import units
 from gridctl.model.display.live import JobRow
 from gridctl.model.fleet import Job, Rank, loss_text

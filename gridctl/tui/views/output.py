@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from textual.binding import Binding, BindingType
 
-from gridctl.client.logs import POLL_S, fetch_logs
+from gridctl.client.queries import POLL_S, fetch_logs
 from gridctl.common.visible import visible
 from gridctl.errors import GridctlError
 from gridctl.model.display.logs import LogQuery, Logs

@@ -14,7 +14,7 @@ import pytest
 from gridagent.journal import Tail, read
 from gridagent.wire import plain
 from gridagent.wire.rehearsal import Begin, Pace, Program, Start
-from gridctl.client.rehearsals import Rehearsals
+from gridctl.client import routes
 from gridctl.model.plans import Gate, Request
 from gridctl.model.recovery.rehearsals import Rehearsal, RehearsalRequest
 from support.fleets.command_line import COMMAND, OnTerminal, data, environment, gridctl
@@ -66,7 +66,7 @@ def assert_clean(fleet: SwapFleet) -> None:
 def start(fleet: SwapFleet, *argv: str) -> str:
     program, gate = Program(list(argv), str(fleet.out)), Gate(who="ann", reason="a test", yes=True)
     request = RehearsalRequest(nodes=list(fleet.agents), program=program, gate=gate)
-    return Rehearsals(fleet.controller()).start(request).id
+    return fleet.controller().request(routes.REHEARSAL_START, request).id
 
 
 def hanging(fleet: SwapFleet) -> str:
@@ -162,7 +162,7 @@ def test_the_console_checks_the_nodes_then_starts_on_the_marked_ones(fleet: Swap
         sit(fleet, play)
     finally:
         started = client.view("rehearsals", Rehearsal)[-1]
-        Rehearsals(client).stop(started.id, Gate(who="ann", reason="a test", yes=True))
+        client.request(routes.REHEARSAL_STOP, Gate(who="ann", reason="a test", yes=True), started.id)
     assert (sorted(started.nodes), started.script, started.who) == (["n1", "n2", "n3"], "", "ann@here")
     assert_clean(fleet)
 
@@ -172,15 +172,15 @@ def test_policy_status_quotes_a_mistyped_stage(fleet: SwapFleet, valid: str) -> 
     file = fleet.home.policy_file
     try:
         file.write_text(valid)
-        assert fleet.controller().rollout().state == ("armed" if valid else "off")
+        assert fleet.controller().request(routes.ROLLOUT).state == ("armed" if valid else "off")
         file.write_text('auto = true\n[rollout]\nstage = "canery"\n')
         shown = " ".join(gridctl(fleet.root, "policy", "status").stdout.split())
         assert "canery" in shown
         assert f"{'all' if valid else 'none'} in the last valid configuration" in shown
-        assert fleet.controller().rollout().state == "off"
+        assert fleet.controller().request(routes.ROLLOUT).state == "off"
     finally:
         file.write_text("auto = true\n")
-    assert fleet.controller().rollout().state == "armed"
+    assert fleet.controller().request(routes.ROLLOUT).state == "armed"
 
 
 def test_notes_come_before_the_start_even_with_yes(fleet: SwapFleet) -> None:

@@ -23,7 +23,7 @@ from gridagent.journal import read
 from gridctl.actions.registry import find
 from gridctl.cli.confirm import who
 from gridctl.cli.exits import Exit
-from gridctl.client import approvals
+from gridctl.client import approvals, routes
 from gridctl.client.api import Client
 from gridctl.client.membership import add_context
 from gridctl.client.spawn import _spawn
@@ -43,6 +43,7 @@ from support.fleets.command_line import OnTerminal, data, gridctl
 from support.fleets.console_person import Person, sit
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
 from support.fleets.team import laptop
+from support.routes import paths_of
 
 YES = ("--yes", "--reason", "a test")
 GATE = Gate(who="policy", reason="a test", yes=True)
@@ -85,7 +86,9 @@ def test_one_incident_list_one_audit_and_the_right_names(fleet: SwapFleet, team:
     ann, bob, vic = (team[name].personal for name in ("ann", "bob", "vic"))
     incident = incident_on(team["ann"], "n1")
     gridctl(bob, "incident", "ack", incident, *YES)
-    Client(team["ann"]).act(incident, "assign", IncidentAction(who="bob", reason="his", value="bob"))
+    Client(team["ann"]).request(
+        routes.UPDATE_INCIDENT, IncidentAction(who="bob", reason="his", value="bob"), incident, "assign"
+    )
     assert "viewer" in gridctl(vic, "incident", "note", incident, "no", expect=Exit.REFUSED).stderr
     for home in (ann, bob, vic, fleet.home.state):
         assert (incident, "bob") in [(i["id"], i["acked_by"]) for i in data(home, "incidents")]
@@ -98,16 +101,15 @@ def test_one_incident_list_one_audit_and_the_right_names(fleet: SwapFleet, team:
 
 
 def test_every_route_refuses_lower_roles_nodes_and_strangers(fleet: SwapFleet, team: Team) -> None:
-    routes = [("POST", "/v1/listen", "admin")]
-    for route in Service(MagicMock(), MagicMock()).routes:
-        path = re.sub(r"\{\w+(?::([a-z-]*)[^}]*)?\}", lambda found: found[1] or "x", route.path)
-        routes.append((route.method, path, route.role))
+    served = [("POST", "/v1/listen", "admin")]
+    for route in Service(MagicMock(), MagicMock()).handlers:
+        served += [(route.method, path, route.role) for path in paths_of(route)]
     reading = (
         r"/v1/(hosted/.*|logs/.*|latency|fabric/paths|(.*/)?(preview|list|ls|show|diff|status)"
         r"|slurm/(nodes|jobs|reservations))"
     )
-    assert not [r for r in routes if (r[0], r[2]) == ("POST", "viewer") and not re.fullmatch(reading, r[1])]
-    assert {role for _, path, role in routes if re.match("/v1/(trust|stop)", path)} == {"admin"}
+    assert not [r for r in served if (r[0], r[2]) == ("POST", "viewer") and not re.fullmatch(reading, r[1])]
+    assert {role for _, path, role in served if re.match("/v1/(trust|stop)", path)} == {"admin"}
     Authority(fleet.home.trust).write_identity(fleet.root / "policy", "operator", "Policy")
     for trust, allowed in (
         (None, ()),
@@ -117,7 +119,7 @@ def test_every_route_refuses_lower_roles_nodes_and_strangers(fleet: SwapFleet, t
         (team["ann"].trust, ("viewer", "operator")),
     ):
         with https(fleet, trust) as client:
-            for method, path, role in routes:
+            for method, path, role in served:
                 if role not in allowed:
                     answer = client.request(method, path)
                     assert (answer.status_code, answer.json()["code"]) == (403, "forbidden"), (trust, path)
@@ -145,7 +147,7 @@ def test_a_dead_controller_is_skipped_but_a_lost_write_is_not_repeated(fleet: Sw
     with socket.socket() as dead:
         dead.bind(("127.0.0.1", 0))
         client.controllers.prefer(f"https://127.0.0.1:{dead.getsockname()[1]}")
-        client.act(incident, "note", IncidentAction(who="", reason="arrives"))
+        client.request(routes.UPDATE_INCIDENT, IncidentAction(who="", reason="arrives"), incident, "note")
     assert Client(home).controllers.urls[0] == real
 
     dying = Home.at(fleet.root / "dying")
@@ -156,7 +158,9 @@ def test_a_dead_controller_is_skipped_but_a_lost_write_is_not_repeated(fleet: Sw
         client = Client(dying)
         client.controllers.urls.append(real)
         with pytest.raises(NoResponse):
-            client.act(incident, "note", IncidentAction(who="", reason="goes astray"))
+            client.request(
+                routes.UPDATE_INCIDENT, IncidentAction(who="", reason="goes astray"), incident, "note"
+            )
     journal = json.dumps([record.data for record in read(fleet.home.journal)])
     assert (journal.count("arrives"), journal.count("goes astray")) == (1, 0)
 
@@ -287,7 +291,9 @@ def test_six_items_in_the_console_wait_for_approval(fleet: SwapFleet, team: Team
     names = []
     for _ in range(6):
         names.append(incident_on(team["bob"], "n1"))
-        bob.act(names[-1], "close", IncidentAction(who="", reason="x", value="unknown"))
+        bob.request(
+            routes.UPDATE_INCIDENT, IncidentAction(who="", reason="x", value="unknown"), names[-1], "close"
+        )
     assert len(set(names)) == 6
 
     def assigned() -> list[tuple[str, str, str]]:

@@ -7,7 +7,7 @@ import pytest
 
 from gridctl.cli.app import run
 from gridctl.client.api import Client
-from gridctl.client.digest import fetch_digest
+from gridctl.client.queries import fetch_digest
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState

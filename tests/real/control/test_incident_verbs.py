@@ -13,6 +13,7 @@ import pytest
 
 from gridagent.journal import read, verify
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.control import ensure
 from gridctl.control.incidents.actions import VERDICTS
 from gridctl.errors import Refused
@@ -122,8 +123,10 @@ def test_no_action_is_lost_with_two_operators_and_a_killed_controller(fleet: Swa
     def writes(who: str) -> None:
         with ensure(Home.at(fleet.root)) as client:
             for number in range(20):
-                client.act(name, "note", IncidentAction(who=who, reason=f"word {number}"))
-            client.act(name, "ack", IncidentAction(who=who, reason="mine"))
+                client.request(
+                    routes.UPDATE_INCIDENT, IncidentAction(who=who, reason=f"word {number}"), name, "note"
+                )
+            client.request(routes.UPDATE_INCIDENT, IncidentAction(who=who, reason="mine"), name, "ack")
 
     with ThreadPoolExecutor(2) as both:
         list(both.map(writes, ("ann", "bob")))
@@ -149,7 +152,7 @@ def test_conflicting_actions_of_two_operators_leave_a_consistent_state(fleet: Sw
                 value["close"] = chance.choice(VERDICTS)
                 item = IncidentAction(who=who, reason=f"{who} {number} {HOSTILE}", value=value.get(verb, ""))
                 try:
-                    client.act(name, verb, item)
+                    client.request(routes.UPDATE_INCIDENT, item, name, verb)
                     done.append((name, verb))
                 except Refused as no:
                     if no.code not in ("not-now", "bad-request"):
@@ -225,7 +228,9 @@ def test_an_oversized_note_is_refused_and_the_limit_is_named(fleet: SwapFleet) -
     assert done.returncode == Exit.REFUSED, done.stderr
     assert b"65536" in done.stderr
     with pytest.raises(Refused):
-        fleet.clients[-1].act(name, "note", IncidentAction(who="ann", reason="x" * (2 << 20)))
+        fleet.clients[-1].request(
+            routes.UPDATE_INCIDENT, IncidentAction(who="ann", reason="x" * (2 << 20)), name, "note"
+        )
     assert fleet.clients[-1].health()["pid"], "the controller is still running"
 
 

@@ -3,6 +3,7 @@
 import asyncio
 
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.model.runs import Incident, Run
 from support.fleets.command_line import data, gridctl
 from support.fleets.swap_fleet import SwapFleet, ended, parked, swap_fleet, training, wait_for
@@ -47,7 +48,7 @@ def trip_and_rearm(fleet: SwapFleet) -> None:
     fleet.park("n4")
     fleet.home.policy_file.write_text(POLICY.format(job=training(client).name))
     parked(client, 2)
-    assert client.rollout().state == "armed"
+    assert client.request(routes.ROLLOUT).state == "armed"
 
     fail("n2")
     (run,) = wait_for("the canary is moved", lambda: client.view("runs", Run))
@@ -73,4 +74,4 @@ def trip_and_rearm(fleet: SwapFleet) -> None:
     assert [i.state for i in client.view("incidents", Incident) if i.kind == "auto_disarmed"] == ["closed"]
     assert len(client.view("runs", Run)) == 1
     fleet.home.policy_file.write_text('auto = true\n[rollout]\nstage = "share"\nshare = 1\n')
-    assert client.rollout().nodes == "n[1-4]"
+    assert client.request(routes.ROLLOUT).nodes == "n[1-4]"

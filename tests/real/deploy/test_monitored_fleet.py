@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from gridctl.client import routes
 from gridctl.control.api.metrics import METRICS
 from gridctl.deploy.grafana import DASHBOARD_FILE
 from gridctl.deploy.prometheus import files
@@ -145,7 +146,7 @@ def test_the_page_and_the_dashboard_show_jobs_and_spares() -> None:
         client = fleet.controller()
         training(client)
         parked(client)
-        url = client.call("POST", "/v1/listen", str, "127.0.0.1:0")
+        url = client.request(routes.LISTEN, "127.0.0.1:0")
         page = Client(url, fleet.trust_of("viewer")).request("GET", "/metrics").decode()
         made = files([url.removeprefix("https://")], fleet.trust_of("viewer"))
         made["prometheus.yml"] = made["gridctl.prometheus.yml"].replace(": 15s", ": 1s")

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from gridagent.journal import Record, read
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.control.failover.leadership import FENCES_PER_TERM
 from gridctl.model.plans import Gate, Plan
@@ -66,7 +67,7 @@ class Exercise:
         assert len(self.runs()) == len(before) + 1
         assert it.run.ranks[1].agent.name != source
         agent = it.fleet.agents[source].client()
-        surely(lambda: agent.status().cordoned and self.client().uncordon(source, YES))
+        surely(lambda: agent.status().cordoned and self.client().request(routes.UNCORDON, YES, source))
 
     def client(self) -> Client:
         self.it.client = Client(self.trio.leader().home)

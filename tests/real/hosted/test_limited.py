@@ -4,9 +4,7 @@ Ann's tenant runs a job on a node of its own and on two shared ones. Zoe's tenan
 """
 
 import contextlib
-import inspect
 import io
-import itertools
 import json
 import os
 import re
@@ -22,6 +20,7 @@ import pytest
 from gridagent import api, identity
 from gridctl.cli.app import run
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.client.membership import add_context, renew_if_due
 from gridctl.common import contexts
@@ -32,46 +31,13 @@ from gridctl.home import Home
 from support.fleets.command_line import OnTerminal
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training, wait_for
 from support.fleets.team import laptop
+from support.routes import paths_of
 
 JOB = "acmes-secret"
-#: Below /v1. A new route, view or hosted call gets a rule in `gridctl.control.api.limited`, or a place here.
-CLOSED = """
-    /metrics stop records evidence latency rollout/rearm view/rehearsals view/slots
-    rehearsal/{id} rehearsal/{id}/stop rehearsal/{preview|start|record}
-    approvals approval approval/{id} approval/{id}/{approve|deny}
-    trust/{enroll|invite|revoke} tenants/{add|change|remove} kube/{nodes|jobs|checks}
-    fabric/{paths|check} fabric/{name}/{preview|setup|undo}
-    attest/{baseline|save|verify} attest/{name}/forget keys keys/{lock|unlock|split|merge} targets
-    maintain/{list|show|preview|plan|replan|apply|pause|resume|done|cancel}
-    quarantine/{list|add|release|return}
-    slurm/{nodes|jobs|reservations|down|drain|hold|reboot|release|reserve|resume|shrink|signal|unreserve}
-    checkpoint/{rotate|retire|export|file}
-    hosted/controllers.members hosted/evidence.archive hosted/notify.send_test
-    hosted/journal.{export|verify} hosted/reports.skills hosted/settings.{settings|validate}
-    hosted/signatures.{public_key|sign|verify} hosted/store.{compact|due|export|retain|stats}
-"""
 
 
-def spelled_out(path: str) -> list[str]:
-    """Return a path for each combination of its choices; what takes any name stays as {name}."""
-    parts = re.split(r"\{(?:\w+:|(?=[\w-]+\|))([\w|-]+)\}", path.replace(":(?s:.+)", ""))
-    return ["".join(words) for words in itertools.product(*(part.split("|") for part in parts))]
-
-
-def all_routes() -> set[str]:
-    views = "|".join(re.findall(r'^ +"([\w-]+)": ', inspect.getsource(Service._view), re.MULTILINE))
-    return {
-        f"{route.method} {path}"
-        for route in Service(MagicMock(), MagicMock()).routes
-        for path in spelled_out(route.path.replace("/view/{what}", f"/view/{{what:{views}}}"))
-    }
-
-
-@pytest.mark.quick
-def test_every_route_and_hosted_call_is_classified() -> None:
-    assert RULES.keys() <= all_routes()
-    closed = {route.split()[1].removeprefix("/v1/") for route in all_routes() - RULES.keys()}
-    assert closed == {path for word in CLOSED.split() for path in spelled_out(word)}
+def spelled_out(table) -> set[str]:
+    return {f"{route.method} {path}" for route in table for path in paths_of(route, "{name}")}
 
 
 class Site:
@@ -172,11 +138,10 @@ def test_logs_are_the_tenants_own(site: Site) -> None:
 def test_no_route_shows_another_tenants_job(site: Site) -> None:
     secrets = [site.names[name] for name in ("job", "plan", "run", "own")]
     with site.https(site.zoe) as zoe:
-        for route in sorted(
-            all_routes() | {"POST /v1/listen", "GET /v1/view/added-later", "HEAD /v1/health"}
-        ):
+        served = spelled_out(Service(MagicMock(), MagicMock()).handlers)
+        for route in sorted(served | {"POST /v1/listen", "GET /v1/view/added-later", "HEAD /v1/health"}):
             method, path = route.split()
-            if route not in RULES:
+            if route not in spelled_out(RULES):
                 assert zoe.request(method, re.sub(r"\{\w+\}", "n2", path)).status_code == 403, route
             elif not re.search("/hosted/|/live|/events", path):
                 for name in [*secrets, site.names["fault"], "n1", "n2", "n4"] if "{" in path else [""]:
@@ -222,9 +187,9 @@ def test_nobody_acts_beyond_their_tenant(site: Site) -> None:
     for line in ("thaw {job} !", "freeze !", "thaw !"):  # nor is a limited operator a second person
         site.run(site.host, line)
     site.run(site.zoe, "notify silence node=n3 --for 1h !")
-    (silence,) = Client(site.zoe).notify().silences
+    (silence,) = Client(site.zoe).request(routes.NOTIFY).silences
     assert silence.match == {"node": "n3", "tenant": "zeta"}
-    assert Client(site.ann).notify().silences == []
+    assert Client(site.ann).request(routes.NOTIFY).silences == []
     site.run(site.ann, f"notify unsilence {silence.id} !", Exit.NOT_FOUND)
     site.run(site.zoe, f"notify unsilence {silence.id} !")
 

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.cluster.topology import Place
 from gridctl.model.fleet import Node
@@ -77,10 +78,10 @@ def test_the_cluster_is_listed_and_findings_are_reported_once(site, stage):
     stage.pod("lm-0", site.watched, ownerReferences=[stage.job("lm")])
     site.configure()
     client = site.fleet.controller()
-    rows = {row.node.name: (row.enrolled, row.jobs) for row in client.kube_nodes()}
+    rows = {row.node.name: (row.enrolled, row.jobs) for row in client.request(routes.KUBE_NODES)}
     assert (rows[site.watched], rows[stranger]) == ((True, [f"{stage.namespace}/lm"]), (False, []))
-    assert [(row.job.name, row.nodes) for row in client.kube_jobs()] == [("lm", [site.watched])]
-    assert [state for state, _ in client.kube_checks()] == ["ok"]
+    assert [(row.job.name, row.nodes) for row in client.request(routes.KUBE_JOBS)] == [("lm", [site.watched])]
+    assert [state for state, _ in client.request(routes.KUBE_CHECKS)] == ["ok"]
     places = [("r7", "leaf-2", "c.1"), ("own", "leaf-2", "c.1")]
     wait_for(
         "labels",
@@ -115,7 +116,9 @@ def test_the_command_line_and_the_console_show_cordons_and_jobs(site, stage):
 def test_a_new_leader_repeats_nothing(site):
     site.configure()
     with postgres() as server, controllers(server, site.fleet.home, timeout_s=10.0) as trio:
-        assert site.watched in [row.node.name for row in trio.standby().ask(lambda c: c.kube_nodes())]
+        assert site.watched in [
+            row.node.name for row in trio.standby().ask(lambda c: c.request(routes.KUBE_NODES))
+        ]
         site.check_reported_once(lambda: trio.leader().strike("killed"))
 
 
@@ -134,7 +137,7 @@ def test_a_node_that_falls_silent_or_leaves_the_fleet_is_unknown(site):
 def test_a_read_only_controller_writes_nothing(site):
     site.configure(head="read_only = true")
     client = site.fleet.controller()
-    assert client.kube_nodes()
+    assert client.request(routes.KUBE_NODES)
     wait_for("it is judged", lambda: client.view("judged-nodes", Node)[0].verdict == "healthy")
     site.fleet.agents[site.watched].end()
     wait_for("ticks have passed", lambda: client.view("judged-nodes", Node)[0].verdict == "blind")
@@ -146,10 +149,10 @@ def test_doctor_names_missing_permissions_and_the_rest_keeps_working(site):
     site.fleet.write_fleet_file()
     client = site.fleet.controller()
     with pytest.raises(ConfigError, match=r"add \[kubernetes\]"):
-        client.kube_nodes()
+        client.request(routes.KUBE_NODES)
     site.configure("create events", "list jobs")
     with pytest.raises(Refused, match=r"permission to list jobs\.batch"):
-        client.kube_jobs()
+        client.request(routes.KUBE_JOBS)
     checks = json.loads(gridctl(site.fleet.root, "doctor", "-o", "json", expect=Exit.NOT_VERIFIED).stdout)
     events, jobs = (c["text"] for c in checks if (c["what"], c["state"]) == ("kubernetes", "fail"))
     assert "create events in namespace default" in events

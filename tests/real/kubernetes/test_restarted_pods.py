@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gridctl.client.digest import fetch_digest
+from gridctl.client.queries import fetch_digest
 from gridctl.demo.night.fleet import POLICY
 from gridctl.model.fleet import Node
 from support.fleets.swap_fleet import wait_for

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.maintenance import Maintenance, MaintenanceRequest, Terms
 from gridctl.model.plans import Gate
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1200)]
 
 
 def maintain(client: Client, verb: str, **request: object) -> Maintenance:
-    return client.maintenance(f"maintain/{verb}", MaintenanceRequest(**request), Maintenance)
+    return client.request(routes.MAINTAIN, MaintenanceRequest(**request), verb=verb)
 
 
 def reaches(client: Client, name: str, node: str, phase: str) -> None:

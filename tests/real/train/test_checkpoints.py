@@ -12,7 +12,8 @@ import pytest
 from gridagent.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
-from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest
+from gridctl.client import routes
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.runbooks import ROLLBACK
 from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, listed, refused, requeue, taken, wait_resumed
@@ -151,7 +152,7 @@ def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, 
         damaged = taken(it, more=22)
         it.run.write("spoils", str(damaged.step + 9))
         taken(it, more=10)
-        shard = it.client.checkpoint("show", CheckpointRequest(name=damaged.id), Checkpoint).shards[1]
+        shard = it.client.request(routes.CHECKPOINT, CheckpointRequest(name=damaged.id)).shards[1]
         chunk = next((fleet.node(2).home / "checkpoints" / shard.folder).glob(f"{shard.number}-*"))
         chunk.write_bytes(chunk.read_bytes()[::-1])
         requeue(it)

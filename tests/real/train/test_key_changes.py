@@ -16,6 +16,7 @@ from gridagent.joining.request import Wish
 from gridagent.journal import read
 from gridagent.wire import Cadence, Schedule
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate
@@ -44,7 +45,7 @@ def fleet(monkeypatch: pytest.MonkeyPatch) -> Iterator[CrashFleet]:
 def change(it: Drill, verb: str, *, force: bool = False) -> list[str]:
     request = CheckpointRequest(name="default", force=force, gate=Gate(who="ann", reason="test", yes=True))
     with closing(Client(it.home)) as client:
-        return client.checkpoint(verb, request, list[str])
+        return client.request(routes.CHECKPOINT_KEY, request, verb=verb)
 
 
 @contextmanager
@@ -169,7 +170,7 @@ def test_a_job_trains_through_a_new_issuer_and_then_swaps(fleet: CrashFleet) -> 
         do(it, "start", "--every", "10", *YES)
         checkpoint = taken(it)
         do(it, "pin", *YES)
-        it.client.call("POST", "/v1/listen", str, "127.0.0.1:0")
+        it.client.request(routes.LISTEN, "127.0.0.1:0")
         gridctl(home, "keys", "replace-issuer", "--passphrase-file", "-", *YES, types=PASSPHRASE)
         it.hold(12)
         token = JoinToken.decode(data(home, "enroll", "n[1-3]")["token"])

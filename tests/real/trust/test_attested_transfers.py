@@ -12,10 +12,11 @@ import pytest
 from gridagent.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
+from gridctl.client import routes
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
-from gridctl.model.security.attestation import Attestations, Selection
+from gridctl.model.security.attestation import Selection
 from support.fleets import checkpoint_commands as checkpoints
 from support.fleets.attested import AttestedFleet, attested_fleet
 from support.fleets.command_line import data, gridctl
@@ -48,7 +49,7 @@ def training(fleet: AttestedFleet, *spares: int, mode="require", head="", kind="
 
 def attest(it: Drill, nodes: str = "n3") -> None:
     def poll() -> bool:
-        found = it.client.call("POST", "/v1/attest/verify", Attestations, Selection(nodes=nodes), 120)
+        found = it.client.request(routes.ATTEST, Selection(nodes=nodes))
         return all(verdict.attested for verdict in found.nodes)
 
     wait_for("they are attested", poll)
@@ -114,7 +115,7 @@ def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the
         plan = to_n3(it)
         tpm.hang()
         it.home.policy_file.write_text(fleet.tpms.policy("require", timeout_s=1))
-        it.client.call("POST", "/v1/attest/status", Attestations, Selection())  # reads the policy
+        it.client.request(routes.ATTESTATIONS, Selection())  # reads the policy
         assert_refused(it, it.apply(plan), "timeout", "did not answer within 1 s")
         tpm.resume()
         it.home.policy_file.write_text(fleet.tpms.policy("require"))

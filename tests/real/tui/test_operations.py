@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from textual.widgets import Input
 
+from gridctl.client import routes
 from support.fleets.checkpoint_commands import is_identical, requeue, taken
 from support.fleets.console_person import Person, sit
 from support.fleets.crash_fleet import CrashFleet
@@ -66,7 +67,7 @@ def test_a_silence_a_cordon_and_the_lists_of_the_site() -> None:
         fleet.nodes("n1", "n2")
         client = fleet.controller()
         sit(fleet, play)
-        assert not client.notify().silences
+        assert not client.request(routes.NOTIFY).silences
 
 
 @pytest.mark.matrix

@@ -30,8 +30,8 @@ class FakeClient:
     def view(self, what: str, kind: type, limit: int = 0) -> Any:
         return self._answer(what)
 
-    def call(self, method: str, target: str, answer: type) -> Any:
-        return self.known.get(target, [])
+    def request(self, route: Any, body: Any = None, name: str = "", verb: str = "", **query: Any) -> Any:
+        return self.known.get(route.target(name, verb, **query), [])
 
     def _answer(self, path: str) -> Any:
         self.asked.append(path)

@@ -4,7 +4,8 @@ from dataclasses import replace
 from typing import Any
 
 from gridctl.cli.exits import Exit
-from gridctl.model.recovery.checkpoints import Catalog, Checkpoint, CheckpointRequest
+from gridctl.client import routes
+from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest
 from support.fleets.agents import wait_for
 from support.fleets.command_line import data, gridctl
 from support.fleets.drill import Drill
@@ -20,7 +21,7 @@ def refused(it: Drill, verb: str, *words: str, name: str = "", code: Exit = Exit
 
 
 def listed(it: Drill) -> list[Checkpoint]:
-    return it.client.checkpoint("ls", CheckpointRequest(name=it.run.name), Catalog).checkpoints
+    return it.client.request(routes.CHECKPOINTS, CheckpointRequest(name=it.run.name)).checkpoints
 
 
 def taken(it: Drill, *tiers: str, more: int = 12, every: int = 10) -> Checkpoint:

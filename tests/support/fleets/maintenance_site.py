@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from gridagent.journal import read, verify
+from gridctl.client import routes
 from gridctl.model.maintenance import Maintenance, MaintenanceRequest
 from support.fleets.agents import Agent
 from support.fleets.command_line import data, gridctl
@@ -64,7 +65,7 @@ class Site:
         return name
 
     def show(self, name: str) -> Maintenance:
-        return self.client.maintenance("maintain/show", MaintenanceRequest(id=name), Maintenance)
+        return self.client.request(routes.SHOW_MAINTENANCE, MaintenanceRequest(id=name), verb="show")
 
     def until(self, name: str, state: str) -> dict[str, str]:
         """Each node's phase, once the maintenance is in that state."""
@@ -113,7 +114,7 @@ class Site:
             about = [record.data.get(key) for key in ("what", "node", "step", "state", "text", "title")]
             print(f"{record.t_unix_s % 1000:.1f}", record.kind, *filter(None, about))
         print(
-            self.client.maintenance("maintain/list", MaintenanceRequest(), Any),
+            self.client.request(routes.MAINTENANCES, MaintenanceRequest()),
             self.home.log.read_text()[-4000:],
         )
         self.client.stop()

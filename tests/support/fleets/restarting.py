@@ -10,7 +10,7 @@ from pathlib import Path
 from gridagent.journal import read
 from gridagent.wire import NodeStatus
 from gridagent.wire.runner import RunnerStatus
-from gridctl.client.digest import fetch_digest
+from gridctl.client.queries import fetch_digest
 from gridctl.demo import in_temporary_folder
 from gridctl.demo.fleet import address, free_port
 from gridctl.demo.night.fleet import JOB, NODES, POLICY, NightFleet

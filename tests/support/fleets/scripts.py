@@ -15,8 +15,9 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
+from gridctl.client import routes
 from gridctl.model.plans import Plan
-from gridctl.model.recovery.checkpoints import Catalog, CheckpointRequest
+from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
 from support.fleets.command_line import data
@@ -209,7 +210,7 @@ class ScriptDrill(Drill):
         self.reach(19)
         wait_for(
             "it is stored",
-            lambda: self.client.checkpoint("ls", CheckpointRequest(name=name), Catalog).checkpoints,
+            lambda: self.client.request(routes.CHECKPOINTS, CheckpointRequest(name=name)).checkpoints,
         )
         wait_for(
             "it is whole",

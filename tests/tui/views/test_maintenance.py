@@ -41,7 +41,8 @@ def through(entry: MaintenanceEntry, *phases: str, every_s: float = 60) -> Maint
 
 
 class Planning(FakeClient):
-    def maintenance(self, path: str, request: MaintenanceRequest, kind: type) -> Any:
+    def request(self, route: Any, request: MaintenanceRequest, verb: str = "") -> Any:
+        path = route.target(verb=verb).removeprefix("/v1/")
         if request.terms.window:
             self.known[path] = planned(request.terms)
         return self._answer(path)

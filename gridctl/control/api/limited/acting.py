@@ -1,11 +1,15 @@
 """The routes with which a limited person may act, each with the check that it concerns only their tenant."""
 
+from typing import Any
+
 import msgspec
 from msgspec.structs import replace
 
-from gridctl.control.api.limited.call import Call, Rule, beyond
+from gridctl.client import routes
+from gridctl.client.routes import Route
+from gridctl.control.api.call import read_body
+from gridctl.control.api.limited.call import Rule, TenantCall, beyond
 from gridctl.control.api.limited.reading import own_plan, plan_of_run
-from gridctl.control.api.routes import read_body
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.errors import Refused
 from gridctl.journal.tenant_share import AFFECTED, FLEET, OWN
@@ -28,8 +32,8 @@ class _Subject(msgspec.Struct):
     scope: str = FLEET
 
 
-async def _plan(call: Call) -> Plan:
-    view, fleet, runs = call.view, call.controller.fleet, call.controller.runs
+async def _plan(call: TenantCall) -> Plan:
+    view, fleet, runs = call.view, call.fleet, call.controller.runs
     request = await read_body(call.request, Request)
     _check_runbook(call, request.runbook)
     for name in filter(None, (request.node, request.to)):
@@ -41,7 +45,7 @@ async def _plan(call: Call) -> Plan:
         about = view.incident(request.incident).node
         if about != request.node or not request.traits.cutover or request.traits.grows:
             _check_stake(call, request.incident, OWN)
-    previews = fleet.read_only or call.request.path == "/v1/preview"
+    previews = fleet.read_only or call.route is routes.PREVIEW
     plan = await (runs.preview(request) if previews else runs.plan(request))
     view.check_job(plan.job)  # planning has polled the nodes again
     view.share.plans.add(plan.id)  # a preview is not in the journal
@@ -58,56 +62,54 @@ def _only_job(node: Node, tenant: str) -> str:
     return found.pop()
 
 
-def _check_runbook(call: Call, runbook: str) -> None:
+def _check_runbook(call: TenantCall, runbook: str) -> None:
     if not traits_of(runbook).on_job:
-        raise beyond(call.request, f"the runbook {runbook[:40]!a} does not act on one job")
+        raise beyond(call, f"the runbook {runbook[:40]!a} does not act on one job")
 
 
-def _check_stake(call: Call, incident: str, needed: int) -> None:
+def _check_stake(call: TenantCall, incident: str, needed: int) -> None:
     node = call.view.incident(incident).node
     if call.view.share.incidents[incident] < needed:
-        raise beyond(call.request, f"{incident} is about {node}, which others may use too")
+        raise beyond(call, f"{incident} is about {node}, which others may use too")
 
 
-async def _apply(call: Call) -> object:
+async def _apply(call: TenantCall) -> object:
     plan = own_plan(call, (await read_body(call.request, _Subject)).plan)
     _check_runbook(call, plan.runbook)
     call.view.check_job(plan.job)  # its user may have been given to another tenant since
     return await call.answer(object)
 
 
-async def _control_run(call: Call) -> object:
+async def _control_run(call: TenantCall) -> object:
     _check_runbook(call, plan_of_run(call).runbook)
     return await call.answer(object)
 
 
-async def _incident(call: Call) -> Incident:
-    verb = call.request.match_info["verb"]
+async def _incident(call: TenantCall) -> Incident:
+    verb = call.verb
     _check_stake(call, call.name, _STAKES[verb])
     if verb == "merge":
         _check_stake(call, (await read_body(call.request, IncidentAction)).value, OWN)
-    cause = call.controller.fleet.state.incidents.get(call.controller.fleet.state.incident(call.name).part_of)
+    cause = call.fleet.state.incidents.get(call.fleet.state.incident(call.name).part_of)
     others = cause and any(call.view.share.incidents.get(name, 0) < AFFECTED for name in cause.members)
     if verb == "ack" and others and cause and not cause.acked_by:
-        raise beyond(
-            call.request, f"{call.name} shares its cause with others, whose alerts an ack would stop"
-        )
+        raise beyond(call, f"{call.name} shares its cause with others, whose alerts an ack would stop")
     await call.answer(object)
     await call.view.catch_up()
     return call.view.incident(call.name)
 
 
-def _check_set_by_tenant(call: Call, who: str, what: str) -> None:
+def _check_set_by_tenant(call: TenantCall, who: str, what: str) -> None:
     """Keep a tenant from lifting what the site has imposed, and from replacing it to lift it then."""
-    members = people.members(call.controller.fleet.home.trust)
+    members = people.members(call.fleet.home.trust)
     if not any((member.name, member.tenant) == (who, call.view.tenant) for member in members):
-        raise beyond(call.request, f"{what} by {who}")
+        raise beyond(call, f"{what} by {who}")
 
 
-async def _freeze(call: Call) -> list[dict[str, str]]:
-    scope, fleet = (await read_body(call.request, _Subject)).scope, call.controller.fleet
+async def _freeze(call: TenantCall) -> list[dict[str, str]]:
+    scope, fleet = (await read_body(call.request, _Subject)).scope, call.fleet
     if scope == FLEET:
-        raise beyond(call.request, "without a job's name this concerns the whole fleet")
+        raise beyond(call, "without a job's name this concerns the whole fleet")
     call.view.check_job(scope)
     last = fleet.state.freezes.get(scope)
     freezers = {last["who"]} if last and last["what"] == "freeze" else set()
@@ -119,22 +121,22 @@ async def _freeze(call: Call) -> list[dict[str, str]]:
     return [answer for answer in await call.answer(list[dict[str, str]]) if call.view.sees(answer["node"])]
 
 
-async def _cordon(call: Call) -> Node:
+async def _cordon(call: TenantCall) -> Node:
     if call.view.node(call.name).tenant != call.view.tenant:
-        raise beyond(call.request, f"others may use {call.name} too")
+        raise beyond(call, f"others may use {call.name} too")
     return call.view.nodes([await call.answer(Node)])[0]
 
 
-async def _checkpoint(call: Call) -> object:
-    view, verb = call.view, call.request.match_info["verb"]
+async def _checkpoint(call: TenantCall) -> object:
+    view, verb = call.view, call.verb
     request = await read_body(call.request, CheckpointRequest)
     for name in (request.name, request.other) if verb == "diff" else (request.name,):
         job = name.partition("@")[0]
-        found = (await catalog_of(call.controller.fleet, job)).checkpoints if job else []
+        found = (await catalog_of(call.fleet, job)).checkpoints if job else []
         if view.tenant not in (tenants := {checkpoint.tenant for checkpoint in found}):
             raise view.unknown("checkpoint", name, "checkpoint ls")
         if len(tenants) > 1:  # a restore falls back to older ones, and gc removes them
-            raise beyond(call.request, f"another tenant also has checkpoints under the name {job}")
+            raise beyond(call, f"another tenant also has checkpoints under the name {job}")
     if verb == "restore":
         view.check_job(request.other or request.name.partition("@")[0])
     elif verb == "verify" and request.other:
@@ -142,34 +144,35 @@ async def _checkpoint(call: Call) -> object:
     return await call.answer(object)
 
 
-async def _silence(call: Call) -> Silence:
-    call.controller.fleet.check_may_act()
+async def _silence(call: TenantCall) -> Silence:
+    call.fleet.check_may_act()
     request, tenant = await read_body(call.request, SilenceRequest), call.view.tenant
     if request.match.get("tenant", tenant) != tenant:
-        raise beyond(call.request, "this would silence other tenants")
+        raise beyond(call, "this would silence other tenants")
     return call.controller.notifier.silence(request, {"tenant": tenant})
 
 
-async def _unsilence(call: Call) -> object:
+async def _unsilence(call: TenantCall) -> object:
     found = call.controller.notifier.history.silences.get(call.name)
     if found is None or found.match.get("tenant") != call.view.tenant:
         raise call.view.unknown("silence", call.name, "notify status")
     return await call.answer(object)
 
 
-RULES: dict[str, Rule] = {
-    "POST /v1/plan": _plan,
-    "POST /v1/preview": _plan,
-    "POST /v1/apply": _apply,
-    **{f"POST /v1/run/{{id}}/{verb}": _control_run for verb in ("abort", "rollback", "resume")},
-    **{f"POST /v1/incident/{{id}}/{verb}": _incident for verb in _STAKES},
-    "POST /v1/freeze": _freeze,
-    "POST /v1/thaw": _freeze,
-    "POST /v1/node/{name}/cordon": _cordon,
-    "POST /v1/node/{name}/uncordon": _cordon,
-    **{
-        f"POST /v1/checkpoint/{verb}": _checkpoint for verb in "show diff verify restore pin unpin gc".split()
-    },
-    "POST /v1/silence": _silence,
-    "POST /v1/silence/{id}/end": _unsilence,
+RULES: dict[Route[Any, Any], Rule] = {
+    routes.PLAN: _plan,
+    routes.PREVIEW: _plan,
+    routes.APPLY: _apply,
+    routes.CONTROL_RUN: _control_run,
+    routes.UPDATE_INCIDENT: _incident,
+    routes.FREEZE: _freeze,
+    routes.CORDON: _cordon,
+    routes.UNCORDON: _cordon,
+    routes.CHECKPOINT: _checkpoint,
+    routes.CHECKPOINT_DIFF: _checkpoint,
+    routes.CHECKPOINT_TRIAL: _checkpoint,
+    routes.CHECKPOINT_PIN: _checkpoint,
+    routes.CHECKPOINT_GC: _checkpoint,
+    routes.SILENCE: _silence,
+    routes.UNSILENCE: _unsilence,
 }

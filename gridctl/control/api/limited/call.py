@@ -1,4 +1,4 @@
-"""One request of a limited person, as the rule for its route gets it."""
+"""A request of a person who is limited to a tenant, as the rule for its route gets it."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -9,28 +9,19 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridctl.control.api.access import Denied
+from gridctl.control.api.call import Call
 from gridctl.control.api.limited.tenant_view import TenantView
-from gridctl.control.api.routes import caller
-from gridctl.control.controller import Controller
 from gridctl.runbook.fixes import Scene
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Call:
-    """`handler` would answer it for the whole fleet."""
+class TenantCall(Call[Any]):
+    """`handler` would answer it for the whole fleet; `view` has the tenant's part of the fleet."""
 
-    request: web.Request
     handler: Handler
-    controller: Controller
     view: TenantView
-
-    @property
-    def name(self) -> str:
-        """What its path names."""
-        found = self.request.match_info
-        return found.get("id") or found.get("name") or found.get("node", "")
 
     @property
     def scene(self) -> Scene:
@@ -46,12 +37,12 @@ class Call:
 
 
 #: Returns what the person may see: a value, or a stream that it has written. Raises `Refused`.
-Rule = Callable[[Call], Awaitable[Any]]
+Rule = Callable[[TenantCall], Awaitable[Any]]
 
 
-def beyond(request: web.Request, why: str) -> Denied:
+def beyond(call: Call[Any], why: str) -> Denied:
     """Return the refusal of what only a person without a limit may do."""
-    person = caller(request)
+    person = call.caller
     return Denied(
         f"{why}, and {person.name} is limited to tenant {person.tenant};"
         " `gridctl team list` shows whom to ask"

@@ -1,18 +1,22 @@
 """Send every request of a limited person through its route's rule. A route without one is closed to them."""
 
 import asyncio
+from typing import Any
 
 import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridagent.wire import Blocker
+from gridctl.client import routes
+from gridctl.client.routes import Route
+from gridctl.control.api import hosted
 from gridctl.control.api.access import RECHECK_S, Denied
+from gridctl.control.api.call import ADMISSION, Call, json_response, shielded
 from gridctl.control.api.limited import acting, reading
-from gridctl.control.api.limited.call import Call, Rule, beyond
+from gridctl.control.api.limited.call import Rule, TenantCall, beyond
 from gridctl.control.api.limited.picture import limited_picture
 from gridctl.control.api.limited.tenant_view import NotTheirs, TenantView
-from gridctl.control.api.routes import ADMISSION, caller, json_response, shielded
 from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
 from gridctl.errors import ConfigError, Refused
@@ -21,21 +25,20 @@ from gridctl.model.security.masking import CONFIG_HIDDEN
 from gridctl.model.security.team import APPROVAL_HEADER
 
 
-async def _limits_itself(call: Call) -> web.StreamResponse:
+async def _limits_itself(call: TenantCall) -> web.StreamResponse:
     return await call.handler(call.request)
 
 
-#: By method and path, with the path's `what` and `verb` filled in.
-RULES: dict[str, Rule] = {
+RULES: dict[Route[Any, Any], Rule] = {
     **reading.RULES,
     **acting.RULES,
-    "GET /v1/live": _limits_itself,
-    **{f"{terms.method} /v1/hosted/{name}": _limits_itself for name, terms in CALLS.items() if terms.limited},
+    routes.LIVE: _limits_itself,
+    **{hosted.ROUTES[name]: _limits_itself for name, terms in CALLS.items() if terms.limited},
 }
 
 
 class TenantGuard:
-    """Costs nothing until a limited person calls."""
+    """Keeps a `TenantView` for each tenant, from the first call of one of its people."""
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
@@ -44,15 +47,16 @@ class TenantGuard:
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Raise `Denied`, or answer with what concerns the caller's tenant."""
-        if ADMISSION not in request or not (tenant := caller(request).tenant):
+        if ADMISSION not in request or not (tenant := request[ADMISSION].caller.tenant):
             return await handler(request)
-        if (rule := RULES.get(_key(request))) is None or APPROVAL_HEADER in request.headers:
-            raise beyond(request, "this concerns the whole fleet")
+        rule = RULES.get(request[ADMISSION].route)
+        if rule is None or request.method == "HEAD" or APPROVAL_HEADER in request.headers:
+            raise beyond(Call(request, self._controller), "this concerns the whole fleet")
         self._controller.fleet.refresh()
         view = await self._view(tenant)
         watching = asyncio.create_task(self._cut_when_removed(request, tenant))
         try:
-            answer = await rule(Call(request, handler, self._controller, view))
+            answer = await rule(TenantCall(request, self._controller, handler, view))
         except ConfigError:
             raise ConfigError(CONFIG_HIDDEN) from None
         except Refused as refused:
@@ -64,9 +68,9 @@ class TenantGuard:
             watching.cancel()
         return answer if isinstance(answer, web.StreamResponse) else json_response(view.masked(answer))
 
-    async def picture(self, request: web.Request, whole: Picture) -> Picture:
+    async def picture(self, tenant: str, whole: Picture) -> Picture:
         """Return what the caller's console shows. Raises `ConnectionError` if they have lost access."""
-        if not (tenant := caller(request).tenant):
+        if not tenant:
             return whole
         try:
             view, controller = await self._view(tenant), self._controller
@@ -94,11 +98,3 @@ class TenantGuard:
             if tenant not in self._controller.fleet.tenancy.tenants.by_name:
                 request.transport.abort()
             await asyncio.sleep(RECHECK_S)
-
-
-def _key(request: web.Request) -> str:
-    resource = request.match_info.route.resource
-    path = resource.canonical if resource else ""
-    for part in ("verb", "what"):
-        path = path.replace(f"{{{part}}}", request.match_info.get(part, ""))
-    return f"{request.method} {path}"

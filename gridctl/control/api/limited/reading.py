@@ -9,9 +9,11 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from gridagent.wire import GpuProcess
-from gridctl.control.api.limited.call import Call, Rule
+from gridctl.client import routes
+from gridctl.client.routes import Route
+from gridctl.control.api.call import json_lines, read_body
+from gridctl.control.api.limited.call import Rule, TenantCall
 from gridctl.control.api.limited.tenant_view import BATCH, TENANT_VIEW
-from gridctl.control.api.routes import read_body, whole_number
 from gridctl.control.runs.placement import judged_spares
 from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.journal.tenant_share import FLEET, TenantShare
@@ -36,21 +38,21 @@ _OF_THE_CONTROLLER = """
 """.split()
 
 
-def own_plan(call: Call, name: str) -> Plan:
+def own_plan(call: TenantCall, name: str) -> Plan:
     """Return a plan or a preview of the tenant. Raises `Refused`."""
     if name not in call.view.share.plans:
         raise call.view.unknown("plan", name, "incidents")
-    return call.controller.fleet.state.plan(name)
+    return call.fleet.state.plan(name)
 
 
-def plan_of_run(call: Call) -> Plan:
+def plan_of_run(call: TenantCall) -> Plan:
     """Return the plan of the run that the path names. Raises `Refused` unless it is the tenant's."""
     if call.name not in call.view.share.runs:
         raise call.view.unknown("run", call.name, "run list")
-    return own_plan(call, call.controller.fleet.state.run(call.name).plan)
+    return own_plan(call, call.fleet.state.run(call.name).plan)
 
 
-async def _health(call: Call) -> _Data:
+async def _health(call: TenantCall) -> _Data:
     found, view = await call.answer(_Data), call.view
     return {key: found[key] for key in _OF_THE_CONTROLLER} | {
         "journal_seq": view.seq,
@@ -61,20 +63,19 @@ async def _health(call: Call) -> _Data:
     }
 
 
-async def _nodes(call: Call) -> list[Node]:
+async def _nodes(call: TenantCall) -> list[Node]:
     return call.view.nodes(await call.answer(list[Node]))
 
 
-async def _list(call: Call) -> object:
-    view, state = call.view, call.controller.fleet.state
-    match call.request.match_info["what"]:
+async def _list(call: TenantCall) -> object:
+    view, state = call.view, call.fleet.state
+    match call.verb:
         case "jobs":
             return listed_jobs(view.nodes())
         case "spares":
-            return judged_spares(call.controller.fleet, view.nodes())
+            return judged_spares(call.fleet, view.nodes())
         case "incidents":
-            limit = max(0, whole_number(call.request, "limit"))
-            return list(map(call.scene.with_fix, view.incidents.all(limit)))
+            return list(map(call.scene.with_fix, view.incidents.all(call.limit)))
         case "open-incidents":
             return list(map(call.scene.with_fix, view.incidents.open()))
         case "stalls":
@@ -84,39 +85,39 @@ async def _list(call: Call) -> object:
     return [state.run(run) for run in state.runs if run in view.share.runs]
 
 
-async def _rows_by_node(call: Call) -> list[_Data]:
+async def _rows_by_node(call: TenantCall) -> list[_Data]:
     return [row for row in await call.answer(list[_Data]) if call.view.sees(row["node"])]
 
 
-async def _tenants(call: Call) -> list[_Data]:
+async def _tenants(call: TenantCall) -> list[_Data]:
     rows = await call.answer(list[_Data])  # a warning may name another tenant's users
     return [row | {"warnings": []} for row in rows if row["name"] == call.view.tenant]
 
 
-async def _incident(call: Call) -> Incident:
+async def _incident(call: TenantCall) -> Incident:
     return call.scene.with_fix(call.view.incident(call.name))
 
 
-async def _plan(call: Call) -> Plan:
+async def _plan(call: TenantCall) -> Plan:
     return own_plan(call, call.name)
 
 
-async def _run(call: Call) -> _Data:
+async def _run(call: TenantCall) -> _Data:
     plan_of_run(call)
     return await call.answer(_Data)
 
 
-async def _risk(call: Call) -> _Data:
+async def _risk(call: TenantCall) -> _Data:
     call.view.node(call.name)
     return _own_grounds(call, await call.answer(_Data))
 
 
-async def _risks(call: Call) -> list[_Data]:
+async def _risks(call: TenantCall) -> list[_Data]:
     return [_own_grounds(call, risk) for risk in await _rows_by_node(call)]
 
 
-def _own_grounds(call: Call, risk: _Data) -> _Data:
-    node = call.controller.fleet.nodes[risk["node"]]
+def _own_grounds(call: TenantCall, risk: _Data) -> _Data:
+    node = call.fleet.nodes[risk["node"]]
     named = jobs_on(node) | {found.job for found in call.controller.monitor.findings(node.name) if found.job}
     return (
         risk
@@ -125,27 +126,27 @@ def _own_grounds(call: Call, risk: _Data) -> _Data:
     )
 
 
-async def _attestations(call: Call) -> Attestations:
+async def _attestations(call: TenantCall) -> Attestations:
     found, wanted = await call.answer(Attestations), await read_body(call.request, Selection)
     for verdict in found.nodes if wanted.nodes else ():  # one that is left out must not pass as attested
         call.view.node(verdict.node)
     return replace(found, nodes=[verdict for verdict in found.nodes if call.view.sees(verdict.node)])
 
 
-async def _findings(call: Call) -> list[Finding]:
+async def _findings(call: TenantCall) -> list[Finding]:
     call.view.node(call.name)
     return call.view.findings(await call.answer(list[Finding]))
 
 
-async def _job(call: Call) -> Job:
-    await call.controller.fleet.survey(set())
+async def _job(call: TenantCall) -> Job:
+    await call.fleet.survey(set())
     for job in listed_jobs(call.view.nodes()):
         if job.name == call.name:
             return job
     raise call.view.unknown("job", call.name, "jobs")
 
 
-async def _protection(call: Call) -> list[JobProtection]:
+async def _protection(call: TenantCall) -> list[JobProtection]:
     view = call.view
     return [
         replace(one, unusable_spares={n: why for n, why in one.unusable_spares.items() if view.sees(n)})
@@ -154,22 +155,22 @@ async def _protection(call: Call) -> list[JobProtection]:
     ]
 
 
-async def _steps(call: Call) -> object:
+async def _steps(call: TenantCall) -> object:
     share = call.view.share
     if not (call.view.owns_job(call.name) and share.owns_job(call.name)):
         return []
-    steps = call.controller.fleet.steps.newest(call.name)  # kept by name, which may have changed hands
+    steps = call.fleet.steps.newest(call.name)  # kept by name, which may have changed hands
     return [step for step in steps if step.t_unix_s > share.since_unix_s.get(call.name, 0.0)]
 
 
-async def _logs(call: Call) -> web.StreamResponse:
+async def _logs(call: TenantCall) -> web.StreamResponse:
     if not call.view.share.owns_job(call.name):
         raise call.view.unknown("job", call.name, "jobs")
     call.request[TENANT_VIEW] = call.view
     return await call.handler(call.request)  # not masked: a job could print names to see which exist
 
 
-async def _devices(call: Call) -> NodeDevices:
+async def _devices(call: TenantCall) -> NodeDevices:
     status = call.view.node(call.name).status
     own = {rank.pid for rank in status.ranks if rank.connected} if status else set()
     own |= {spare.pid for spare in status.spares if spare.connected} if status else set()
@@ -180,25 +181,25 @@ async def _devices(call: Call) -> NodeDevices:
     return found
 
 
-async def _rollout(call: Call) -> RolloutStatus:
+async def _rollout(call: TenantCall) -> RolloutStatus:
     return call.view.rollout(await call.answer(RolloutStatus))
 
 
-async def _digest(call: Call) -> _Data:
+async def _digest(call: TenantCall) -> _Data:
     return await call.answer(_Data)  # it is gathered for the caller's tenant
 
 
-async def _team(call: Call) -> list[Member]:
+async def _team(call: TenantCall) -> list[Member]:
     return [member for member in await call.answer(list[Member]) if member.tenant in ("", call.view.tenant)]
 
 
-async def _checkpoints(call: Call) -> Catalog:
+async def _checkpoints(call: TenantCall) -> Catalog:
     found = await call.answer(Catalog)
     blind = ["a node or a store did not answer"] if found.blind else []
     return Catalog([one for one in found.checkpoints if one.tenant == call.view.tenant], [], blind)
 
 
-async def _notify(call: Call) -> NotifyStatus:
+async def _notify(call: TenantCall) -> NotifyStatus:
     found, view = await call.answer(NotifyStatus), call.view
     routes = [r for r in call.controller.notifier.current_config().route if r.is_for(view.tenant)]
     own = {name for route in routes for name in route.receivers}
@@ -213,15 +214,12 @@ async def _notify(call: Call) -> NotifyStatus:
     )
 
 
-async def _events(call: Call) -> web.StreamResponse:
-    after, share = (
-        whole_number(call.request, "after"),
-        TenantShare(call.view.tenant, call.view.share.tenants),
-    )
-    response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
+async def _events(call: TenantCall) -> web.StreamResponse:
+    after, share = call.whole_number("after"), TenantShare(call.view.tenant, call.view.share.tenants)
+    response = json_lines()
     await response.prepare(call.request)
     with suppress(ConnectionError):
-        async for record in call.controller.fleet.state.events(0):  # earlier ones tell whose a record is
+        async for record in call.fleet.state.events(0):  # earlier ones tell whose a record is
             if call.request.transport is None:
                 break
             if (shown := share.take(record)) and record.seq > after:
@@ -231,30 +229,30 @@ async def _events(call: Call) -> web.StreamResponse:
     return response
 
 
-RULES: dict[str, Rule] = {
-    "GET /v1/health": _health,
-    "GET /v1/view/nodes": _nodes,
-    "GET /v1/view/judged-nodes": _nodes,
-    **{f"GET /v1/view/{what}": _list for what in "jobs spares incidents open-incidents plans runs".split()},
-    "GET /v1/view/stalls": _list,
-    "GET /v1/view/risk": _risks,
-    "GET /v1/view/places": _rows_by_node,
-    "GET /v1/view/tenants": _tenants,
-    "GET /v1/incident/{id}": _incident,
-    "GET /v1/plan/{id}": _plan,
-    "GET /v1/run/{id}": _run,
-    "GET /v1/risk/{id}": _risk,
-    "GET /v1/findings/{id}": _findings,
-    "GET /v1/job/{id}": _job,
-    "GET /v1/protection": _protection,
-    "GET /v1/steps/{id}": _steps,
-    "GET /v1/devices/{node}": _devices,
-    "GET /v1/digest": _digest,
-    "GET /v1/rollout": _rollout,
-    "GET /v1/team": _team,
-    "GET /v1/notify": _notify,
-    "GET /v1/events": _events,
-    "POST /v1/logs/{id}": _logs,
-    "POST /v1/attest/status": _attestations,
-    "POST /v1/checkpoint/ls": _checkpoints,
+RULES: dict[Route[Any, Any], Rule] = {
+    routes.HEALTH: _health,
+    routes.NODES: _nodes,
+    routes.JUDGED_NODES: _nodes,
+    **dict.fromkeys((routes.JOBS, routes.STALLS, routes.SPARES, routes.PLANS, routes.RUNS), _list),
+    **dict.fromkeys((routes.INCIDENTS, routes.OPEN_INCIDENTS), _list),
+    routes.RISKS: _risks,
+    routes.PLACES: _rows_by_node,
+    routes.TENANTS: _tenants,
+    routes.INCIDENT: _incident,
+    routes.STORED_PLAN: _plan,
+    routes.RUN: _run,
+    routes.RISK: _risk,
+    routes.FINDINGS: _findings,
+    routes.JOB: _job,
+    routes.PROTECTION: _protection,
+    routes.STEPS: _steps,
+    routes.DEVICES: _devices,
+    routes.DIGEST: _digest,
+    routes.ROLLOUT: _rollout,
+    routes.TEAM: _team,
+    routes.NOTIFY: _notify,
+    routes.EVENTS: _events,
+    routes.LOGS: _logs,
+    routes.ATTESTATIONS: _attestations,
+    routes.CHECKPOINTS: _checkpoints,
 }

@@ -2,6 +2,7 @@
 
 from operator import attrgetter
 
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.security.keys import KeyStatus
 from gridctl.tui.views.columns import several
@@ -25,4 +26,4 @@ class KeysView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[KeyStatus]:
-        return client.key_statuses()
+        return client.request(routes.KEYS)

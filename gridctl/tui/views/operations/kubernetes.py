@@ -2,6 +2,7 @@
 
 from operator import attrgetter
 
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.cluster.kubernetes import KubeJobRow, KubeNodeRow
@@ -27,7 +28,7 @@ class KubeNodesView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[KubeNodeRow]:
-        return client.kube_nodes()
+        return client.request(routes.KUBE_NODES)
 
 
 class KubeJobsView(DetailedList):
@@ -46,4 +47,4 @@ class KubeJobsView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[KubeJobRow]:
-        return client.kube_jobs()
+        return client.request(routes.KUBE_JOBS)

@@ -6,6 +6,7 @@ from shlex import quote
 from msgspec.structs import asdict
 
 from gridctl.actions.checkpoints import remarks
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.display import units
 from gridctl.model.display.live import Picture, Saved
@@ -107,7 +108,7 @@ class CheckpointsView(DetailedList):
         return "gridctl checkpoint ls" + f" {quote(self.about)}" * bool(self.about)
 
     def fetch(self, client: Client) -> Catalog:
-        return client.checkpoint("ls", CheckpointRequest(name=self.about), Catalog)
+        return client.request(routes.CHECKPOINTS, CheckpointRequest(name=self.about))
 
     def rows_of(self, answer: Catalog) -> list[Checkpoint]:
         return answer.checkpoints[::-1]

@@ -4,6 +4,7 @@ import math
 from operator import attrgetter
 from typing import Any
 
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.cluster.topology import Latency, Place
 from gridctl.model.display.notices import NotifyStatus, format_matchers
@@ -28,7 +29,7 @@ class _NotifyList(DetailedList):
     command, neighbours = "gridctl notify status", _PEOPLE
 
     def fetch(self, client: Client) -> NotifyStatus:
-        return client.notify()
+        return client.request(routes.NOTIFY)
 
     def rows_of(self, answer: NotifyStatus) -> list[Any]:
         return list(getattr(answer, self.name))
@@ -80,7 +81,7 @@ class ApprovalsView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[Approval]:
-        return client.call("GET", "/v1/approvals", list[Approval])
+        return client.request(routes.APPROVALS)
 
 
 class TeamView(DetailedList):
@@ -96,7 +97,7 @@ class TeamView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[Member]:
-        return client.call("GET", "/v1/team", list[Member])
+        return client.request(routes.TEAM)
 
 
 class ControllersView(DetailedList):
@@ -174,7 +175,7 @@ class LatencyView(DetailedList):
     )
 
     def fetch(self, client: Client) -> list[Latency]:
-        return client.latencies()
+        return client.request(routes.LATENCY)
 
 
 class DoctorView(DetailedList):

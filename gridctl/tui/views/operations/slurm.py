@@ -4,9 +4,10 @@ from operator import attrgetter
 from typing import Any
 
 from gridctl.actions import slurm
+from gridctl.client import routes
 from gridctl.client.api import Client
 from gridctl.model.cluster.hostlist import compress
-from gridctl.model.cluster.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
+from gridctl.model.cluster.slurm import SlurmJob, SlurmRequest
 from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.slurm.drains import is_ours, reason_in_force
 from gridctl.tui.data.times import utc
@@ -19,13 +20,13 @@ class _SlurmList(DetailedList):
     neighbours = ("slurm", "queue", "reservations", "pool")
     refresh_s = 30.0  # spares slurmctld
     key = attrgetter("name")
-    listed: tuple[str, Any]
+    route: routes.Route[SlurmRequest, Any]
 
     def cli_command(self) -> str:
-        return f"gridctl slurm {self.listed[0]}"
+        return f"gridctl slurm {self.route.path.rpartition('/')[2]}"
 
     def fetch(self, client: Client) -> Any:
-        return client.slurm(self.listed[0], SlurmRequest(), self.listed[1])
+        return client.request(self.route, SlurmRequest())
 
     def rows_of(self, answer: Any) -> list[Any]:
         return list(answer[0])
@@ -37,7 +38,7 @@ class _SlurmList(DetailedList):
 class SlurmView(_SlurmList):
     """Slurm's nodes, and who drained them."""
 
-    name, kind, listed, none = "slurm", slurm.NODE, ("nodes", list[SlurmNode]), "Slurm has no nodes."
+    name, kind, route, none = "slurm", slurm.NODE, routes.SLURM_NODES, "Slurm has no nodes."
     shown = (
         column("node", 14, attrgetter("name")),
         column(
@@ -59,7 +60,7 @@ class SlurmView(_SlurmList):
 class QueueView(_SlurmList):
     """Slurm's jobs."""
 
-    name, kind, listed, none = "queue", slurm.JOB, ("jobs", list[SlurmJob]), "Slurm has no jobs."
+    name, kind, route, none = "queue", slurm.JOB, routes.SLURM_JOBS, "Slurm has no jobs."
     key: Any = staticmethod(lambda job: str(job.id))
     shown = (
         column("id", 9, right=True),
@@ -73,7 +74,7 @@ class QueueView(_SlurmList):
 class ReservationsView(_SlurmList):
     """Slurm's reservations."""
 
-    name, kind, listed = "reservations", slurm.RESERVATION, ("reservations", list[Reservation])
+    name, kind, route = "reservations", slurm.RESERVATION, routes.SLURM_RESERVATIONS
     none = "No reservations. :reserve HOSTLIST 2h makes one."
     shown = (
         column("name", 16, share=1),

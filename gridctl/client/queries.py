@@ -1,0 +1,52 @@
+"""Queries that the CLI and the console share, and that a controller of an earlier release may not serve."""
+
+from math import ceil
+from typing import TYPE_CHECKING
+
+from gridctl.client import routes
+from gridctl.errors import Refused
+from gridctl.model.display.digest import Digest
+from gridctl.model.display.logs import LogQuery, Logs
+from gridctl.model.recovery.fixes import Stall
+from gridctl.model.recovery.protection import JobProtection
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+NIGHT_S = 12 * 3600.0
+#: Between two queries for a rank's newer output.
+POLL_S = 1.0
+
+
+def fetch_digest(client: "Client", last_s: float = NIGHT_S, job: str = "") -> Digest:
+    """Return the digest of the last `last_s` seconds, of one job or of all. Raises what `Client` raises."""
+    return client.request(routes.DIGEST, last_s=ceil(last_s), job=job)
+
+
+def fetch_logs(client: "Client", job: str, query: LogQuery) -> Logs:
+    """Return a rank's output. Raises `GridctlError`."""
+    try:
+        return client.request(routes.LOGS, query, job)
+    except Refused as refused:
+        if refused.code == "bad-request" and refused.text.endswith("Not Found"):
+            raise Refused("version-skew", "this controller serves no logs: upgrade and restart it") from None
+        raise
+
+
+def protection_of(client: "Client", job: str = "", *, compare: bool = False) -> list[JobProtection]:
+    """Return the protection of one running job, or of all; none from a controller that is too old.
+
+    With `compare`, wait a few seconds for ranks that have not been compared with the spares yet.
+    """
+    try:
+        return client.request(routes.PROTECTION, job=job, compare=[1] if compare else [])
+    except Refused:
+        return []
+
+
+def stalls_of(client: "Client") -> list[Stall]:
+    """Return the stalled jobs, the one that exits first in front; none from a controller that is too old."""
+    try:
+        return client.view("stalls", Stall)
+    except Refused:
+        return []

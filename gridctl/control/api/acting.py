@@ -1,0 +1,146 @@
+"""Handlers of the routes that plan and make changes."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from gridctl.client import routes
+from gridctl.control.api.call import Call, Handlers, shielded
+from gridctl.control.fleet.freezes import freeze
+from gridctl.control.incidents.actions import apply_action
+from gridctl.control.incidents.evidence import collect
+from gridctl.control.runs import rollout
+from gridctl.errors import Refused
+from gridctl.model.cluster.slurm import SlurmRequest
+from gridctl.model.display.notices import Silence, SilenceRequest
+from gridctl.model.fleet import Node
+from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.maintenance import MaintenanceRequest
+from gridctl.model.plans import Gate, Plan, Request
+from gridctl.model.recovery.checkpoints import CheckpointRequest
+from gridctl.model.recovery.rehearsals import Preview, Rehearsal, RehearsalRequest
+from gridctl.model.recovery.rollout import RolloutStatus
+from gridctl.model.runs import Incident, IncidentAction
+
+handlers = Handlers()
+
+
+@handlers.add(routes.PLAN, routes.PREVIEW)
+async def _plan(call: Call[Request]) -> Plan:
+    runs, previews = call.controller.runs, call.fleet.read_only or call.route is routes.PREVIEW
+    return await (runs.preview if previews else runs.plan)(await call.body())
+
+
+@handlers.add(routes.APPLY)
+async def _apply(call: Call[routes.Apply]) -> Any:
+    body = await call.body()
+    if body.dry_run:
+        return call.controller.runs.dry_run(body.plan)
+    if body.gate is None:
+        raise Refused("not-confirmed", f"plan {body.plan} needs confirmation: a name or --yes, and a reason")
+    return await shielded(call.controller.runs.apply(body.plan, body.gate))
+
+
+@handlers.add(routes.CONTROL_RUN)
+async def _control_run(call: Call[Gate]) -> Any:
+    if "dry_run" in call.request.query:
+        return call.controller.runs.dry_run_control(call.name, call.verb)
+    gate, runs = await call.body(), call.controller.runs
+    control = {"abort": runs.abort, "rollback": runs.rollback, "resume": runs.resume}[call.verb]
+    return await shielded(control(call.name, gate))
+
+
+@handlers.add(routes.FREEZE)
+async def _freeze(call: Call[routes.Freeze]) -> list[dict[str, str]]:
+    body = await call.body()
+    return await shielded(freeze(call.fleet, body.scope, body.gate, frozen=call.verb == "freeze"))
+
+
+@handlers.add(routes.REARM)
+async def _rearm(call: Call[Gate]) -> RolloutStatus:
+    return rollout.rearm(call.fleet, await call.body())
+
+
+@handlers.add(routes.UPDATE_INCIDENT)
+async def _update_incident(call: Call[IncidentAction]) -> Incident:
+    if why := call.fleet.read_only:
+        raise Refused("read-only", f"this controller cannot make changes: {why}")
+    return apply_action(call.fleet.state, call.name, call.verb, await call.body())
+
+
+@handlers.add(routes.COLLECT)
+async def _collect(call: Call[EvidenceRequest]) -> CollectedEvidence:
+    body = await call.body()
+    if call.caller.remote:  # their folder is on another machine, and ours are not theirs to choose
+        body = replace(body, folder=str(call.fleet.home.evidence))
+    return await shielded(collect(call.fleet, body))
+
+
+@handlers.add(routes.SILENCE)
+async def _silence(call: Call[SilenceRequest]) -> Silence:
+    call.fleet.check_may_act()
+    return call.controller.notifier.silence(await call.body())
+
+
+@handlers.add(routes.UNSILENCE)
+async def _unsilence(call: Call[Gate]) -> Silence:
+    call.fleet.check_may_act()
+    gate = await call.body()
+    return call.controller.notifier.unsilence(call.name, gate.who, gate.reason)
+
+
+@handlers.add(routes.CORDON, routes.UNCORDON)
+async def _cordon(call: Call[Gate]) -> Node:
+    gate, runs = await call.body(), call.controller.runs
+    return await shielded((runs.cordon if call.route is routes.CORDON else runs.uncordon)(call.name, gate))
+
+
+@handlers.add(routes.MAINTENANCES, routes.SHOW_MAINTENANCE, routes.MAINTAIN)
+async def _maintain(call: Call[MaintenanceRequest]) -> Any:
+    body = await call.body()
+    call.fleet.refresh()
+    return await shielded(call.controller.maintenance_manager.handle(call.verb, body))
+
+
+@handlers.add(routes.QUARANTINED, routes.QUARANTINE, routes.QUARANTINE_RELEASE, routes.QUARANTINE_RETURN)
+async def _quarantine(call: Call[MaintenanceRequest]) -> Any:
+    body = await call.body()
+    call.fleet.refresh()
+    return await shielded(call.controller.quarantine_manager.handle(call.verb, body))
+
+
+@handlers.add(routes.SLURM_NODES, routes.SLURM_JOBS, routes.SLURM_RESERVATIONS, routes.SLURM_CHANGE)
+async def _slurm(call: Call[SlurmRequest]) -> tuple[Any, str]:
+    call.fleet.refresh()
+    body = await call.body()
+    return await shielded(call.controller.scheduler.handle(call.verb, body))
+
+
+@handlers.add(routes.CHECKPOINTS, routes.CHECKPOINT, routes.CHECKPOINT_DIFF)
+@handlers.add(routes.CHECKPOINT_TRIAL, routes.CHECKPOINT_PIN, routes.CHECKPOINT_GC)
+@handlers.add(routes.CHECKPOINT_KEY, routes.CHECKPOINT_EXPORT, routes.CHECKPOINT_FILE)
+async def _checkpoint(call: Call[CheckpointRequest]) -> Any:
+    call.fleet.refresh()
+    body = await call.body()
+    return await shielded(call.controller.checkpoint_manager.handle(call.verb, body))
+
+
+@handlers.add(routes.REHEARSAL_PREVIEW)
+async def _preview_rehearsal(call: Call[RehearsalRequest]) -> Preview:
+    return await call.controller.rehearsals.preview(await call.body())
+
+
+@handlers.add(routes.REHEARSAL_START)
+async def _start_rehearsal(call: Call[RehearsalRequest]) -> Rehearsal:
+    return await shielded(call.controller.rehearsals.start(await call.body()))
+
+
+@handlers.add(routes.REHEARSAL_STOP)
+async def _stop_rehearsal(call: Call[Gate]) -> Rehearsal:
+    gate = await call.body()
+    return await shielded(call.controller.rehearsals.stop(call.name, gate))
+
+
+@handlers.add(routes.REHEARSAL_RECORD)
+async def _record_rehearsal(call: Call[Rehearsal]) -> Rehearsal:
+    return call.controller.rehearsals.record(await call.body())
