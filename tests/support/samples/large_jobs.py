@@ -41,7 +41,7 @@ def as_before(plan: Plan) -> Plan:
     fields = msgspec.to_builtins(replace(plan, steps=steps, digest=""), order="deterministic")
     del fields["request"]["transport"], fields["request"]["at_once"], fields["request"]["tests_node"]
     (fields["cost"]["transfer"] or {}).pop("probed", None)
-    del fields["cost"]["pause_gpu_h"]
+    del fields["cost"]["pause_gpu_h"], fields["cost"]["stalled_s"]
     if not plan.cost.slowed_s:
         del fields["cost"]["slowed_s"]
     if not plan.unverified:
