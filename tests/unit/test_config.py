@@ -277,10 +277,9 @@ def test_no_pattern_breaks_the_check(tmp_path_factory: pytest.TempPathFactory, p
 
 
 def test_the_manuals_example_gets_no_warning(tmp_path: Path) -> None:
-    example = (
-        (Path(__file__).parents[2] / "docs/deploy/paging.md").read_text().split("```")[1].removeprefix("toml")
-    )
-    home = home_with(tmp_path, fleet=FLEET.replace('"r1"', '"r9"').replace('"r2"', '"r10"'), notify=example)
+    page = (Path(__file__).parents[2] / "docs/deploy/paging.md").read_text()
+    example = page.split("```")[1].partition("\n")[2]
+    home = home_with(tmp_path, notify=example)
     assert config_problems(home) == ([], [])
 
 
