@@ -108,7 +108,7 @@ Endpoint = Callable[[web.Request, identity.Peer], Awaitable[web.StreamResponse]]
 
 
 class Service:
-    """The endpoints of docs/internals/formats.md."""
+    """The endpoints of docs/reference/routes.md."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

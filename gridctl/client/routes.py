@@ -174,13 +174,20 @@ class Freeze(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 # The controller itself
-HEALTH = _get("/v1/health", dict[str, Any], "Its role, leader and lease, and the caller.", local=True)
-METRICS = _get("/metrics", str, "Its metrics, as Prometheus text.", local=True)
+HEALTH = _get("/v1/health", dict[str, Any], "The controller's role and lease, and the caller.", local=True)
+METRICS = _get("/metrics", str, "The controller's metrics, as Prometheus text.", local=True)
 TARGETS = _get("/v1/targets", list[dict[str, Any]], "The agents for Prometheus to scrape.")
 LISTEN = _post(
     "/v1/listen", ADMIN, str, str, 'Open HTTPS at "HOST:PORT", or "off". Unix socket only.', local=True
 )
-STOP = _post("/v1/stop", ADMIN, StopRequest, dict[str, Any], "Stop it. HTTPS requires the body.", local=True)
+STOP = _post(
+    "/v1/stop",
+    ADMIN,
+    StopRequest,
+    dict[str, Any],
+    "Stop the controller. With a body, which HTTPS requires, it stays stopped.",
+    local=True,
+)
 
 # Lists
 NODES = _get("/v1/view/nodes", list[Node], "The nodes, as last polled.")
@@ -229,7 +236,7 @@ APPLY = _post(
     "/v1/apply", OPERATOR, Apply, Run, "Start a run; with `dry_run`, list its calls.", PLAN_S, subject="plan"
 )
 CONTROL_RUN = _post(
-    "/v1/run/ID/{abort,rollback,resume}", OPERATOR, Gate, Run, "With `?dry_run=1`, list the calls.", PLAN_S
+    "/v1/run/ID/{abort,rollback,resume}", OPERATOR, Gate, Run, "Control a run; takes `?dry_run=1`.", PLAN_S
 )
 FREEZE = _post(
     "/v1/{freeze,thaw}",
@@ -269,8 +276,10 @@ UNSILENCE = _post("/v1/silence/ID/end", OPERATOR, Gate, Silence, "End a silence.
 CORDON = _post("/v1/node/NODE/cordon", OPERATOR, Gate, Node, "Cordon a node.", PLAN_S)
 UNCORDON = _post("/v1/node/NODE/uncordon", OPERATOR, Gate, Node, "Uncordon a repaired node.", PLAN_S)
 MAINTENANCES = _maintain("list", VIEWER, list[Maintenance], "All maintenances, oldest first.")
-SHOW_MAINTENANCE = _maintain("{show,preview}", VIEWER, Maintenance, "One, or a plan that is not stored.")
-MAINTAIN = _maintain("{plan,replan,apply,done,pause,resume,cancel}", OPERATOR, Maintenance, "Change one.")
+SHOW_MAINTENANCE = _maintain("{show,preview}", VIEWER, Maintenance, "A maintenance, or an unstored plan.")
+MAINTAIN = _maintain(
+    "{plan,replan,apply,done,pause,resume,cancel}", OPERATOR, Maintenance, "Plan or control one."
+)
 QUARANTINED = _quarantine("list", VIEWER, list[QuarantineCase], "The nodes in quarantine.")
 QUARANTINE = _quarantine("add", OPERATOR, list[QuarantineCase], "Quarantine a node.", action="quarantine")
 QUARANTINE_RELEASE = _quarantine("release", OPERATOR, list[QuarantineCase], "Release a node untested.")
@@ -301,7 +310,7 @@ CHECKPOINT_TRIAL = _checkpoint("{verify,restore}", OPERATOR, list[Trial], "Verif
 CHECKPOINT_PIN = _checkpoint("{pin,unpin}", OPERATOR, Checkpoint, "Keep a checkpoint from gc, or stop that.")
 CHECKPOINT_GC = _checkpoint("gc", OPERATOR, list[Removal], "Remove old checkpoints.")
 CHECKPOINT_KEY = _checkpoint("{rotate,retire}", OPERATOR, list[str], "Replace a key, or delete an old one.")
-CHECKPOINT_EXPORT = _checkpoint("export", OPERATOR, Checkpoint, "Find one; with `gate`, release its keys.")
+CHECKPOINT_EXPORT = _checkpoint("export", OPERATOR, Checkpoint, "With `gate`, returns an `ExportGrant`.")
 CHECKPOINT_FILE = _checkpoint("file", OPERATOR, bytes, "One encrypted file of an export.")
 KEYS = _get("/v1/keys", list[KeyStatus], "The state of each tenant's escrow key.", leader=True)
 KEY_LOCK = _post("/v1/keys/{unlock,lock}", OPERATOR, KeyRequest, KeyStatus, "Unlock or lock a split key.")
@@ -311,8 +320,8 @@ KEY_SPLIT = _post("/v1/keys/{split,merge}", ADMIN, KeyRequest, KeyStatus, "Split
 REHEARSAL_PREVIEW = _post(
     "/v1/rehearsal/preview", VIEWER, RehearsalRequest, Preview, "Check a rehearsal with its nodes.", PLAN_S
 )
-REHEARSAL_START = _post("/v1/rehearsal/start", OPERATOR, RehearsalRequest, Rehearsal, "Start one.", PLAN_S)
-REHEARSAL_STOP = _post("/v1/rehearsal/ID/stop", OPERATOR, Gate, Rehearsal, "Stop it and clean up.", PLAN_S)
+REHEARSAL_START = _post("/v1/rehearsal/start", OPERATOR, RehearsalRequest, Rehearsal, "Rehearse.", PLAN_S)
+REHEARSAL_STOP = _post("/v1/rehearsal/ID/stop", OPERATOR, Gate, Rehearsal, "End a rehearsal.", PLAN_S)
 REHEARSAL_RECORD = _post("/v1/rehearsal/record", OPERATOR, Rehearsal, Rehearsal, "Journal a local result.")
 
 # Attestation
@@ -330,7 +339,11 @@ CHANGE_TRUST = _post(
     "/v1/trust/{enroll,invite,revoke}", ADMIN, TrustRequest, TrustChange, "Admit or revoke a node or person."
 )
 CHANGE_TENANT = _post(
-    "/v1/tenants/{add,change,remove}", ADMIN, TenantRequest, list[TenantRow], "Without `gate`, only check."
+    "/v1/tenants/{add,change,remove}",
+    ADMIN,
+    TenantRequest,
+    list[TenantRow],
+    "Change a tenant; without `gate`, only check the change.",
 )
 APPROVALS = _get("/v1/approvals", list[Approval], "The open requests for a second person.")
 APPROVAL = _get("/v1/approval/ID", Approval, "One request.")

@@ -1,4 +1,4 @@
-"""The client for the nodes' agents, over HTTPS with client certificates (docs/internals/formats.md)."""
+"""The client for the nodes' agents, over HTTPS with client certificates (docs/reference/routes.md)."""
 
 import asyncio
 import ssl
