@@ -52,7 +52,7 @@ from gridctl.control.runs.replicas import ReplicaKeeper
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.control.scheduler.allocations import Allocations
 from gridctl.control.scheduler.manager import Schedulers
-from gridctl.control.services import Service, run_forever
+from gridctl.control.services import Service, Stage, close_all, periodic, run_forever
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
 from gridctl.home import Home
@@ -63,7 +63,7 @@ from gridctl.model.runs import Incident
 
 
 class Controller:
-    """One per home. Raises `ConfigError` or `GridctlError` if the home is not usable."""
+    """The services of one home. Raises `ConfigError` or `GridctlError` if the home is not usable."""
 
     monitor_type: type[IncidentMonitor] = IncidentMonitor
 
@@ -175,40 +175,57 @@ class Controller:
         await run_forever(self._services(), POLL_S)
 
     def _services(self) -> tuple[Service, ...]:
+        """Return every service, in the order of their ticks. `Stage` gives the order in which they close."""
+        fleet, allocations, notices = self.fleet, self.allocations, self.notices
+        actors, recovery, helpers, watchers = Stage.ACTORS, Stage.RECOVERY, Stage.HELPERS, Stage.WATCHERS
         return (
-            ("following node streams", self._follow),
-            ("watching Kubernetes", self.fleet.kubernetes.tick),
-            ("following the allocations of jobs", lambda: self.allocations.tick(self.monitor.jobs)),
-            ("finding the tenants of jobs", self.fleet.tenancy.tick),
-            ("attesting nodes", self.fleet.attestor.tick),
-            ("watching for dead jobs", self.job_deaths.tick),
-            ("maintaining certificates", self._maintain_trust),
-            (
-                "relaying freezes",
-                lambda: relay_missed(self.fleet.agents, self.fleet.state, self.fleet.nodes),
+            Service("following node streams", self._follow),
+            Service("watching Kubernetes", fleet.kubernetes.tick),
+            Service(
+                "following the allocations of jobs",
+                lambda: allocations.tick(self.monitor.jobs),
+                allocations.close,
+                helpers,
             ),
-            ("resuming interrupted runs", self.autopilot.resume_interrupted),
-            ("recovering jobs", self.ladder.tick),
-            ("replacing the replicas of quorum jobs", self.replica_keeper.tick),
-            ("running periodic checks", self._run_periodic_checks),
-            ("sending notifications", self.notifier.tick),
-            ("storing the streams' cursors", self._store_cursors),
-            ("signing the journal", self.signer.tick),
-            ("managing checkpoints", self.checkpoint_manager.tick),
-            ("mirroring cordons to the scheduler", self.schedulers.tick),
-            ("reporting findings to Kubernetes", self.node_reporter.tick),
-            ("following notices of preemption", lambda: self.notices.tick(self.monitor.jobs)),
-            ("following the drains of others", self.drain_manager.tick),
-            ("running maintenances", self.maintenance_manager.tick),
-            ("managing quarantines", self.quarantine_manager.tick),
-            ("refilling the pool of spares", self.spare_pool.tick),
-            ("taking lent spares back", self.loans.tick),
-            ("protecting jobs", self.protector.tick),
-            ("proving jobs", self.prover.tick),
-            ("confirming the ends of exposures", self.exposure_watch.tick),
-            ("cleaning up after rehearsals", self.rehearsals.tick),
-            ("probing the paths between nodes", self.path_probes.tick),
-            ("archiving the history", self.archiver.tick),
+            periodic("finding the tenants of jobs", fleet.tenancy, watchers),
+            periodic("attesting nodes", fleet.attestor, watchers),
+            periodic("watching for dead jobs", self.job_deaths, helpers),
+            Service("maintaining certificates", self._maintain_trust, self._cancel_trust),
+            Service("relaying freezes", lambda: relay_missed(fleet.agents, fleet.state, fleet.nodes)),
+            Service("resuming interrupted runs", self.autopilot.resume_interrupted),
+            periodic("recovering jobs", self.ladder, recovery),
+            periodic("replacing the replicas of quorum jobs", self.replica_keeper, recovery),
+            Service("running periodic checks", self._run_periodic_checks),
+            periodic("sending notifications", self.notifier, watchers),
+            Service("storing the streams' cursors", self._store_cursors),
+            Service("signing the journal", self.signer.tick),
+            periodic("managing checkpoints", self.checkpoint_manager, helpers),
+            periodic("mirroring cordons to the scheduler", self.schedulers, helpers),
+            periodic("reporting findings to Kubernetes", self.node_reporter, helpers),
+            Service(
+                "following notices of preemption",
+                lambda: notices.tick(self.monitor.jobs),
+                notices.close,
+                recovery,
+            ),
+            periodic("following the drains of others", self.drain_manager, actors),
+            periodic("running maintenances", self.maintenance_manager, actors),
+            periodic("managing quarantines", self.quarantine_manager, actors),
+            periodic("refilling the pool of spares", self.spare_pool, actors),
+            periodic("taking lent spares back", self.loans, actors),
+            periodic("protecting jobs", self.protector, actors),
+            periodic("proving jobs", self.prover, actors),
+            periodic("confirming the ends of exposures", self.exposure_watch, helpers),
+            periodic("cleaning up after rehearsals", self.rehearsals, actors),
+            periodic("probing the paths between nodes", self.path_probes, watchers),
+            periodic("archiving the history", self.archiver, Stage.SINKS),
+            Service("driving runs", None, self.runs.close, Stage.RUNS),
+            Service("polling nodes", None, fleet.poll.close),
+            Service("probing silent nodes", None, self.peer_probes.close),
+            Service("connecting nodes to each other", None, self.preconnector.close),
+            Service("reading node streams", None, self.streams.close),
+            Service("polling after events", None, self.poll_timer.close),
+            Service("detecting incidents", None, self.monitor.close, Stage.SINKS),
         )
 
     async def wait_until(self, stop: asyncio.Event) -> None:
@@ -229,45 +246,16 @@ class Controller:
         await self._close_actors()
         if self._service_loop:
             await asyncio.gather(self._service_loop, return_exceptions=True)
-        await self.notifier.close()
-        if self._trust_task:
-            self._trust_task.cancel()
-            await asyncio.gather(self._trust_task, return_exceptions=True)
-        await self.fleet.tenancy.close()
-        await self.fleet.attestor.close()
-        await self.fleet.poll.close()
-        await self.peer_probes.close()
-        await self.path_probes.close()
-        await self.preconnector.close()
-        await self.streams.close()
-        await self.poll_timer.close()
-        await self.archiver.close()
-        await self.monitor.close()
+        await close_all(service for service in self._services() if service.stage > Stage.HELPERS)
         if self._has_journaled_all():
             self.cursors.save()
-        await self.fleet.kubernetes.close()
+        await self.fleet.kubernetes.close()  # the fleet last: every service uses its connections and journal
         await self.fleet.agents.close()
         self.fleet.state.close()
 
     async def _close_actors(self) -> None:
-        await self.maintenance_manager.close()  # before the runs, which it would resume
-        await self.spare_pool.close()
-        await self.loans.close()
-        await self.protector.close()
-        await self.prover.close()
-        await self.drain_manager.close()
-        await self.notices.close()
-        await self.quarantine_manager.close()
-        await self.rehearsals.close()
-        await self.ladder.close()
-        await self.replica_keeper.close()
-        await self.runs.close()
-        await self.exposure_watch.close()
-        await self.job_deaths.close()
-        await self.node_reporter.close()
-        await self.checkpoint_manager.close()
-        await self.allocations.close()
-        await self.schedulers.close()
+        """Close what `_build_actors` has built."""
+        await close_all(service for service in self._services() if service.stage <= Stage.HELPERS)
 
     async def _propose(self, incident: Incident, decision: Decision) -> bool:
         return self.ladder.takes(decision) or await self.autopilot.propose(incident, decision)
@@ -322,6 +310,11 @@ class Controller:
         if task.done():
             self._trust_task = None
             task.result()
+
+    async def _cancel_trust(self) -> None:
+        if self._trust_task:
+            self._trust_task.cancel()
+            await asyncio.gather(self._trust_task, return_exceptions=True)
 
     async def _run_periodic_checks(self) -> None:
         self.peer_probes.tick(self.fleet.nodes)

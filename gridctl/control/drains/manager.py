@@ -46,10 +46,10 @@ class DrainManager:
         fleet, drains = self._fleet, self._fleet.state.waiting_drains.by_node
         if not (fleet.config.slurm or fleet.config.kubernetes or fleet.notices.entries or drains):
             return
-        services: list[Service] = [
-            ("guarding the pods of ranks", self._guard.sync),
-            ("moving ranks off drained nodes", self._mover.tick),
-            ("telling Kubernetes why drains wait", self._events.tick),
+        services = [
+            Service("guarding the pods of ranks", self._guard.sync),
+            Service("moving ranks off drained nodes", self._mover.tick),
+            Service("telling Kubernetes why drains wait", self._events.tick),
         ]
         self._tasks = self._tasks or [asyncio.create_task(run_forever([s], _PAUSE_S)) for s in services]
         policy = fleet.policy.drains

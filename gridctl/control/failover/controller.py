@@ -8,27 +8,29 @@ from functools import partial
 
 from gridctl.config.ha_settings import Settings
 from gridctl.control.controller import Controller
-from gridctl.control.failover.addresses import Addresses
 from gridctl.control.failover.leadership import Leadership
 from gridctl.control.failover.monitor import StandbyMonitor
 from gridctl.control.failover.outage import OutageAlarm
 from gridctl.control.failover.receipts import SharedReceipts
 from gridctl.control.fleet.polling.poller import POLL_S
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.services import Service, run_forever
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import jobs
+from gridctl.ports.agents import AgentRefused, AgentUnreachable
 
 #: How long a new leader waits for the nodes of stalled jobs: one of them is probably dead.
 _FRESH_S = 1.0
+_NODES_PER_TICK = 128
 
 log = logging.getLogger("gridctl.control")
 
 
 class FailoverController(Controller):
-    """Raises like `Controller`, but starts without its database."""
+    """One of several controllers. Raises like `Controller`, but starts even if the database is down."""
 
     monitor_type = StandbyMonitor
     monitor: StandbyMonitor
@@ -61,7 +63,7 @@ class FailoverController(Controller):
         return bool(nodes) and all(node.polled and not node.reachable for node in nodes)
 
     async def _run(self) -> None:
-        alarm = partial(run_forever, [("reporting that none leads", self._alarm.tick)], POLL_S)
+        alarm = partial(run_forever, [Service("reporting that none leads", self._alarm.tick)], POLL_S)
         self._duties = [
             asyncio.create_task(d()) for d in (self._leadership.campaign, self._leadership.follow, alarm)
         ]
@@ -75,17 +77,23 @@ class FailoverController(Controller):
     async def _serve_terms(self) -> None:
         leadership, fleet = self._leadership, self.fleet
         standing_by = (
-            ("standing by", self._stand_by),
-            ("watching Kubernetes", fleet.kubernetes.tick),
-            ("renewing its certificate", partial(fleet.tls_identity.tick, fleet.agents, [], read_only=True)),
-            ("pruning the spool", self.archiver.tick),
+            Service("standing by", self._stand_by),
+            Service("watching Kubernetes", fleet.kubernetes.tick),
+            Service(
+                "renewing its certificate", partial(fleet.tls_identity.tick, fleet.agents, [], read_only=True)
+            ),
+            Service("pruning the spool", self.archiver.tick),
         )
         while True:
             await _run_until(standing_by, leadership.wait_elected())
             try:
                 await self._take_over()
-                first = ("continuing runs", self.autopilot.resume_interrupted)  # a job may be waiting
-                services = [first, *self._services(), ("announcing controllers", Addresses(fleet).tick)]
+                first = Service("continuing runs", self.autopilot.resume_interrupted)  # a job may be waiting
+                services = [
+                    first,
+                    *self._services(),
+                    Service("announcing controllers", _Addresses(fleet).tick),
+                ]
                 await _run_until(services, leadership.wait_deposed())
             except Refused as error:
                 log.warning("cannot take over: %s", error)
@@ -139,3 +147,23 @@ async def _cancel(task: asyncio.Task[None]) -> None:
     while not task.done():  # an HTTP client may swallow a cancellation
         task.cancel()
         await asyncio.wait([task], timeout=0.1)
+
+
+class _Addresses:
+    """Sends every controller's URL to the nodes, so that they can renew their certificates at any leader."""
+
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet = fleet
+        self._sent: dict[str, list[str]] = {}  #: an agent's URL -> what it was sent
+
+    async def tick(self) -> None:
+        urls = self._fleet.role.urls
+        self._sent = {n.url: self._sent.get(n.url, []) for n in self._fleet.nodes.values() if n.reachable}
+        due = [agent for agent, sent in self._sent.items() if sent != urls and not self._fleet.read_only]
+        await asyncio.gather(*(self._send(agent, urls) for agent in due[:_NODES_PER_TICK]))
+
+    async def _send(self, agent: str, urls: list[str]) -> None:
+        with suppress(AgentUnreachable):
+            with suppress(AgentRefused):  # an older agent
+                await self._fleet.agents.put_controllers(agent, urls)
+            self._sent[agent] = urls

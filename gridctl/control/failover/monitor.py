@@ -24,7 +24,7 @@ HELD_MAX = 200_000
 
 
 class StandbyMonitor(IncidentMonitor):
-    """Begins as a standby."""
+    """An `IncidentMonitor` that journals nothing before `take_over` and after `stand_down`."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)

@@ -23,7 +23,7 @@ log = logging.getLogger("gridctl.control")
 
 
 class OutageAlarm:
-    """Controllers cannot agree on a sender without the database: each sends, all under one key."""
+    """Pages from every controller, under one key: without the database they cannot agree on a sender."""
 
     def __init__(self, fleet: FleetState, settings: Settings, config: Callable[[], Config]) -> None:
         self._fleet, self._settings, self._config = fleet, settings, config

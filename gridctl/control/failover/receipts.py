@@ -1,4 +1,4 @@
-"""Tell the next leader of a notice that was under way, which a deposed one can no longer journal."""
+"""Record notifications in the database, since a deposed leader cannot journal one that it was sending."""
 
 import asyncio
 from contextlib import suppress
@@ -29,7 +29,7 @@ _RELEASE = "DELETE FROM gridctl.notices WHERE key = %(key)s AND sender = %(sende
 
 
 class SharedReceipts(Receipts):
-    """Receipts in the database."""
+    """Keeps the next leader from repeating a notification, or from losing it."""
 
     drain_s = 5.0
 

@@ -44,8 +44,8 @@ class _SimulationController(Controller):
     def _services(self) -> tuple[Service, ...]:
         # The signer would ask the user's keyring, and the scheduler a real Slurm.
         outward = (self.signer.tick, self.schedulers.tick)
-        kept = (service for service in super()._services() if service[1] not in outward)
-        return (("reporting checkpoints", self.report_checkpoints), *kept)
+        kept = (service for service in super()._services() if service.tick not in outward)
+        return (Service("reporting checkpoints", self.report_checkpoints), *kept)
 
     async def report_checkpoints(self) -> None:
         for job in world.JOBS:

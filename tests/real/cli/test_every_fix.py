@@ -114,7 +114,7 @@ class Node(SimulatedNode):
 
 class Unsigned(Controller):
     def _services(self):  # the signer would ask the user's keyring
-        return tuple(service for service in super()._services() if service[1] != self.signer.tick)
+        return tuple(service for service in super()._services() if service.tick != self.signer.tick)
 
 
 class Site:

@@ -1,13 +1,14 @@
 """The controller's main loop: a failing service is logged and does not stop the others."""
 
 import asyncio
+import inspect
 import logging
 from pathlib import Path
 
 import pytest
 
 from gridctl.control.controller import Controller
-from gridctl.control.services import run_forever
+from gridctl.control.services import Service, run_forever
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.trust.authority import Authority
@@ -29,7 +30,9 @@ def test_a_part_that_fails_is_tried_again_and_holds_up_no_other(caplog: pytest.L
             enough.set()
 
     async def both() -> None:
-        loop = asyncio.create_task(run_forever((("the first", failing), ("the second", working)), 0.0))
+        loop = asyncio.create_task(
+            run_forever([Service("the first", failing), Service("the second", working)], 0.0)
+        )
         await asyncio.wait_for(enough.wait(), 60)
         loop.cancel()
 
@@ -60,3 +63,36 @@ def test_the_controller_exits_with_an_error_when_its_loop_ends(tmp_path: Path) -
 
     with pytest.raises(GridctlError, match="loop exited; please report this bug"):
         asyncio.run(ended())
+
+
+def test_every_service_is_closed_once_and_after_those_that_use_it(tmp_path: Path) -> None:
+    home, closed = Home.at(tmp_path), []
+    Authority.ephemeral(home.trust, "f")
+    home.fleet_file.write_text('[fleet]\nname = "f"\n')
+
+    def watch(name, part):
+        async def close(real=part.close):
+            closed.append(name)
+            await real()
+
+        part.close = close
+
+    async def run() -> None:
+        controller = Controller(home)
+        parts = vars(controller) | vars(controller.fleet)
+        parts = {
+            k: part for k, part in parts.items() if inspect.iscoroutinefunction(getattr(part, "close", 0))
+        }
+        for name, part in parts.items():
+            watch(name, part)
+        await controller.start()
+        await controller.close()
+        assert sorted(closed) == sorted(parts)
+
+    asyncio.run(run())
+    actors = "maintenance_manager spare_pool protector prover drain_manager rehearsals ladder replica_keeper"
+    for order in (
+        *(f"{actor} runs" for actor in actors.split()),
+        "drain_manager notices runs allocations schedulers notifier poll streams archiver monitor agents",
+    ):
+        assert [name for name in closed if name in order.split()] == order.split()
