@@ -8,11 +8,15 @@ from typing import Any, TypeVar
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
+from gridagent.signals.recent import RecentDevices
+from gridagent.wire import DeviceReport
 from gridctl.client import routes
 from gridctl.client.routes import Route
 from gridctl.control.api.call import Call, Handlers, json_lines
 from gridctl.control.archive import taps
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.tenants import admin as tenant_admin
 from gridctl.control.incidents.digests import gather
 from gridctl.control.kubernetes.checks import checks
@@ -23,8 +27,10 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.model.cluster.topology import Latency, Place
 from gridctl.model.display.digest import Digest
 from gridctl.model.fleet import Job, Node
+from gridctl.model.health.devices import NodeDevices, with_found_xids
 from gridctl.model.recovery.protection import JobProtection
 from gridctl.model.runs import Incident
+from gridctl.ports.agents import AgentError, AgentRefused
 from gridctl.trust import people
 
 T = TypeVar("T")
@@ -32,6 +38,7 @@ T = TypeVar("T")
 #: The records stream sends a line at least this often.
 RECORDS_S = 1.0
 SCHEDULER_S = 5.0
+DEVICES_S = 5.0
 
 handlers = Handlers()
 
@@ -157,3 +164,31 @@ async def _records(call: Call[None]) -> web.StreamResponse:
             records = await tap.batch(RECORDS_S)
             await response.write(b"".join(msgspec.json.encode(r) + b"\n" for r in records) or b"\n")
     return response
+
+
+@handlers.add(routes.DEVICES)
+async def _devices(call: Call[None]) -> NodeDevices:
+    """Ask the agent, which keeps the recent readings, so that they cost nothing until somebody looks."""
+    node = call.node
+    report, problem = await _device_report(call.fleet, node)
+    report = with_found_xids(report, call.controller.monitor.findings(node.name))
+    gpus = node.status.gpus if node.status else 0
+    return NodeDevices(node=node.name, gpus=gpus, report=report, problem=problem)
+
+
+async def _device_report(fleet: FleetState, node: Node) -> tuple[DeviceReport, str]:
+    """Return the agent's report, or else the newest samples and the reason."""
+    if not node.reachable:
+        return DeviceReport(), f"the node is unreachable: {node.error}"
+    try:
+        return await asyncio.wait_for(fleet.agents.devices(node.url), DEVICES_S), ""
+    except TimeoutError:
+        problem = f"its agent did not answer within {DEVICES_S:g} s"
+    except AgentError as error:
+        older = isinstance(error, AgentRefused) and error.code == "not-found"
+        problem = "its agent keeps no recent readings; upgrade it" if older else str(error)
+    newest = RecentDevices()
+    for device, sample in fleet.devices.samples_for(node.name).items():
+        newest.take("sample", {"device": device, "v": sample.values, **sample.about}, sample.t_unix_s)
+    found = newest.report(time.time() + node.skew_s).devices
+    return DeviceReport(devices={name: replace(one, past={}) for name, one in found.items()}), problem

@@ -21,10 +21,8 @@ from gridctl.client import routes
 from gridctl.client.spawn import BACKGROUND, mark_stopped
 from gridctl.control.api import (
     acting,
-    admin,
     approvals,
     attestation,
-    devices,
     fabric,
     hosted,
     metrics,
@@ -70,7 +68,7 @@ class Service:
             }
         )
         self.handlers.add(*hosted.ROUTES.values())(partial(hosted.answer, Workers(controller.fleet.home)))
-        for module in (acting, admin, approvals, attestation, devices, fabric, reading):
+        for module in (acting, approvals, attestation, fabric, reading):
             self.handlers.update(module.handlers)
 
     def application(self, *, remote: bool = False) -> web.Application:

@@ -1,4 +1,4 @@
-"""List the controllers from where the database's URL is."""
+"""List the controllers. It is hosted because only their hosts have the database's URL."""
 
 from contextlib import closing
 

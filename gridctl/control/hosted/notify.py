@@ -1,4 +1,4 @@
-"""Test receivers from where their secrets are."""
+"""Test the receivers. It is hosted because only the controller's host has their secrets."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""The routes with which a limited person may act, each with the check that it concerns only their tenant."""
+"""Rules for the routes with which a tenant's people may act. Each refuses what would affect others."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Incident, IncidentAction
 from gridctl.trust import people
 
-#: What an incident must be to the tenant. Whether a shared node is sound again is for the site to say.
+#: By verb, how closely an incident must concern the tenant. Only the site may close one about a shared node.
 _STAKES = dict.fromkeys(("note", "link", "ack", "assign"), AFFECTED) | dict.fromkeys(
     ("close", "reopen", "merge"), OWN
 )

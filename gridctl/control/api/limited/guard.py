@@ -1,4 +1,4 @@
-"""Send every request of a limited person through its route's rule. A route without one is closed to them."""
+"""Apply a route's rule to callers who are limited to a tenant. A route without a rule is closed to them."""
 
 import asyncio
 from typing import Any
@@ -15,8 +15,7 @@ from gridctl.control.api.access import RECHECK_S, Denied
 from gridctl.control.api.call import ADMISSION, Call, json_response, shielded
 from gridctl.control.api.limited import acting, reading
 from gridctl.control.api.limited.call import Rule, TenantCall, beyond
-from gridctl.control.api.limited.picture import limited_picture
-from gridctl.control.api.limited.tenant_view import NotTheirs, TenantView
+from gridctl.control.api.limited.tenant_view import NotTheirs, TenantView, limited_picture
 from gridctl.control.controller import Controller
 from gridctl.control.hosted.calls import CALLS
 from gridctl.errors import ConfigError, Refused

@@ -1,4 +1,4 @@
-"""The routes that a limited person may read, each with what is left of its answer."""
+"""Rules for the routes that a tenant's people may read. Each removes what concerns other tenants."""
 
 import asyncio
 from contextlib import suppress

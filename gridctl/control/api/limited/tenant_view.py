@@ -1,7 +1,7 @@
 """What one tenant sees of the running fleet."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, cast
 
@@ -12,14 +12,18 @@ from msgspec.structs import replace
 from gridagent.journal import Tail
 from gridagent.wire import NodeStatus, RankStatus
 from gridctl.control.fleet.state import FleetState
+from gridctl.detect.job.ended_jobs import listed_jobs
 from gridctl.errors import Refused
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.tenant_share import FLEET, TenantShare
-from gridctl.model.fleet import Node
+from gridctl.model.display.live import NodeRow, Picture
+from gridctl.model.display.rows import incident_row, job_row, node_why
+from gridctl.model.fleet import WAITING, Node, active_ranks, spares
 from gridctl.model.health.findings import Finding
 from gridctl.model.recovery.rollout import RolloutStatus
 from gridctl.model.runs import Incident
 from gridctl.model.security.masking import foreign_jobs, masked
+from gridctl.runbook.fixes import Scene
 
 #: Records that are read between two turns of the event loop.
 BATCH = 100
@@ -34,17 +38,24 @@ TENANT_VIEW = cast("web.RequestKey[TenantView]", getattr(web, "RequestKey", str)
 
 
 class NotTheirs(Refused):
-    """Quotes only the name that was asked for. Masking that would tell that it exists."""
+    """The refusal of a name that is unknown, or another tenant's.
+
+    Its text is not masked: only other tenants' names would be, which would reveal that they exist.
+    """
 
 
 class TenantView:
-    """Its own nodes, the shared ones and those that run its ranks, each with only its own processes."""
+    """The part of the fleet that one tenant may see.
+
+    That is its own nodes, the shared ones and those that run its ranks, each without others' processes.
+    A lookup raises the same `NotTheirs` for what is hidden and for what does not exist.
+    """
 
     def __init__(self, fleet: FleetState, tenant: str) -> None:
         self.tenant, self._fleet = tenant, fleet
         self.share = TenantShare(tenant, fleet.tenancy.tenants)
         self.incidents = Incidents()
-        self.seq = 0  #: of the newest record that it sees
+        self.seq = 0  #: of the newest journal record that the tenant may see
         self._tail, self._reading = Tail(fleet.home.journal), asyncio.Lock()
 
     async def catch_up(self) -> None:
@@ -63,19 +74,18 @@ class TenantView:
         return masked(msgspec.to_builtins(value), lambda word: word in running or self.share.is_foreign(word))
 
     def sees(self, name: str) -> bool:
-        """Return whether it sees a node."""
+        """Return whether the tenant may see the node of this name."""
         if (node := self._fleet.nodes.get(name)) is None:
             return False
         ranks = node.status.ranks + node.missed if node.status else node.missed
         return node.tenant in ("", self.tenant) or bool(self._own(ranks))
 
     def nodes(self, nodes: Iterable[Node] | None = None) -> list[Node]:
-        """Return those that it sees, by default of the whole fleet, by name."""
+        """Return the visible ones of `nodes`, or of the whole fleet, sorted by name."""
         found = sorted(self._fleet.nodes.values() if nodes is None else nodes, key=lambda node: node.name)
         return [self._stripped(node) for node in found if self.sees(node.name)]
 
     def node(self, name: str) -> Node:
-        """Raises `Refused`, alike for a hidden node and for none. So do the other lookups."""
         if not self.sees(name):
             raise self.unknown("node", name, "nodes")
         return self._stripped(self._fleet.nodes[name])
@@ -130,3 +140,46 @@ class TenantView:
             frozen_by={scope: by for scope, by in status.frozen_by.items() if scope in frozen},
         )
         return replace(node, status=shown)
+
+
+def limited_picture(
+    whole: Picture, view: TenantView, findings: Callable[[str], list[Finding]], scene: Scene
+) -> Picture:
+    """Return the console's picture for one tenant. Only the machines' readings are taken from `whole`."""
+    nodes, share = [node for node in view.nodes() if node.name in whole.nodes], view.share
+    saved = {
+        job.name: job.saved
+        for job in whole.jobs
+        if job.saved and share.owns_job(job.name) and job.saved.t_unix_s > share.since_unix_s.get(job.name, 0)
+    }
+    proved = {job.name: job.proved for job in whole.jobs if share.owns_job(job.name)}
+    health = whole.health
+    picture = Picture(
+        t_unix_s=whole.t_unix_s,
+        health=health
+        and replace(health, journal_seq=view.seq, rollout=health.rollout and view.rollout(health.rollout)),
+        jobs=[job_row(job, saved.get(job.name), proved.get(job.name)) for job in listed_jobs(nodes)],
+        stalls=list(scene.stalls.values()),
+        spares=spares(nodes),
+        incidents=[
+            incident_row(scene.with_fix(incident)) for incident in view.incidents.recent(whole.t_unix_s)
+        ],
+        runs=[run for run in whole.runs if run.id in share.runs],
+    )
+    whys = [node_why(node, view.findings(findings(node.name))) for node in nodes]
+    shown, whys = view.masked((picture, whys))
+    waiting = {spare.node: spare.state for spare in picture.spares if spare.state in WAITING}
+    incidents = {incident.node: incident.id for incident in view.incidents.open()}
+    rows: dict[str, NodeRow] = {}
+    for node, why in zip(nodes, whys, strict=True):
+        ranks = active_ranks(node)
+        rows[node.name] = replace(
+            whole.nodes[node.name],
+            why=why,
+            incident=incidents.get(node.name, ""),
+            ranks=[f"{rank.job}/{rank.rank}" for rank in ranks],
+            spare=waiting.get(node.name, ""),
+            step_s=round(max((rank.step_s_median for rank in ranks), default=0.0), 3),
+            frozen=node.status.frozen if node.status else [],
+        )
+    return replace(msgspec.convert(shown, Picture), nodes=rows)
