@@ -140,7 +140,7 @@ def _checkpoint(verb: str, role: str, answer: type[T], summary: str) -> Route[Ch
 
 def _slurm(verb: str, role: str, answer: type[T], summary: str) -> Route[SlurmRequest, tuple[T, str]]:
     """The answer's second part says why slurmrestd was skipped, if it was."""
-    noted = tuple[answer, str]  # type: ignore[valid-type]
+    noted: Any = tuple[answer, str]  # type: ignore[valid-type]
     return _post(f"/v1/slurm/{verb}", role, SlurmRequest, noted, summary, SURVEY_S, subject="target")
 
 

@@ -79,7 +79,7 @@ def test_every_service_is_closed_once_and_after_those_that_use_it(tmp_path: Path
 
     async def run() -> None:
         controller = Controller(home)
-        parts = vars(controller) | vars(controller.fleet)
+        parts = vars(controller.fleet) | vars(controller)
         parts = {
             k: part for k, part in parts.items() if inspect.iscoroutinefunction(getattr(part, "close", 0))
         }
