@@ -125,16 +125,16 @@ def unit(text: str, *, priced: bool = False, prose: bool = False) -> Unit:
     found: Unit = {}
     tokens, divides = _tokens(text), False
     for before, word, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
-        divides |= word in _PER and (not prose or after in _WORDS or _is_count(after))
+        divides |= _means_per(word, after, prose=prose)
         dimension, size = _WORDS.get(word, ("", Fraction(1)))
         if prose and (not dimension or (word in _VAGUE and before not in _PER)):
             continue
         if dimension == "scale" and not divides and not _is_count(before):
             found = merged(found, {dimension: size})
-        elif dimension and dimension != "scale":
+        elif dimension not in ("", "scale"):
             size *= Fraction(before) if _is_count(before) and (divides or not prose) else 1
             found = merged(found, {"/" * (priced or divides) + dimension: size})
-        elif not (prose or word in _PER or word in _FILLERS or (_is_count(word) and after in _WORDS)):
+        elif not (prose or _only_connects(word, after)):
             raise ValueError(f"{text.strip()[:40]!r} is not a known unit")
     if tokens and tokens[-1] in _PER and not prose:
         raise ValueError(f"{text.strip()[:40]!r} is not a known unit")
@@ -211,6 +211,14 @@ def _tokens(text: str) -> list[str]:
         text = re.sub(pattern, replacement, text)
     tokens = re.findall(r"[0-9]+(?:[.,][0-9]+)*|[^\W0-9_][^\W_]*|[^\s\-–‑_()\[\].,'’·×]", text.lower())
     return [re.sub(r",(?=[0-9]{3}\b)", "", token) for token in tokens]
+
+
+def _means_per(word: str, after: str, *, prose: bool) -> bool:
+    return word in _PER and (not prose or after in _WORDS or _is_count(after))
+
+
+def _only_connects(word: str, after: str) -> bool:
+    return word in _PER or word in _FILLERS or (_is_count(word) and after in _WORDS)
 
 
 def _is_count(word: str) -> bool:

@@ -6,7 +6,7 @@ import time
 import msgspec
 
 from gridagent.launcher.notices import Contact, Holding, send
-from gridagent.launcher.pod.reports import Report, keep_reporting
+from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.train.context import CONTEXT
 
 _HEARTBEAT_S = 2.0
@@ -16,7 +16,7 @@ class ReplicaReporter:
     """`contacts` has each rank's supervisor as JSON, or "". An incarnation stands for a generation."""
 
     def __init__(self, rank: int, incarnation: int, contacts: list[str]) -> None:
-        keep_reporting(lambda: Report([rank], incarnation, True, CONTEXT.session_id))
+        keep_reporting(lambda: RankReport([rank], incarnation, True, CONTEXT.session_id))
         peers = [msgspec.json.decode(text, type=Contact) for text in contacts] if all(contacts) else []
         self._supervisor = peers[rank] if peers else None
         moved = incarnation > 0

@@ -28,7 +28,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.common.plural import plural
-from gridagent.launcher.pod.reports import Report, keep_reporting
+from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.local.environment import resumes_by_itself
 from gridagent.local.names import job_name_error
 from gridagent.local.surroundings import seal
@@ -626,11 +626,11 @@ class Session:
 def _report_to_launchers(
     runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
 ) -> None:
-    def pod_report() -> Report:
+    def pod_report() -> RankReport:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         held = [runtime.rank, *runtime.absent] if has_rank else []
         about = (held, runtime.epoch, recoverable(), CONTEXT.session_id, runtime.aborted)
-        return Report(*about, leaving=runtime.leaving)
+        return RankReport(*about, leaving=runtime.leaving)
 
     REPORTER.start(runtime, ranks, recoverable)
     keep_reporting(pod_report)

@@ -15,7 +15,7 @@ from gridagent import wire
 from gridagent.host.open_files import make_room
 from gridagent.train.handover import events as ev
 from gridagent.train.handover.channels import Channels
-from gridagent.train.handover.messages import Party, Plan, Report, from_wire, to_wire
+from gridagent.train.handover.messages import HandoverResult, Party, Plan, from_wire, to_wire
 from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
 from gridagent.train.handover.star import Star
@@ -66,7 +66,7 @@ class Crowd:
         list(each(call, self.plan.members))
         assert self.channels.wait_star(len(self.members), DEADLINE_S) == len(self.members)
 
-    def cut(self) -> Report:
+    def cut(self) -> HandoverResult:
         """Run the cutover until every live member knows how it ended."""
         coordinator = Coordinator(self.plan)
         self._events.put(ev.Start(10))

@@ -106,7 +106,7 @@ class Model:
         self.disks, self.stales = Table(), Table()
         self.final: list[bool] = []  # by machine
         self.effects: dict[Any, tuple[int, list[ev.Effect]]] = {}
-        self.folds: dict[int, ms.Report] = {}
+        self.folds: dict[int, ms.HandoverResult] = {}
         self.trimmed: dict[tuple[int, bool], int] = {}
         self.still: dict[int, bool] = {}
         self.doing: tuple[object, ...] = ()
@@ -174,7 +174,7 @@ class Model:
             self.trimmed[number, coordinator_done] = self.processes.number(lean, lean)
         return self.trimmed[number, coordinator_done]
 
-    def fold(self, disk: int) -> ms.Report:
+    def fold(self, disk: int) -> ms.HandoverResult:
         """Return the outcome according to the record file."""
         if disk not in self.folds:
             self.folds[disk] = ms.fold_records(self.disks.values[disk], 0)

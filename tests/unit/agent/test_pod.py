@@ -28,7 +28,7 @@ def new_pod(index: int, pods: int = 3, spares: int = 1, life: int = 0) -> Ledger
 def talk(pods: list[Ledger], from_s: int = 0, to_s: int = 30) -> list[int | None]:
     for now_s in range(from_s, to_s, 5):
         for pod in pods:
-            pod.hear([other.view for other in pods if other is not pod], now_s)
+            pod.merge([other.view for other in pods if other is not pod], now_s)
         verdicts = [pod.verdict(now_s) for pod in pods]
     return [verdict and verdict.status for verdict in verdicts]
 
@@ -112,6 +112,23 @@ def test_a_pod_that_is_cut_off_does_not_fail_the_job(pods):
     pods[2].record([1], RankRecord(1))
     assert talk([pods[1]], 30, 200) == [76]
     assert talk(pods, 200, 300) == [None] * 3
+
+
+@pytest.mark.parametrize(("in_touch", "status"), [(2, 76), (3, 75)])
+def test_only_more_than_half_of_the_pods_can_fail_the_job(in_touch, status):
+    talk(pods := [new_pod(index, pods=4) for index in range(4)])
+    pods[0].record([0], RankRecord(0, True, 75, recoverable=True))
+    assert talk(pods[:in_touch], 30, 200) == [status] * in_touch
+    assert (pods[0].view.verdict is None) == (status == 76)  # the other half may be training on
+
+
+@pytest.mark.parametrize(("finished", "status"), [(2, 1), (3, 0)])
+def test_only_more_than_half_of_a_quorums_ranks_finish_the_job(finished, status):
+    places = [layout(0, JOB_COMPLETION_INDEX=str(index), PET_NNODES="4") for index in range(4)]
+    talk(pods := [Ledger(place, str(place.index), hold_s=600, quorum=True) for place in places])
+    for rank, pod in enumerate(pods):
+        pod.record([rank], RankRecord(ended=True, status=int(rank >= finished), recoverable=True))
+    assert talk(pods, 30, 60) == [status] * 4
 
 
 def test_a_dump_in_a_pod_is_read_through_the_mounts_of_its_rank(tmp_path):

@@ -51,7 +51,7 @@ class Ledger:
         self._quorum = quorum  #: the job trains on, and can finish, without a minority of its ranks
         self._layout, self._silent_s = layout, max(hold_s, SILENT_S)
         self.view = View(layout.job_uid, layout.index, launcher)
-        self._heard_s: dict[int, float] = {}
+        self._answered_s: dict[int, float] = {}
         self._beat_s = 0.0
         self._failing_s: float | None = None
 
@@ -59,8 +59,8 @@ class Ledger:
     def starts_ranks(self) -> bool:
         return self.view.launcher in self.view.starters
 
-    def hear(self, views: Sequence[View], now_s: float) -> None:
-        """Take in the answers to one round of questions."""
+    def merge(self, views: Sequence[View], now_s: float) -> None:
+        """Merge the views that one poll of the other pods returned. Pod 0 may then begin the training."""
         own = self.view
         for view in (view for view in views if view.starters):
             # A new pod stays out of a failed training: the Job may be starting all pods again.
@@ -68,7 +68,7 @@ class Ledger:
             if not (own.starters or failed):
                 own.starters, own.master, self._beat_s = view.starters, view.master, now_s
             if view.starters == own.starters:
-                self._heard_s[view.index] = now_s
+                self._answered_s[view.index] = now_s
                 own.verdict = own.verdict or view.verdict
                 if view.beat > own.beat:
                     own.beat, self._beat_s = view.beat, now_s
@@ -99,14 +99,23 @@ class Ledger:
             return own.verdict
         records = (own.ranks.get(rank, RankRecord()) for rank in range(self._layout.world_size))
         ended = {rank: record for rank, record in enumerate(records) if record.ended}
+        if finished := self._finished(ended, now_s):
+            own.verdict = finished
+            return finished
+        return self._failed(ended, now_s)
+
+    def _finished(self, ended: dict[int, RankRecord], now_s: float) -> Verdict | None:
+        """Return the verdict once all ranks have ended, or a quorum has finished and the rest is silent."""
+        all_ended = len(ended) == self._layout.world_size
+        is_over = all_ended or now_s - self._beat_s > SILENT_S
         finished = sum(not record.status for record in ended.values())
-        is_over = len(ended) == self._layout.world_size or now_s - self._beat_s > SILENT_S
         if self._quorum and is_over and 2 * finished > self._layout.world_size:
-            own.verdict = Verdict(0, "a quorum of the replicas has finished")
-            return own.verdict
-        if len(ended) == self._layout.world_size:
-            own.verdict = _failure(ended) or Verdict(0, "all ranks have finished")
-            return own.verdict
+            return Verdict(0, "a quorum of the replicas has finished")
+        return (_failure(ended) or Verdict(0, "all ranks have finished")) if all_ended else None
+
+    def _failed(self, ended: dict[int, RankRecord], now_s: float) -> Verdict | None:
+        """Return the verdict once training has seemed lost for `GRACE_S`. Only a sure one is shared."""
+        own = self.view
         certain = any(record.status and not record.recoverable for record in ended.values())
         given_up = not self._quorum and any(record.status == EXIT_REQUEUE for record in ended.values())
         if not (certain or given_up or now_s - self._beat_s > self._silent_s):
@@ -116,7 +125,7 @@ class Ledger:
         if now_s - since_s < GRACE_S:
             return None
         # A pod that is cut off sees the same, and must not fail a Job that trains on without it.
-        in_touch = 1 + sum(heard_s > since_s for heard_s in self._heard_s.values())
+        in_touch = 1 + sum(answered_s > since_s for answered_s in self._answered_s.values())
         if certain or 2 * in_touch > len(self._layout.hosts):
             own.verdict = _failure(ended) or Verdict(EXIT_REQUEUE, "no pod has a rank any more")
         elif now_s - since_s > SILENT_S:

@@ -151,7 +151,7 @@ class PodLauncher:
         time.sleep(_POLL_S)
         now_s = time.monotonic()
         while not self._rounds.empty():
-            self._ledger.hear(self._rounds.get(), now_s)
+            self._ledger.merge(self._rounds.get(), now_s)
         for local_rank, worker in list(self._workers.items()):
             if (status := worker.poll()) is not None:
                 self._ended(local_rank, status)

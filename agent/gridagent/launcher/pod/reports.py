@@ -17,12 +17,12 @@ _POLL_S = 0.1
 _REPORT_BYTES_MAX = 1 << 17
 _SENDER = struct.Struct("iII")  # pid, uid, gid
 _exit_status: list[int] = []
-_sources: list[Callable[[], "Report"]] = []
+_sources: list[Callable[[], "RankReport"]] = []
 _senders: list[Callable[[], None]] = []
 
 
-class Report(msgspec.Struct, frozen=True):
-    """Sent whenever it changes."""
+class RankReport(msgspec.Struct, frozen=True):
+    """The ranks that a training process holds, and how it is doing. Sent whenever it changes."""
 
     ranks: list[int] = []  #: its own, then those that the job continues without; []: it has none
     epoch: int = 0
@@ -65,7 +65,7 @@ def report_now() -> None:
         send()
 
 
-def keep_reporting(current: Callable[[], Report]) -> None:
+def keep_reporting(current: Callable[[], RankReport]) -> None:
     """Report from a thread, and at exit. Does nothing without a runner or `gridagent pod`.
 
     A later call replaces `current`.
@@ -73,7 +73,7 @@ def keep_reporting(current: Callable[[], Report]) -> None:
     _sources[:] = [current]
     if _senders or not (name := os.environ.get(RUNNER_SOCKET) or os.environ.get(REPORT_TO)):
         return
-    lock, pid, sent = threading.Lock(), os.getpid(), Report()
+    lock, pid, sent = threading.Lock(), os.getpid(), RankReport()
 
     def send() -> None:
         nonlocal sent

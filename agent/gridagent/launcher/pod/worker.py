@@ -11,7 +11,7 @@ import msgspec
 
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
-from gridagent.launcher.pod.reports import REPORT_TO, Inbox, Report
+from gridagent.launcher.pod.reports import REPORT_TO, Inbox, RankReport
 
 _PID_MAX = 1 << 22
 
@@ -26,7 +26,7 @@ class Worker:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "gridagent", *args], env=self._environment, process_group=0
         )
-        self.pid, self.report = self._process.pid, Report(ranks)
+        self.pid, self.report = self._process.pid, RankReport(ranks)
         self.stop: notes.Note | None = None  #: why the launcher ends it
         self.outdated_s: float | None = None  #: since when another process is known to have its rank
 
@@ -35,7 +35,7 @@ class Worker:
         status = self._process.poll()
         for data in self._reports.receive():
             with contextlib.suppress(msgspec.MsgspecError):
-                self.report = msgspec.json.decode(data, type=Report)
+                self.report = msgspec.json.decode(data, type=RankReport)
         if status is None:
             return None
         self._reports.close()

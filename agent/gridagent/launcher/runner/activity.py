@@ -35,12 +35,12 @@ class Monitor:
         self._urgent = False
         self._ended = threading.Event()
         self._checkpoints, self._look_s = checkpoints, 0.0
-        self._is_habit = False
+        self._is_usual_pause = False
         self._marks: tuple[object, ...] = ()
         self._usage: dict[int, tuple[float, int]] = {}  #: pid -> CPU time used or waited for, bytes read
         threading.Thread(target=self._run, daemon=True).start()
 
-    def of(self, child: Child | None) -> Activity:
+    def activity_of(self, child: Child | None) -> Activity:
         """Return the activity, without what was seen of an earlier process."""
         seen, activity = self._latest
         kept = ("longest_quiet_s", "checkpoint_unix_s", "checkpoint_every_s")
@@ -102,27 +102,21 @@ class Monitor:
     def _sample(self, child: Child | None, now_unix_s: float) -> Activity:
         before, is_new = self.activity, child is not self._latest[0]
         processes = child.tree.processes() if child else []
-        files = {k: v for p in processes[:_WRITERS_MAX] for k, v in tree.written_files(p.pid).items()}
-        # The agent's own notes are no progress of the script.
-        own = os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", "/-/"))
-        files = {path: mark for path, mark in files.items() if not path.startswith(f"{own}/exits/")}
+        files = _written_files(processes)
         saved = list(filter(self._checkpoints.holds, files))
         self._checkpoints.learn(saved)
         storage = {process.pid: tree.storage_bytes(process.pid) for process in processes}
         collectives, in_collective = child.collectives if child else (-1, False)
         marks = (child and child.output_bytes, files, sum(n for _, n in storage.values()), collectives)
         progressed, self._marks = is_new or child is None or marks != self._marks, marks
-        # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
-        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), storage[p.pid][0]) for p in processes}
-        last, self._usage = self._usage, usage
-        cpu_s = sum(usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys())
-        reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)
         states = {process.state for process in processes}
-        busy = progressed or reads or "D" in states or cpu_s > _BUSY_SHARE * SAMPLE_S
-        # A pause in which the job was stalled is none of its habits.
-        self._is_habit &= "T" not in states and not (child and child.report.stalled)
-        quiet_s = now_unix_s - before.progress_unix_s if progressed and self._is_habit and not is_new else 0.0
-        self._is_habit |= progressed
+        busy = self._has_worked(processes, storage) or progressed or "D" in states
+        # A pause in which the job was stopped or stalled does not count as one of its usual pauses.
+        self._is_usual_pause &= "T" not in states and not (child and child.report.stalled)
+        quiet_s = (
+            now_unix_s - before.progress_unix_s if progressed and self._is_usual_pause and not is_new else 0.0
+        )
+        self._is_usual_pause |= progressed
         return Activity(
             progress_unix_s=now_unix_s if progressed else before.progress_unix_s,
             busy_unix_s=now_unix_s if busy else before.busy_unix_s,
@@ -135,3 +129,19 @@ class Monitor:
             checkpoint_unix_s=self._checkpoints.written_unix_s,
             checkpoint_every_s=self._checkpoints.every_s,
         )
+
+    def _has_worked(self, processes: list[tree.Process], storage: dict[int, tuple[int, int]]) -> bool:
+        """Return whether they have computed or read since the last call."""
+        # On an overloaded node, or under a CPU limit, a process that computes gets little CPU time.
+        usage = {p.pid: (p.cpu_s + tree.queued_s(p.pid), storage[p.pid][0]) for p in processes}
+        last, self._usage = self._usage, usage
+        cpu_s = sum(usage[pid][0] - last[pid][0] for pid in usage.keys() & last.keys())
+        reads = any(usage[pid][1] != last.get(pid, (0, 0))[1] for pid in usage)
+        return reads or cpu_s > _BUSY_SHARE * SAMPLE_S
+
+
+def _written_files(processes: list[tree.Process]) -> dict[str, tuple[int, int]]:
+    """Return the files that are open for writing, except the agent's notes, which are no progress."""
+    files = {k: v for p in processes[:_WRITERS_MAX] for k, v in tree.written_files(p.pid).items()}
+    own = os.path.dirname(os.environ.get("GRIDAGENT_SOCKET", "/-/"))
+    return {path: mark for path, mark in files.items() if not path.startswith(f"{own}/exits/")}

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common.script import is_python, script_args
-from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, Report
+from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
 from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.place import is_read_late
 from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
@@ -40,7 +40,7 @@ class Child:
 
     def __init__(self, pid: int, inbox: Inbox, pipes: Sequence[int], others: Collection[int] = ()) -> None:
         self.pid, self.tree, self._inbox = pid, Tree(pid, others), inbox
-        self.report = Report()  #: from its `Session`, if it has one
+        self.report = RankReport()  #: from its `Session`, if it has one
         self.output_bytes = 0
         self.environment: dict[str, str] = {}
         self._process: subprocess.Popen[bytes] | None = None
@@ -131,7 +131,7 @@ class Child:
                     counts = msgspec.json.decode(data, type=Collectives)
                     self._counts[counts.pid] = counts
                 else:
-                    self.report = msgspec.json.decode(data, type=Report)
+                    self.report = msgspec.json.decode(data, type=RankReport)
         said = self.report.status
         return said if status is not None and said is not None and not self._process else status
 

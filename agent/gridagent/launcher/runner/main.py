@@ -1,6 +1,6 @@
 """The runner: it stays between a launcher and a command, and starts that again when the controller says so.
 
-It judges nothing but its own standing. Without a controller it still ends with its job, and stops its rank if
+It decides only whether its own rank may still run. Without a controller it still ends with its job, and stops its rank if
 it is cut off from the others.
 """
 
@@ -325,13 +325,8 @@ class Runner:
 
     def _check_peers(self, passed_s: float) -> None:
         own, contacts = self._view(), self._peers.contacts
-        views = [contact.view for contact in contacts if contact.view]
         self._alone_s = self._alone_s + passed_s if all(c.silent_unix_s for c in contacts) else 0.0
-        is_leaving = self._child is not None and bool(self._child.report.leaving)  # its script may be saving
-        if not (self._end or self._signal or is_leaving) and (
-            end := next((view.end for view in views if view.end), None)
-        ):
-            self._finish(replace(end, node_ranks=[]))
+        self._adopt_end([contact.view for contact in contacts if contact.view])
         ahead = [contact for contact in contacts if contact.is_ahead(own)]
         lapsed = [contact for contact in contacts if contact.has_lapsed(time.monotonic())]
         if own.state == "failed" and ahead:
@@ -346,6 +341,14 @@ class Runner:
             self._suspend(bool(lapsed))
             self._suspended_s = self._suspended_s + passed_s if lapsed else 0.0
 
+    def _adopt_end(self, views: list[View]) -> None:
+        """End as a peer was told to."""
+        is_leaving = self._child is not None and bool(self._child.report.leaving)  # its script may be saving
+        if not (self._end or self._signal or is_leaving) and (
+            end := next((view.end for view in views if view.end), None)
+        ):
+            self._finish(replace(end, node_ranks=[]))
+
     def _suspend(self, wanted: bool) -> None:
         """A stopped process writes no checkpoint, and loses nothing if it was only the network."""
         if self._child and wanted != self._status.suspended:
@@ -355,7 +358,7 @@ class Runner:
 
     def _final_status(self) -> int | None:
         """Return the status for the launcher; None while the job runs or may run again."""
-        status, contacts = self._status, self._peers.contacts
+        status = self._status
         if self._end:
             return self._end.status if self._in_state_s > _TICK_S * 4 else None
         if self._signal and (self._child is None or status.rank < 0 or status.parking):
@@ -363,25 +366,31 @@ class Runner:
             return ended if self._exit_status is None else self._exit_status
         if status.borrowed and status.state == "idle" and not self._child:
             return 0 if self._has_served or self._in_state_s > _UNUSED_S else None
-        done = [c.view and c.view.state in ("finished", "idle") for c in contacts]
-        if status.state == "finished":
-            waits = status.launch and (self._in_state_s < _LINGER_S or not all(done))
-            return None if waits and self._alone_s < hold_s() else 0
-        if status.state == "idle" and all(done) and any(c.view and c.view.state != "idle" for c in contacts):
+        if self._has_job_finished():
             return 0
+        return None if status.state == "finished" else self._status_on_giving_up()
+
+    def _has_job_finished(self) -> bool:
+        """Return whether a runner whose rank has finished, or that has none, need not wait for its peers."""
+        states = {contact.view and contact.view.state for contact in self._peers.contacts}
+        are_done = states <= {"finished", "idle"}
+        if self._status.state == "finished":
+            waits = self._status.launch and (self._in_state_s < _LINGER_S or not are_done)
+            return not (waits and self._alone_s < hold_s())
+        return self._status.state == "idle" and are_done and "finished" in states
+
+    def _status_on_giving_up(self) -> int | None:
+        """Return the status once no restart can come, or none has come in time."""
+        status = self._status
         if status.failure and not (status.launch or self._link.connected.is_set() or self._in_state_s < 1):
             return status.failure.status
         waited_s = {"idle": self._alone_s, "running": self._suspended_s}.get(status.state, self._in_state_s)
         if waited_s <= hold_s() or status.state == "cancelled":
             return None
         self._log(f"gives up: gridctl has not restarted the job within {hold_s():g} s")
-        return (
-            status.failure.status
-            if status.failure
-            else EXIT_LEFT
-            if REPORT_TO in os.environ
-            else EXIT_REQUEUE
-        )
+        if status.failure:
+            return status.failure.status
+        return EXIT_LEFT if REPORT_TO in os.environ else EXIT_REQUEUE
 
     # ------------------------------------------------------------------------------------ its commands
 
@@ -506,7 +515,7 @@ class Runner:
         self._change(state=state, changed_unix_s=time.time(), **changes)
 
     def _hello(self) -> wire.Hello:
-        status = replace(self._published or self._status, activity=self._monitor.of(self._child))
+        status = replace(self._published or self._status, activity=self._monitor.activity_of(self._child))
         return wire.Hello(
             "runner", self._id, os.getpid(), status.job, status.rank, status.world_size, runner=status
         )

@@ -59,10 +59,10 @@ from gridagent.train.handover.membership import NextGeneration, make_room_for_ha
 from gridagent.train.handover.messages import (
     Armed,
     Entry,
+    HandoverResult,
     Party,
     Plan,
     Receiving,
-    Report,
     TransactionError,
     from_wire,
     to_wire,
@@ -127,7 +127,7 @@ class Driver:
         self._me = ""
         self._lost_parties: list[str] = []  #: parties whose channel broke
         self._done = threading.Event()
-        self._report: Report | None = None
+        self._report: HandoverResult | None = None
         self._log = CutoverLog()
         self._sends_timings = False
         self._may_extend = False  #: the coordinator knows of extensions

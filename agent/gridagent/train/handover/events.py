@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, TypeAlias
 
-from gridagent.train.handover.messages import Entry, Message, Report
+from gridagent.train.handover.messages import Entry, HandoverResult, Message
 
 COORDINATOR: Final = "chair"  #: address of the coordinator's machine; members are addressed by their party id
 
@@ -184,7 +184,7 @@ class Record:
 class Finished:
     """Coordinator: the handover has ended. All `Send` effects come before this one."""
 
-    report: Report
+    report: HandoverResult
 
 
 @dataclass(frozen=True, slots=True)

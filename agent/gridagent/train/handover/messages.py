@@ -317,7 +317,7 @@ def from_wire(wire: Any) -> Message:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class HandoverResult:
     """How a handover ended."""
 
     outcome: str  #: "commit", "abort", "returned" or "dead"
@@ -328,7 +328,7 @@ class Report:
     owners: Owners = ()  #: who owns the moved ranks now
 
 
-def fold_records(entries: Iterable[Entry], epoch_from: int) -> Report:
+def fold_records(entries: Iterable[Entry], epoch_from: int) -> HandoverResult:
     """Derive the outcome from the coordinator's records alone. The first record of each slot counts.
 
     With no record, Commit was never sent, so e is the only generation. With a commit but no ending, Run
@@ -345,10 +345,10 @@ def fold_records(entries: Iterable[Entry], epoch_from: int) -> Report:
         else:
             ending = ending or entry
     if outcome is None:
-        return Report("abort", epoch_from, -1, "the coordinator exited before making a decision")
+        return HandoverResult("abort", epoch_from, -1, "the coordinator exited before making a decision")
     if ending is None and outcome.kind == "commit":
         reason = "the coordinator exited after the commit, before any member was told to run"
-        return Report("dead", NO_EPOCH, outcome.boundary, reason)
+        return HandoverResult("dead", NO_EPOCH, outcome.boundary, reason)
     last = ending or outcome
     name = {"abort": "abort", "run": "commit", "return": "returned", "dead": "dead"}[last.kind]
-    return Report(name, last.epoch, last.boundary, last.reason, last.found, last.owners)
+    return HandoverResult(name, last.epoch, last.boundary, last.reason, last.found, last.owners)

@@ -37,7 +37,7 @@ class Standbys:
             str
         ] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
         self.lost_paths: list[str] = []  #: to the standby that this rank leads
-        self.found = wire.Joined()  #: what a follower has compared with its rank as it began
+        self.found = wire.Joined()  #: the result of checking this standby's loaders against its rank's
         self._standby_session = ""
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
         self._channels: Channels | None = None

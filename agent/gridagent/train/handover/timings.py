@@ -12,7 +12,7 @@ import msgspec
 
 from gridagent import wire
 from gridagent.train.handover.events import Phase
-from gridagent.train.handover.messages import Arm, Go, Message, Report
+from gridagent.train.handover.messages import Arm, Go, HandoverResult, Message
 
 
 class CutoverLog:
@@ -79,7 +79,9 @@ class CutoverLog:
             if transferred.sent_bytes or rank not in self._transfers:  # the source knows more than a standby
                 self._transfers[rank] = transferred
 
-    def report(self, handover: str, ended: Report, session_of: Callable[[str], str]) -> wire.CutReport:
+    def report(
+        self, handover: str, ended: HandoverResult, session_of: Callable[[str], str]
+    ) -> wire.CutReport:
         """Return the report. The pause runs from the first blocked rank; in a stalled job, from Arm."""
         ended_s = self._ended_s
         began_s = max(min([ended_s, *self._starts_s]), self._times.get(("chair", Phase.ARMED), ended_s))

@@ -99,9 +99,9 @@ def judge(first: Pass, repeats: Sequence[Pass]) -> Proof:
     level = max((found for seen, found in noise.items() if not seen.is_figure), default=None)
     figures = [seen for seen in first.differing if seen.is_figure and seen in noise]
     others = [seen for seen in first.differing if seen not in figures]
-    unexplained = [s for s in others if level is None or distance(s.theirs, s.ours) > _allowed(level)]
+    unexplained = others if level is None else _beyond(others, max(_NOISE_FACTOR * level, _ROUNDING_MAX))
     is_repeat_right = any(not (again.differing or again.diverged) for again in repeats)
-    if is_repeat_right and (wrong := [s for s in others if distance(s.theirs, s.ours) > _ROUNDING_MAX]):
+    if is_repeat_right and (wrong := _beyond(others, _ROUNDING_MAX)):
         return msgspec.structs.replace(_differs(proof, wrong[0], first), spare_erred=True)
     if level is not None and level > _NOISE_MAX:
         text = (
@@ -119,16 +119,18 @@ def judge(first: Pass, repeats: Sequence[Pass]) -> Proof:
     if others:
         text = f"within the job's own noise for {steps}"
         return msgspec.structs.replace(proof, verdict=NOISE, text=text, noise=level or 0.0)
-    unverified = [
-        f"{name} is different each time, as a clock's reading is" for name in {s.name: 0 for s in figures}
-    ]
     return msgspec.structs.replace(
-        proof, verdict=IDENTICAL, text=f"identical for {steps}", unverified=unverified
+        proof, verdict=IDENTICAL, text=f"identical for {steps}", unverified=_unverified(figures)
     )
 
 
-def _allowed(level: float) -> float:
-    return max(_NOISE_FACTOR * level, _ROUNDING_MAX)
+def _beyond(observations: list[Observation], limit: float) -> list[Observation]:
+    return [seen for seen in observations if distance(seen.theirs, seen.ours) > limit]
+
+
+def _unverified(figures: list[Observation]) -> list[str]:
+    names = dict.fromkeys(seen.name for seen in figures)
+    return [f"{name} is different each time, as a clock's reading is" for name in names]
 
 
 def _noise(first: Pass, repeats: Sequence[Pass]) -> dict[Observation, float]:

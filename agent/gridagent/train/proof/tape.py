@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Collection
+from types import CodeType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -37,6 +38,8 @@ _OWN_PLUMBING = tuple(
 #: Wrappers that only pass a call on.
 _PASSING = ("typing_extensions.py", "deepspeed/comm/torch.py", "deepspeed/comm/comm.py")
 _FIGURES_MAX = 64
+#: Code and line of each caller, innermost first.
+_Stack = list[tuple[CodeType, int]]
 
 
 class Call(msgspec.Struct, frozen=True, tag=True):
@@ -103,29 +106,41 @@ def describe(
         return None
     callers = [(code, line) for code, line in codes if not code.co_filename.startswith(_OWN_PLUMBING)]
     outside = [(code, line) for code, line in callers if not code.co_filename.startswith(_TORCH)]
-    named = [(code, line) for code, line in outside if not code.co_filename.endswith(_PASSING)]
-    where = "".join(f" at {os.path.basename(code.co_filename)}:{line}" for code, line in named[:1])
-    first, inputs = list(tensors_in(args[:1])), list(tensors_in(args[1:2]))
-    is_root = (
-        method == "broadcast" and getattr(args[1], "rootRank", args[1]) == group.rank() if args[1:] else False
+    sent, results = _tensors(group, method, args)
+    by_torch = any(code.co_filename.startswith((_TORCH + "nn/", _TORCH + "autograd/")) for code, _ in callers)
+    return Collective(
+        f"{method} of group {group.group_name} {_place(outside)}",
+        sent if _is_comparable(callers, outside) else [],
+        results,
+        bool(outside) and not by_torch and sum(tensor.numel() for tensor in sent) <= _FIGURES_MAX,
     )
-    sent = (
-        inputs if method.startswith(OUTPUT_FIRST) else [] if method == "broadcast" and not is_root else first
-    )
-    # A pickle holds addresses and is padded with garbage, and gridagent's own callers exchange timings.
+
+
+def _tensors(group: Any, method: str, args: tuple[Any, ...]) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the tensors that this rank sends, and those that it receives."""
+    first = list(tensors_in(args[:1]))
+    if method.startswith(OUTPUT_FIRST):
+        return list(tensors_in(args[1:2])), first
+    if method == "broadcast":
+        is_root = len(args) > 1 and getattr(args[1], "rootRank", args[1]) == group.rank()
+        return (first, []) if is_root else ([], first)
+    return first, [] if method == "send" else first
+
+
+def _place(outside: _Stack) -> str:
+    for code, line in outside:
+        if not code.co_filename.endswith(_PASSING):
+            return f"at {os.path.basename(code.co_filename)}:{line}"
+    return "in the backward pass"
+
+
+def _is_comparable(callers: _Stack, outside: _Stack) -> bool:
+    """A pickle holds addresses and is padded with garbage, and gridagent's own callers exchange timings."""
     is_object = any(
         "_object" in code.co_name and code.co_filename.startswith(_TORCH) for code, _ in callers[:2]
     )
-    is_own = (
-        bool(outside) and outside[0][0].co_filename.startswith(_OWN) and outside[0][0].co_name != "batches"
-    )
-    by_torch = any(code.co_filename.startswith((_TORCH + "nn/", _TORCH + "autograd/")) for code, _ in callers)
-    return Collective(
-        f"{method} of group {group.group_name}{where or ' in the backward pass'}",
-        [] if is_object or is_own else sent,
-        [] if is_root or method == "send" else first,
-        bool(outside) and not by_torch and sum(tensor.numel() for tensor in sent) <= _FIGURES_MAX,
-    )
+    is_own = any(code.co_filename.startswith(_OWN) and code.co_name != "batches" for code, _ in outside[:1])
+    return not (is_object or is_own)
 
 
 def mark_state(state: RankState, loss: Any) -> tuple[dict[str, Marking], bytes]:

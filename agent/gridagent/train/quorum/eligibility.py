@@ -28,6 +28,14 @@ def check(state: RankState) -> None:
     for code, text, _ in state.blockers(aborted=True):
         if code in ("unregistered-model", "unregistered-optimizer"):
             raise SessionError(text)
+    _check_modules(state)
+    _check_optimizers(state)
+    buffers = [buffer for module in state.modules.values() for buffer in module.buffers()]
+    if sum(t.numel() * t.element_size() for t in (*_trained(state), *buffers)) > _GRADIENT_BYTES_MAX:
+        refuse("more than 4 GB of gradients and buffers")
+
+
+def _check_modules(state: RankState) -> None:
     hook_states = (hook_state for replica in state.replicas for _, hook_state in replica._comm_hooks)
     if not all(hook_state is None or isinstance(hook_state, dist.ProcessGroup) for hook_state in hook_states):
         refuse("a DDP communication hook with state", "remove it")
@@ -36,6 +44,9 @@ def check(state: RankState) -> None:
             refuse("SyncBatchNorm", "use BatchNorm")
         if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse:
             refuse("sparse gradients", "pass sparse=False")
+
+
+def _check_optimizers(state: RankState) -> None:
     schedulers = instances("torch.optim.lr_scheduler", "LRScheduler")
     for name, optimizer in state.optimizers.items():
         if partitioned(optimizer) or isinstance(optimizer, torch.optim.LBFGS):
@@ -45,9 +56,6 @@ def check(state: RankState) -> None:
             isinstance(tree, dict | torch.amp.GradScaler) for tree in state.trees.values()
         ):
             refuse(f"the unregistered LR scheduler of {name}", "pass it to Session")
-    buffers = [buffer for module in state.modules.values() for buffer in module.buffers()]
-    if sum(t.numel() * t.element_size() for t in (*_trained(state), *buffers)) > _GRADIENT_BYTES_MAX:
-        refuse("more than 4 GB of gradients and buffers")
 
 
 def ranks_per_replica(state: RankState) -> int:

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import torch
 
 from gridagent import wire
-from gridagent.launcher.pod.reports import Report, keep_reporting
+from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.output.capture import label
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import unwrapped
@@ -137,7 +137,7 @@ class QuorumSession:
         if runtime.is_owner:
             runtime.send_hello()
         REPORTER.start_replica(self.rank, self._mesh.own.incarnation, supervisors)
-        keep_reporting(lambda: Report([self.rank] * runtime.is_owner, 0, True, CONTEXT.session_id))
+        keep_reporting(lambda: RankReport([self.rank] * runtime.is_owner, 0, True, CONTEXT.session_id))
         close_at_exit()
 
     def _close_if_clean(self, pid: int) -> None:

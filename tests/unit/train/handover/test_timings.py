@@ -5,7 +5,7 @@ import random
 import pytest
 
 from gridagent.train.handover.events import Phase
-from gridagent.train.handover.messages import Arm, Go, Report
+from gridagent.train.handover.messages import Arm, Go, HandoverResult
 from gridagent.train.handover.timings import CutoverLog
 
 
@@ -20,7 +20,7 @@ class Node:
 
     def pause_s(self, ended_s: float) -> float:
         self.at(ended_s).finished()
-        report = self._log.report("h", Report("commit", 1, 9), str)
+        report = self._log.report("h", HandoverResult("commit", 1, 9), str)
         assert report.t_resume_unix_s - report.t_boundary_unix_s == pytest.approx(report.cut_ms / 1e3)
         return report.cut_ms / 1e3
 
