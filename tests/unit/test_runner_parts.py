@@ -14,8 +14,7 @@ from gridagent.errors import AgentError
 from gridagent.launcher.runner import failure, options, place
 from gridagent.launcher.runner.activity import Monitor
 from gridagent.launcher.runner.checkpoints import CheckpointWatch, is_checkpoint
-from gridagent.launcher.runner.child import Child
-from gridagent.launcher.runner.iterations import last_iteration
+from gridagent.launcher.runner.child import Child, last_iteration
 from gridagent.launcher.runner.site.gridagent_warm import leading_imports
 from gridagent.launcher.runner.site.sitecustomize import is_waiting
 from gridagent.launcher.runner.tree import Tree

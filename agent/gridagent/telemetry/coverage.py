@@ -1,7 +1,9 @@
 """The sources of a node, what they find out about its GPUs, and whether they leave it unmonitored."""
 
 import contextlib
+import os
 from collections.abc import Sequence
+from importlib.util import find_spec
 from typing import Annotated
 
 import msgspec
@@ -9,14 +11,23 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
-from gridagent.telemetry import MonitoredSource, discovery
+from gridagent.telemetry import MonitoredSource
 from gridagent.telemetry.gpu.amdsmi import AmdSmi
 from gridagent.telemetry.gpu.nvml import Nvml, is_kernel_log
 from gridagent.telemetry.gpu.source import Gpus
+from gridagent.telemetry.host.sysfs import Tree
 from gridagent.telemetry.registry import AUTO, open_source
 from gridagent.wire import SourceStatus
 
 _GPU_SOURCES = ("nvml", "amdsmi", "replay:")
+#: These give no reading without their hardware, and begin when its driver loads. So they are always read.
+HOST_SOURCES = ("kmsg", "infiniband", "aer", "edac", "hwmon", "nvme")
+#: GPU source -> the Python package that it needs.
+_PACKAGES = {"nvml": "pynvml", "amdsmi": "amdsmi"}
+_DEVICES = "sys/bus/pci/devices"
+_NVIDIA, _AMD = "0x10de", "0x1002"
+#: PCI classes: VGA; 3D controller, other display controller, processing accelerator. NVSwitches are bridges.
+_VGA, _COMPUTE = "0x0300", ("0x0302", "0x0380", "0x1200")
 
 
 class _Seen(msgspec.Struct, frozen=True):
@@ -32,8 +43,8 @@ class Coverage:
 
     def __init__(self, home: Home, config: AgentConfig) -> None:
         self._config, self._file = config, home.gpus_file
-        enabled = discovery.is_enabled()
-        self._on_bus = discovery.gpus_on_bus(config.sysroot) if enabled else {}
+        enabled = may_discover()
+        self._on_bus = gpus_on_bus(config.sysroot) if enabled else {}
         self._saved = _Seen()
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._saved = msgspec.json.decode(self._file.read_bytes(), type=_Seen)
@@ -44,12 +55,12 @@ class Coverage:
         self._discovers_gpus = discovers and not any(text.startswith(_GPU_SOURCES) for text in texts)
         if discovers:
             listed = {"kmsg" if is_kernel_log(text) else text.partition("?")[0] for text in texts}
-            texts += [name for name in discovery.HOST_SOURCES if name not in listed]
+            texts += [name for name in HOST_SOURCES if name not in listed]
         self.sources: dict[str, MonitoredSource] = {
             text: open_source(text, home, config.node, config.sysroot) for text in texts
         }
         if self._discovers_gpus:
-            names = [self._gpu_source] if self._gpu_source else discovery.installed_gpu_sources()
+            names = [self._gpu_source] if self._gpu_source else installed_gpu_sources()
             self.sources |= {name: self._open_gpus(name) for name in names}
         self.gpu_sources = [source for source in self.sources.values() if isinstance(source, Gpus)]
         self.ended: dict[str, str] = {}  #: source -> the error after which it is no longer read
@@ -149,3 +160,32 @@ def _reasons(statuses: Sequence[SourceStatus]) -> str:
     return "; ".join(
         status.why or f"{status.name} is starting" for status in statuses if status.state != "absent"
     )
+
+
+def may_discover() -> bool:
+    """Return False if the environment forbids looking at the machine, as for several agents on one."""
+    return os.environ.get("GRIDAGENT_DISCOVER") != "0"
+
+
+def gpus_on_bus(sysroot: str) -> dict[str, int]:
+    """Return GPU source -> its vendor's GPUs on the PCI bus, without calling a driver, which may hang."""
+    tree, nvidia, amd = Tree(sysroot, "pci"), 0, 0
+    for address in tree.names(_DEVICES):
+        folder = f"{_DEVICES}/{address}"
+        vendor = tree.text(f"{folder}/vendor")
+        if vendor not in (_NVIDIA, _AMD):
+            continue
+        kind, driver = (tree.text(f"{folder}/class") or "")[:6], tree.target(f"{folder}/driver")
+        if driver == "vfio-pci" or tree.has(f"{folder}/physfn"):
+            continue  # passed to a virtual machine, or a part of another GPU
+        if vendor == _NVIDIA:
+            nvidia += kind == _VGA or kind in _COMPUTE
+        else:  # older servers draw their console with a VGA chip of AMD's
+            amd += kind in _COMPUTE or (kind == _VGA and driver == "amdgpu")
+    # Both sources count from gpu:0. Beside NVIDIA's GPUs, AMD's is usually the processor's own graphics.
+    return {"nvml": nvidia} if nvidia else {"amdsmi": amd} if amd else {}
+
+
+def installed_gpu_sources() -> list[str]:
+    """Return the GPU sources to try where the bus shows no GPU: a sandbox may hide it."""
+    return [name for name, package in _PACKAGES.items() if find_spec(package)]

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,7 +12,6 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig
 from gridagent.tpm import endorsement
 from gridagent.tpm.tools import Tools
-from gridagent.tpm.versions import versions
 from gridagent.wire import NodeStatus
 from gridagent.wire.attestation import (
     Activated,
@@ -99,3 +99,23 @@ class Tpm:
                     yield Tools(self._tcti, Path(folder))
         except TimeoutError:
             raise Refused("busy", f"its TPM did not answer within {request.timeout_s:g} s") from None
+
+
+def versions(sysroot: Path, driver: str) -> dict[str, list[str]]:
+    """Return the distinct versions of driver, kernel and firmware; "" stands for an unreadable GPU's."""
+    nvidia = [_read(path / "information") for path in sysroot.glob("proc/driver/nvidia/gpus/*")]
+    amd = [_read(path / "vbios_version") for path in sysroot.glob("sys/bus/pci/drivers/amdgpu/*:*")]
+    found = {
+        "driver": [_read(sysroot / "sys/module/nvidia/version") or driver],
+        "bios": [_read(sysroot / "sys/class/dmi/id/bios_version")],
+        "vbios": ["".join(re.findall(r"Video BIOS:[ \t]*(\S+)", text)) for text in nvidia] + amd,
+        "kernel": [_read(sysroot / "proc/sys/kernel/osrelease")],
+    }
+    return {name: sorted({text[:100] for text in texts}) for name, texts in found.items() if any(texts)}
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

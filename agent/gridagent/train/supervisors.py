@@ -18,9 +18,9 @@ from torch.distributed import Store, distributed_c10d
 from gridagent.launcher.detect import SUPERVISED
 from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
+from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.local.environment import EXIT_REQUEUE
 from gridagent.train.context import CONTEXT
-from gridagent.train.replica_reports import ReplicaReporter
 from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
@@ -142,3 +142,35 @@ def _is_moved(runtime: Runtime, rank: int) -> bool:
 
 
 REPORTER = Reporter()
+
+
+class ReplicaReporter:
+    """Tells the launcher that a rank of a quorum job lives, so that a dead replica does not end the job.
+
+    `contacts` has each rank's supervisor as JSON, or "". An incarnation stands for a generation.
+    """
+
+    def __init__(self, rank: int, incarnation: int, contacts: list[str]) -> None:
+        keep_reporting(lambda: RankReport([rank], incarnation, True, CONTEXT.session_id))
+        peers = [msgspec.json.decode(text, type=Contact) for text in contacts] if all(contacts) else []
+        self._supervisor = peers[rank] if peers else None
+        moved = incarnation > 0
+        self._notice = Holding(incarnation, moved, True, peers=[] if moved else peers, quorum=True)
+        self._lock = threading.Lock()
+        if peers and not self._send():
+            threading.Thread(target=self._repeat, name="gridagent-supervisors", daemon=True).start()
+
+    def finish(self, status: int) -> None:
+        """Report the exit status, which the supervisor sees only of its own child."""
+        self._notice = msgspec.structs.replace(self._notice, status=status)
+        self._send()
+
+    def _send(self) -> bool:
+        """Return whether the supervisor needs no further notice."""
+        with self._lock:
+            answer = send(self._supervisor, self._notice) if self._supervisor else None
+        return answer is not None and not self._notice.moved
+
+    def _repeat(self) -> None:
+        while not self._send():
+            time.sleep(_HEARTBEAT_S)

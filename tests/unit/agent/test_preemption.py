@@ -17,7 +17,7 @@ from gridagent.launcher.spare_nodes import split_tasks
 from gridagent.launcher.spec import LaunchError
 from gridagent.local.surroundings import for_a_spare
 from gridagent.sessions import node_notice
-from gridagent.train.preemption.agreement import Agreement
+from gridagent.train.preemption.boundary import Agreement
 from gridagent.wire.loans import Surroundings
 
 JOB = squeue.Row("7", "RUNNING", 0, 1000, 87_400, 0, True, "n1", "gpu")

@@ -12,12 +12,15 @@ import threading
 import time
 from collections import Counter
 
+import msgspec
+
 from gridagent.exits import notes
+from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
 from gridagent.launcher.pod.layout import Layout
 from gridagent.launcher.pod.ledger import GRACE_S, Ledger, RankRecord, Verdict, View
 from gridagent.launcher.pod.peers import Peers
-from gridagent.launcher.pod.worker import Worker
+from gridagent.launcher.pod.reports import REPORT_TO, Inbox, RankReport
 from gridagent.launcher.registry import announce
 from gridagent.launcher.slot import FAILURES_MAX
 from gridagent.launcher.spec import LaunchError, session_environment
@@ -32,6 +35,48 @@ _ASKED = 4
 START_S = 1800.0
 #: How long to stay after the end, for workers to exit and for other pods to learn of it.
 _LINGER_S = 30.0
+_PID_MAX = 1 << 22
+
+
+class Worker:
+    """One rank or spare of a pod: `gridagent ARGS`, which begins with `ranks`."""
+
+    def __init__(self, args: list[str], environment: dict[str, str], ranks: list[int]) -> None:
+        name = f"gridagent-{secrets.token_hex(16)}"
+        self._reports = Inbox(name)
+        self._environment = {**environment, REPORT_TO: name}
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "gridagent", *args], env=self._environment, process_group=0
+        )
+        self.pid, self.report = self._process.pid, RankReport(ranks)
+        self.stop: notes.Note | None = None  #: why the launcher ends it
+        self.outdated_s: float | None = None  #: since when another process is known to have its rank
+
+    def poll(self) -> int | None:
+        """Update `report`. Return the status as a shell would, after which the worker is not to be used."""
+        status = self._process.poll()
+        for data in self._reports.receive():
+            with contextlib.suppress(msgspec.MsgspecError):
+                self.report = msgspec.json.decode(data, type=RankReport)
+        if status is None:
+            return None
+        self._reports.close()
+        self.send_signal(signal.SIGKILL)  # its children may hold the GPU
+        if self.report.ranks:
+            self._note_exit(status)
+        return 128 - status if status < 0 else status
+
+    def send_signal(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, number)
+
+    def _note_exit(self, status: int) -> None:
+        """Tell the agent, but not by pid: on the node, that number is another process's."""
+        unused_pid = _PID_MAX + 1 + secrets.randbits(30)
+        if not self.report.session:
+            announce_start(self._environment, unused_pid)
+        folder = notes.folder_of(self._environment["GRIDAGENT_SOCKET"])
+        notes.write_child(folder, self.report.session or unused_pid, status, self.stop)
 
 
 def count_ranks(wanted: str) -> str:

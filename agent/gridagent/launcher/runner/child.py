@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import secrets
 import subprocess
 import threading
@@ -14,7 +15,6 @@ import msgspec
 
 from gridagent.common.script import is_python, script_args
 from gridagent.launcher.pod.reports import RUNNER_SOCKET, Inbox, RankReport
-from gridagent.launcher.runner.iterations import last_iteration
 from gridagent.launcher.runner.place import is_read_late
 from gridagent.launcher.runner.tree import Tree, oom_kills, read_process
 from gridagent.launcher.supervisor import die_with
@@ -25,6 +25,8 @@ _TAIL_BYTES, _READ_BYTES = 32 << 10, 64 << 10
 _TAIL_S = 60.0
 _DRAIN_S = 1.0
 _KILLED = -9
+_ITERATION = re.compile(rb" iteration +([0-9]{1,12})/ *[0-9]+ \|([^\n]*)\n")
+_LOSS = re.compile(rb"\| (?:lm )?loss: (\S+) \|")
 
 
 class Collectives(msgspec.Struct, tag=True):
@@ -171,3 +173,14 @@ class Child:
                 with contextlib.suppress(OSError):  # the launcher is gone, or the log's disk is full
                     while data:
                         data = data[os.write(target, data) :]
+
+
+def last_iteration(output: bytes) -> tuple[int, float | None] | None:
+    """Return the iteration in Megatron-LM's last whole line, and its loss (maybe NaN) if it has one."""
+    if not (lines := _ITERATION.findall(output)):
+        return None
+    step, rest = lines[-1]
+    with contextlib.suppress(ValueError):
+        if found := _LOSS.search(b"|" + rest):
+            return int(step), float(found[1])
+    return int(step), None

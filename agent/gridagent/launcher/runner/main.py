@@ -1,7 +1,7 @@
 """The runner: it stays between a launcher and a command, and starts that again when the controller says so.
 
-It decides only whether its own rank may still run. Without a controller it still ends with its job, and stops its rank if
-it is cut off from the others.
+It decides only whether its own rank may still run. Without a controller it still ends with its job, and stops
+its rank if it is cut off from the others.
 """
 
 import contextlib

@@ -4,6 +4,8 @@ import contextlib
 import hashlib
 import importlib
 import logging
+import math
+import queue
 import select
 import sys
 import threading
@@ -14,17 +16,18 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
+from torch.distributed import distributed_c10d as c10d
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
 from gridagent.local.agent_link import LIVENESS_SOCKETS
-from gridagent.train.checkpoint.schedule import CheckpointTimer
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.shares import SHARES
 from gridagent.train.step.shrink import share_entries
 from gridagent.train.transport import partial
+from gridagent.wire import Schedule
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.staging import Stager, StagingBuffer
@@ -45,6 +48,7 @@ _URGENT = -1
 _SHRUNK = (
     "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
 )
+_STORE_S = 5.0
 
 
 def provenance() -> dict[str, str]:
@@ -307,3 +311,45 @@ class Saver:
         if bool(new.trouble) != bool(old.trouble):
             _log.warning("checkpoints of rank %d: %s", self._rank, new.trouble or "working again")
         self._runtime.send_hello()
+
+
+class CheckpointTimer:
+    """Decides before which steps a checkpoint is due: the same on all ranks, without a collective.
+
+    With a schedule in seconds, the first rank to write its decision to the job's store decides for all.
+    """
+
+    def __init__(self, rank: int) -> None:
+        self._deletes_keys = rank == 0
+        self._number, self._last_s = -1, -math.inf
+        self._keys: list[str] = []
+
+    def due(self, schedule: Schedule, step: int) -> int | None:
+        """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`."""
+        if step % schedule.every_steps:
+            return None
+        if not schedule.every_s:
+            return step // schedule.every_steps
+        proposal = self._number + 1 if time.monotonic() - self._last_s >= schedule.every_s else -1
+        answer: queue.SimpleQueue[int] = queue.SimpleQueue()
+        args = (c10d._get_default_store(), f"gridagent/checkpoint/{step}", proposal, answer)
+        threading.Thread(target=self._agree, args=args, daemon=True).start()  # the store's host may be frozen
+        try:
+            number = answer.get(timeout=_STORE_S)
+        except queue.Empty:
+            raise CheckpointError("timed out asking the job's store whether a checkpoint is due") from None
+        if number < 0:
+            return None
+        self._number, self._last_s = number, time.monotonic()
+        return number
+
+    def _agree(self, store: Any, key: str, ours: int, answer: queue.SimpleQueue[int]) -> None:
+        try:
+            answer.put(int(store.compare_set(key, "", str(ours))))
+        except RuntimeError:  # the store's host died or finished: if it took a checkpoint, so should we
+            answer.put(ours)
+        if self._deletes_keys:
+            self._keys.append(key)
+            with contextlib.suppress(RuntimeError):
+                if len(self._keys) > 64:
+                    store.delete_key(self._keys.pop(0))

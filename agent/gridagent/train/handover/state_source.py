@@ -44,7 +44,7 @@ class StateSource:
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
         self._adopted = {rank for rank, by in adopters_in(order.members).items() if by == runtime.rank}
         self._stalled, self._planned_transport, self._ttl_s = order.standing, order.transport, order.ttl_s
-        self.found = wire.Joined()  #: what a target has compared with its source
+        self.found = wire.Joined()  #: the result of checking a target's loaders against its source's
         _check_between(runtime, parts.attempts, order)
         #: Read and verified before the pause.
         self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None

@@ -6,6 +6,7 @@ Once it has all of it at one boundary, the rank records its next steps, and the 
 
 import contextlib
 import functools
+import hashlib
 import queue
 import threading
 import time
@@ -22,17 +23,19 @@ from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
-from gridagent.train.proof import recovery
 from gridagent.train.proof.recorder import Recorder
 from gridagent.train.proof.replaying import Replaying
 from gridagent.train.replication.leader import Leader
+from gridagent.train.replication.reconstruct import assemble, variable_doubts
 from gridagent.train.runtime import Runtime
+from gridagent.train.state.inventory import VARIABLES, Entry, StateError, entry_bytes
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError
+from gridagent.train.variables.variables import describe
 from gridagent.wire.proof import Proof, Prove, delay_steps
 
 PURPOSE = "proof"
@@ -97,7 +100,7 @@ class Proofs:
             and (peer := buddy.peer_states.get(self._runtime.step))
             and (check := peer.buddy_state.check)
         ):
-            self._rebuilt = {check[""]: recovery.rebuild_peer(self._runtime, self._attempts)}
+            self._rebuilt = {check[""]: rebuild_peer(self._runtime, self._attempts)}
         if (leading := self._leading) is None:
             return
         if leading.recorder is not None:
@@ -213,7 +216,7 @@ class Proofs:
             tries += 1
             channel.settimeout(max(1.0, _left_s(order)))
             is_wanted = channel.receive_value(bool)
-        no_recovery = recovery.why_no_recovery(attempts) if order.recovery else ""
+        no_recovery = why_no_recovery(attempts) if order.recovery else ""
         return Proof(recorded_bytes=recorded_bytes, no_recovery=no_recovery, structure=self.structure)
 
     def _obstacle(self) -> str:
@@ -230,7 +233,7 @@ class Proofs:
 
         def check() -> dict[str, str]:
             buddy.check = dict
-            return {"": order.handover, **recovery.checksums(partial.live_inventory(self._runtime.state))}
+            return {"": order.handover, **checksums(partial.live_inventory(self._runtime.state))}
 
         buddy.check = check
 
@@ -274,3 +277,41 @@ class Proofs:
 
 def _left_s(order: Prove) -> float:
     return command_progress.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s
+
+
+def checksums(entries: list[Entry]) -> dict[str, str]:
+    """Return a checksum of each entry. The variables hold the same values, but not as the same bytes."""
+    sums = partial.checksums(entries, 0)
+    return {
+        entry.name: hashlib.sha256(
+            sums[entry.name].encode() if entry.name in sums else entry_bytes(entry)
+        ).hexdigest()[:16]
+        for entry in entries
+        if not entry.name.startswith(VARIABLES)
+    }
+
+
+def rebuild_peer(runtime: Runtime, attempts: Attempts) -> Proof:
+    """As its donor: rebuild the peer's state at this boundary, and compare it with its checksums."""
+    buddy = attempts.buddy_exchange.store
+    assert buddy is not None
+    peer = buddy.peer_states[runtime.step]
+    try:
+        rebuilt = checksums(assemble(runtime.state, attempts.window, buddy, peer)[0])
+    except StateError as error:
+        return Proof(no_replica=str(error))
+    wrong, doubtful = variable_doubts(buddy, peer)
+    if name := next(
+        (name for name, theirs in peer.buddy_state.check.items() if name and rebuilt.get(name) != theirs), ""
+    ):
+        return Proof(
+            no_replica=f"{name} differs from rank {runtime.rank}'s: turn on snapshots, or add a standby"
+        )
+    return Proof(no_replica="; ".join(map(describe, wrong[:1])), unverified=list(map(describe, doubtful)))
+
+
+def why_no_recovery(attempts: Attempts) -> str:
+    """Return why this rank could not repeat its step after a peer's death; "" if it could."""
+    if not attempts.enabled:
+        return attempts.disabled_reason or "its steps do not run within session.attempt()"
+    return attempts.known_blocker
