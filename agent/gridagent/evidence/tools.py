@@ -12,6 +12,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from gridagent.exits.process import stat_fields
+
 PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.05
 #: How long to wait for a killed program; one that hangs in the kernel is abandoned.
@@ -78,13 +80,8 @@ def kill_children() -> None:
 
 def _children() -> list[int]:
     """Return the pids of this process's current children, including zombies."""
-    own, found = str(os.getpid()), []
-    for name in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError, IndexError):
-            status = Path("/proc", name, "stat").read_text(errors="replace")
-            if status.rpartition(")")[2].split()[1] == own:  # the command name may contain ")"
-                found.append(int(name))
-    return found
+    pids = filter(str.isdecimal, os.listdir("/proc"))
+    return [int(pid) for pid in pids if stat_fields(pid)[1:2] == [str(os.getpid())]]
 
 
 def _size(folder: str) -> int:

@@ -17,7 +17,7 @@ _ANCESTORS_MAX = 3
 
 def identity(pid: int) -> str:
     """Return what tells a running process from any other that had its pid; "" if it is gone or a zombie."""
-    fields = _stat(pid)
+    fields = stat_fields(pid)
     if not fields or fields[_STATE] in ("Z", "X"):
         return ""
     with contextlib.suppress(OSError):
@@ -25,10 +25,20 @@ def identity(pid: int) -> str:
     return fields[_STARTED]
 
 
+def state(pid: int) -> str:
+    """Return the kernel's letter for the process's state; "X" if it is gone."""
+    return (stat_fields(pid) or ["X"])[_STATE]
+
+
+def has_exited(pid: int) -> bool:
+    """Return whether the process is gone, or a zombie."""
+    return state(pid) in ("Z", "X")
+
+
 def lineage(pid: int) -> list[int]:
     """Return the pid and those of its nearest ancestors."""
     pids = [pid]
-    while len(pids) <= _ANCESTORS_MAX and (fields := _stat(pids[-1])) and int(fields[_PARENT]) > 1:
+    while len(pids) <= _ANCESTORS_MAX and (fields := stat_fields(pids[-1])) and int(fields[_PARENT]) > 1:
         pids.append(int(fields[_PARENT]))
     return pids
 
@@ -46,7 +56,7 @@ def exit_status(pid: int, pidfd: int | None) -> int | None:
 
     Since Linux 6.15 a pidfd keeps the status. Before, it shows only while the process is a zombie.
     """
-    fields = _stat(pid)
+    fields = stat_fields(pid)
     if len(fields) > _EXIT_CODE and fields[_STATE] == "Z" and int(fields[_EXIT_CODE]):  # 0 also if hidden
         return os.waitstatus_to_exitcode(int(fields[_EXIT_CODE]))
     if pidfd is not None:
@@ -57,7 +67,8 @@ def exit_status(pid: int, pidfd: int | None) -> int | None:
     return None
 
 
-def _stat(pid: int) -> list[str]:
+def stat_fields(pid: int | str) -> list[str]:
+    """Return the fields of /proc/PID/stat after the name, which may contain ")"; [] if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:

@@ -6,7 +6,6 @@ lost once its process is gone, or after `RECONNECT_S` without a connection.
 
 import asyncio
 import contextlib
-import math
 import os
 import socket
 import sys
@@ -19,11 +18,12 @@ from typing import Any
 import msgspec
 
 from gridagent.errors import OpFailed, SessionLost
+from gridagent.exits import process
 from gridagent.exits.notes import Note, folder_of, remove
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.local.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.local.names import SESSION_ID, job_name_error
-from gridagent.sessions.state import Session, sessionless_rank, with_restarts
+from gridagent.sessions.state import Session, SessionTable, progress_record
 from gridagent.telemetry.spool import Spool
 from gridagent.users import allowance
 from gridagent.users.accounts import Account, Accounts
@@ -36,20 +36,16 @@ from gridagent.wire import (
     Ask,
     Command,
     Farewell,
-    Gpu,
     Hello,
     Message,
     Owner,
     Phase,
     Progress,
-    RankStatus,
     Reply,
-    SpareStatus,
     allowed_s,
     plain,
 )
 from gridagent.wire.rehearsal import is_rehearsal
-from gridagent.wire.runner import RunnerStatus
 from gridagent.wire.session import DESCRIPTOR
 
 HELLO_S = 10.0
@@ -60,8 +56,6 @@ READ_BYTES = 64 << 10
 GRACE_S = 2.0
 #: The most ended sessions of one user that the status shows.
 ENDED_MAX = 64
-#: How long the status shows a runner that has exited.
-GONE_RUNNER_S = 900.0
 #: Between two warnings about one guest.
 GUEST_WARNING_S = 10.0
 #: What a process may ask without a session.
@@ -71,8 +65,8 @@ _OPEN_ASKS = ("status", "start")
 AskHandler = Callable[[Session, Ask], Awaitable[Any]]
 
 
-class Sessions:
-    """All sessions of the node.
+class Sessions(SessionTable):
+    """Serves the socket, and keeps the table of sessions up to date.
 
     Args:
         on_request: Handles a session's requests to the agent.
@@ -92,16 +86,15 @@ class Sessions:
         about_node: Callable[[], dict[str, Any]] = dict,
         on_start: Callable[[dict[str, Any], int | None], Any] = lambda _args, _guest: None,
     ) -> None:
+        super().__init__(Accounts(path))
         self._on_start = on_start
         self._path = path
         self._about_node = about_node
-        self.accounts = Accounts(path)
         self._spool = spool
         self._launches = launches
         self._on_request = on_request
         self._server: asyncio.Server | None = None
         self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
-        self._by_id: dict[str, Session] = {}
         # Not from 1: a late reply to a dead agent must not match a command of its successor.
         self._next_id = time.time_ns()
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
@@ -137,64 +130,6 @@ class Sessions:
     def complete(self) -> bool:
         """Whether the sessions of an earlier agent have had time to reconnect."""
         return time.monotonic() >= self._complete_at_s
-
-    def locate_gpus(self, index_of: Callable[[str, str], int | None]) -> None:
-        """Replace the sessions' guesses by the driver's indices: in a cgroup, every job counts from 0."""
-        for session in self._by_id.values():
-            if (gpu := session.seat.gpu) and (index := index_of(gpu.uuid, gpu.pci)) is not None:
-                session.gpus = [index]
-
-    def last_user(self, gpus: list[int], guest: int | None = None) -> Gpu | None:
-        """Return how a user's latest process on these GPUs saw its own."""
-        return next((s.seat.gpu for s in reversed(self._of(guest)) if s.gpus == gpus), None)
-
-    def _of(self, guest: int | None) -> list[Session]:
-        return [session for session in self._by_id.values() if session.guest == guest]
-
-    def ranks(self) -> list[RankStatus]:
-        """Return this node's live and ended ranks, sorted by job and rank."""
-        found = [
-            session.as_rank() if session.connected else self._with_mark(session.as_rank())
-            for session in self._by_id.values()
-            if session.role == "rank"
-        ]
-        live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
-        runners = self.runners()
-        by_process = {runner.process: runner for runner in runners}
-        found = [with_restarts(r, by_process[r.session]) if r.session in by_process else r for r in found]
-        others = filter(None, map(sessionless_rank, runners))
-        found += [rank for rank in others if (rank.job, rank.rank) not in live]
-        return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
-
-    def runners(self) -> list[RunnerStatus]:
-        """Return the runners, with those that have exited lately."""
-        since_s = time.monotonic() - GONE_RUNNER_S
-        found = (s for s in self._by_id.values() if s.role == "runner")
-        return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
-
-    def _with_mark(self, rank: RankStatus) -> RankStatus:
-        return msgspec.structs.replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
-
-    def marks(self) -> dict[str, str]:
-        """Return session -> last fingerprint for the newest sessions that this agent does not know."""
-        return {name: mark for account in self.accounts for name, mark in account.marks(self._by_id).items()}
-
-    def spares(self) -> list[SpareStatus]:
-        """Return the live spares."""
-        found = [s.as_spare() for s in self._by_id.values() if s.role == "spare" and not s.ended]
-        return sorted(found, key=lambda spare: spare.session)
-
-    def get(self, session: str) -> Session:
-        """Return a session that has not ended. Raises `SessionLost`."""
-        found = self._by_id.get(session)
-        if found is None or found.ended:
-            raise SessionLost(f"session {session} is not running on this node; check the node's status")
-        return found
-
-    def parked_by(self, pid: int) -> Session | None:
-        """Return the live spare with this pid, if any."""
-        found = (s for s in self._by_id.values() if s.pid == pid and s.role == "spare" and not s.ended)
-        return next(found, None)
 
     def forget_rehearsed(self) -> bool:
         """Drop the sessions of a rehearsal, and their files; return False while one is still connected."""
@@ -267,11 +202,11 @@ class Sessions:
             for session in list(self._by_id.values()):
                 if session.connected and not session.ended:
                     self._follow(session)
-                    is_stopped = session.role == "rank" and _state(session.pid) == "T"
+                    is_stopped = session.role == "rank" and process.state(session.pid) == "T"
                     session.stopped_unix_s = (session.stopped_unix_s or time.time()) if is_stopped else 0.0
                 if session.connected or session.ended:
                     continue
-                if not _alive(session.pid):
+                if process.has_exited(session.pid):
                     self._end(session, "lost", "its process is gone")
                 elif now_s - session.lost_since_s > RECONNECT_S:
                     self._end(session, "lost", f"disconnected for {RECONNECT_S:.0f} s")
@@ -286,7 +221,7 @@ class Sessions:
         guest = None
         try:
             pid, owner = peer_of(writer.get_extra_info("socket"))
-            account = self._welcome(guest := guest_uid(owner))
+            account = self._account_for(guest := guest_uid(owner))
             account.allowance.connections += 1
             try:
                 await self._read(reader, writer, pid, owner, account)
@@ -303,7 +238,7 @@ class Sessions:
         finally:
             writer.transport.abort()  # `close` would wait for a peer that does not read
 
-    def _welcome(self, guest: int | None) -> Account:
+    def _account_for(self, guest: int | None) -> Account:
         """Return the account of a user who may open another connection. Raises `WireError` or `OSError`."""
         if guest is None:
             return self.accounts.of(None)
@@ -337,7 +272,9 @@ class Sessions:
                     for message in messages:
                         async with _turn(account):
                             if session is None and isinstance(message, Ask) and message.kind in _OPEN_ASKS:
-                                writer.write(frame(Answer(message.id, True, self._tell(account, message))))
+                                writer.write(
+                                    frame(Answer(message.id, True, self._answer_open(account, message)))
+                                )
                                 break
                             checked = _checked(message, account.uid)
                             session = self._admit(session, checked, pid, owner, writer)
@@ -352,7 +289,7 @@ class Sessions:
                 session.writer, session.lost_since_s = None, time.monotonic()
                 self._follow(session)
 
-    def _tell(self, account: Account, ask: Ask) -> Any:
+    def _answer_open(self, account: Account, ask: Ask) -> Any:
         if ask.kind == "start":
             return self._on_start(ask.args, account.uid)
         own = self._of(account.uid)
@@ -465,22 +402,7 @@ class Sessions:
         if moved:
             self._register_launch(session)
         for entry in message.entries:
-            values = {
-                "job": message.job,
-                "rank": message.rank,
-                "epoch": message.epoch,
-                "step": entry.step,
-                "loss": entry.loss,
-                "step_s": entry.step_s,
-                "grad_norm": entry.grad_norm,
-                "world_size": session.world_size,
-            }
-            if entry.loss is not None and not math.isfinite(entry.loss):  # in JSON it is null, as no loss is
-                values["no_loss"] = str(entry.loss)
-            if entry.checkpoint_s:
-                values["checkpoint_s"] = entry.checkpoint_s
-            if entry.startup_s:
-                values["startup_s"] = entry.startup_s
+            values = progress_record(message, entry, session.world_size)
             self._spool.append("progress", values, entry.t_unix_s)
 
     def _register_launch(self, session: Session) -> None:
@@ -513,7 +435,7 @@ class Sessions:
         event = {"event": state, "reason": reason, "step": session.step, "digests": session.digests}
         self._spool.append("session", {**_session_fields(session), **event})
         try:
-            if state == "finished" or not _alive(session.pid):  # else it may come back with its rank
+            if state == "finished" or process.has_exited(session.pid):  # else it may come back with its rank
                 self._launches.forget(session.id)
             live_ranks = {
                 (other.job, other.rank)
@@ -611,19 +533,6 @@ def _send_file(writer: asyncio.StreamWriter, number: int, file: FileIO) -> None:
 async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
     writer.write(frame(message))
     await writer.drain()
-
-
-def _alive(pid: int) -> bool:
-    """Return whether the process is running; a zombie is not."""
-    return _state(pid) not in ("Z", "X")
-
-
-def _state(pid: int) -> str:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except OSError:
-        return "X"
-    return stat.rpartition(")")[2].split()[0]
 
 
 def _warn(text: str) -> None:

@@ -1,18 +1,25 @@
-"""What the agent knows about one of its node's ranks or spares."""
+"""What the agent knows about its node's ranks, spares and runners, and how its status shows them."""
 
 import asyncio
 import math
 import statistics
+import time
 from collections import deque
+from collections.abc import Callable
+from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.errors import SessionLost
+from gridagent.users.accounts import Accounts
 from gridagent.users.rights import guest_uid
-from gridagent.wire import Hello, Owner, Protection, RankStatus, SpareStatus, StepEntry
+from gridagent.wire import Gpu, Hello, Owner, Progress, Protection, RankStatus, SpareStatus, StepEntry
 from gridagent.wire.protection import Restarts
 from gridagent.wire.runner import RunnerStatus
 
 MEDIAN_STEPS = 50
+#: How long the status shows a runner that has exited.
+GONE_RUNNER_S = 900.0
 
 
 class Session:
@@ -105,6 +112,93 @@ class Session:
             gpus=self.gpus,
             owner=self.owner,
         )
+
+
+class SessionTable:
+    """All sessions of the node."""
+
+    def __init__(self, accounts: Accounts) -> None:
+        self.accounts = accounts
+        self._by_id: dict[str, Session] = {}
+
+    def locate_gpus(self, index_of: Callable[[str, str], int | None]) -> None:
+        """Replace the sessions' guesses by the driver's indices: in a cgroup, every job counts from 0."""
+        for session in self._by_id.values():
+            if (gpu := session.seat.gpu) and (index := index_of(gpu.uuid, gpu.pci)) is not None:
+                session.gpus = [index]
+
+    def last_user(self, gpus: list[int], guest: int | None = None) -> Gpu | None:
+        """Return how a user's latest process on these GPUs saw its own."""
+        return next((s.seat.gpu for s in reversed(self._of(guest)) if s.gpus == gpus), None)
+
+    def _of(self, guest: int | None) -> list[Session]:
+        return [session for session in self._by_id.values() if session.guest == guest]
+
+    def ranks(self) -> list[RankStatus]:
+        """Return this node's live and ended ranks, sorted by job and rank."""
+        found = [
+            session.as_rank() if session.connected else self._with_mark(session.as_rank())
+            for session in self._by_id.values()
+            if session.role == "rank"
+        ]
+        live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
+        runners = self.runners()
+        by_process = {runner.process: runner for runner in runners}
+        found = [with_restarts(r, by_process[r.session]) if r.session in by_process else r for r in found]
+        others = filter(None, map(sessionless_rank, runners))
+        found += [rank for rank in others if (rank.job, rank.rank) not in live]
+        return sorted(found, key=lambda rank: (rank.job, rank.rank, rank.session))
+
+    def runners(self) -> list[RunnerStatus]:
+        """Return the runners, with those that have exited lately."""
+        since_s = time.monotonic() - GONE_RUNNER_S
+        found = (s for s in self._by_id.values() if s.role == "runner")
+        return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
+
+    def _with_mark(self, rank: RankStatus) -> RankStatus:
+        return replace(rank, mark=self.accounts.of(guest_uid(rank.owner)).mark(rank.session))
+
+    def marks(self) -> dict[str, str]:
+        """Return session -> last fingerprint for the newest sessions that this agent does not know."""
+        return {name: mark for account in self.accounts for name, mark in account.marks(self._by_id).items()}
+
+    def spares(self) -> list[SpareStatus]:
+        """Return the live spares."""
+        found = [s.as_spare() for s in self._by_id.values() if s.role == "spare" and not s.ended]
+        return sorted(found, key=lambda spare: spare.session)
+
+    def get(self, session: str) -> Session:
+        """Return a session that has not ended. Raises `SessionLost`."""
+        found = self._by_id.get(session)
+        if found is None or found.ended:
+            raise SessionLost(f"session {session} is not running on this node; check the node's status")
+        return found
+
+    def parked_by(self, pid: int) -> Session | None:
+        """Return the live spare with this pid, if any."""
+        found = (s for s in self._by_id.values() if s.pid == pid and s.role == "spare" and not s.ended)
+        return next(found, None)
+
+
+def progress_record(message: Progress, entry: StepEntry, world_size: int) -> dict[str, Any]:
+    """Return the telemetry record of one step."""
+    values: dict[str, Any] = {
+        "job": message.job,
+        "rank": message.rank,
+        "epoch": message.epoch,
+        "step": entry.step,
+        "loss": entry.loss,
+        "step_s": entry.step_s,
+        "grad_norm": entry.grad_norm,
+        "world_size": world_size,
+    }
+    if entry.loss is not None and not math.isfinite(entry.loss):  # in JSON it is null, as no loss is
+        values["no_loss"] = str(entry.loss)
+    if entry.checkpoint_s:
+        values["checkpoint_s"] = entry.checkpoint_s
+    if entry.startup_s:
+        values["startup_s"] = entry.startup_s
+    return values
 
 
 def _no_loss(loss: float | None) -> str:

@@ -11,8 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.home import AgentConfig, Home
-from gridagent.telemetry import coverage
-from gridagent.telemetry.coverage import Coverage, unmonitored
+from gridagent.telemetry.coverage import Coverage, gpus_on_bus, unmonitored
 from gridagent.telemetry.host.polled import Polled
 from gridagent.wire import SourceStatus
 from support.samples.machines import H100, MI300X, NVSWITCH, machine
@@ -21,7 +20,7 @@ from support.samples.machines import H100, MI300X, NVSWITCH, machine
 @pytest.fixture(autouse=True)
 def _discovers_without_gpu_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GRIDAGENT_DISCOVER")
-    monkeypatch.setattr(coverage, "find_spec", lambda name: None)
+    monkeypatch.setattr("gridagent.telemetry.coverage.find_spec", lambda name: None)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +35,7 @@ def _discovers_without_gpu_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_gpus_are_counted_on_the_bus(tmp_path: Path, devices: list[Any], found: dict[str, int]) -> None:
-    assert coverage.gpus_on_bus(str(machine(tmp_path, *devices))) == found
+    assert gpus_on_bus(str(machine(tmp_path, *devices))) == found
 
 
 def covering(root: Path, **config: Any) -> Coverage:

@@ -9,6 +9,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from gridagent.exits.process import stat_fields
+
 _KILL_POLL_S = 0.01
 
 
@@ -24,10 +26,10 @@ class Process(NamedTuple):
 def read_process(pid: int) -> Process | None:
     """Return None if it has exited. A zombie has, unless one of its threads still holds its memory."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        fields = stat_fields(pid)
         cpu_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        state, threads = fields[0].decode(), int(fields[17])
-    except (OSError, IndexError):
+        state, threads = fields[0], int(fields[17])
+    except IndexError:
         return None
     return None if state in "ZX" and threads <= 1 else Process(pid, state, int(fields[1]), cpu_s)
 

@@ -2,14 +2,15 @@
 
 import os
 import time
-from pathlib import Path
+
+from gridagent.exits.process import stat_fields
 
 
 def process_age_s() -> float:
     """Return the time since this process was created, or 0 if the system does not tell."""
     try:
-        ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
-    except (OSError, ValueError, IndexError):
+        ticks = int(stat_fields("self")[19])
+    except (ValueError, IndexError):
         return 0.0
     return (
         max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")) if ticks else 0.0
