@@ -22,6 +22,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from cut_floor import make_state
 
+from gridagent.train import CONTEXT
 from gridagent.train.state.inventory import RankState
 from gridagent.train.transport.encrypted import KeyPair, Listener, connect
 from gridagent.train.transport.negotiation import open_transport
@@ -39,7 +40,7 @@ def target(pipe: Connection, megabytes: int) -> None:
         with closing(Listener(host, "benchmark", [second])) as listener:
             pipe.send((listener.port, listener.meet(public, "state"), listener.mptcp))
             channel = listener.accept(60)[1]
-        with closing(open_transport(channel, "tcp", sends=False)) as transport:
+        with closing(open_transport(channel, "tcp", CONTEXT.registry, sends=False)) as transport:
             receive_state(transport, state)
             channel.send(b"verified")
             pipe.recv()
@@ -55,7 +56,7 @@ def move(
     pipe.send(keys.public)
     port, public, mptcp = pipe.recv()
     channel = connect(host, port, keys, public, "benchmark", "state", further, try_mptcp=mptcp)
-    with closing(open_transport(channel, "tcp", sends=True)) as transport:
+    with closing(open_transport(channel, "tcp", CONTEXT.registry, sends=True)) as transport:
         dropping = threading.Timer(after_s, links.drop, [lost])
         if lost is not None:
             dropping.start()

@@ -29,6 +29,7 @@ import torch
 from cut_floor import fill, make_state
 from torch.distributed import TCPStore
 
+from gridagent.train import CONTEXT
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport.backend import HOST_MESSAGE_BYTES
@@ -88,7 +89,7 @@ class End:
             connect(HOST, port, keys, public, "benchmark", "state") if self.sends else listener.accept(60)[1]
         )
         listener.close()
-        transport: Any = open_transport(channel, name, sends=self.sends)
+        transport: Any = open_transport(channel, name, CONTEXT.registry, sends=self.sends)
         if why := transport.describe().fallback:
             raise SystemExit(f"cannot measure the backend: {why}")
         if self.sends:

@@ -38,4 +38,4 @@ if os.environ.get("GRIDAGENT_SOCKET") and not is_wanted(os.environ):
     workers.install()
 hold_outputs_if_resuming()
 if os.environ.pop(without_agent.REJOIN, "") == "1":  # the loader's workers must not inherit it
-    without_agent.rejoin()
+    without_agent.rejoin(CONTEXT.registry)

@@ -33,8 +33,8 @@ def main(server: str, offer: str, tenant: str) -> None:
         os._exit(0)
 
     def load_and_probe(found: wire.Vitals) -> None:
-        CONTEXT.warm.wait()
-        if CONTEXT.failed:
+        CONTEXT.startup.warm.wait()
+        if CONTEXT.startup.failed:
             return
         try:
             own = msgspec.convert(
@@ -55,7 +55,9 @@ def main(server: str, offer: str, tenant: str) -> None:
     threading.Thread(target=load_and_probe, args=(found,), daemon=True).start()
     launch = replace(launch, local_rank=0, env={**launch.env, "GRIDAGENT_TENANT": tenant})
     park.run_as_rank(wire.Specialise("sandbox", launch, epoch=0, step=0))
-    return end(f"the job's script ended before the probe: {CONTEXT.failed or 'no call of session.close()'}")
+    return end(
+        f"the job's script ended before the probe: {CONTEXT.startup.failed or 'no call of session.close()'}"
+    )
 
 
 def _read(connection: RpcConnection, offer: str, tenant: str) -> tuple[wire.Vitals, wire.LaunchSpec]:

@@ -33,7 +33,7 @@ def note_end(what: str, detail: str = "", status: int | None = None) -> None:
     """Leave the agent a `Note` on how this process ends."""
     if socket := os.environ.get("GRIDAGENT_SOCKET"):
         note = notes.Note(what, time.time(), detail, status)
-        notes.write(notes.folder_of(socket), CONTEXT.session_id, note)
+        notes.write(notes.folder_of(socket), CONTEXT.identity.session_id, note)
 
 
 def end_process(runtime: Runtime, reason: str, status: int, why: str = "") -> None:
@@ -56,8 +56,8 @@ def close_at_exit() -> None:
     if CONTEXT.link is None:
         return
     if socket := os.environ.get("GRIDAGENT_SOCKET"):
-        notes.retract(notes.folder_of(socket), CONTEXT.session_id)
-        notes.watch_stop_signals(notes.folder_of(socket), CONTEXT.session_id)
+        notes.retract(notes.folder_of(socket), CONTEXT.identity.session_id)
+        notes.watch_stop_signals(notes.folder_of(socket), CONTEXT.identity.session_id)
     _watch_exit()
 
 

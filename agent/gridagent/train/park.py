@@ -54,7 +54,7 @@ def main(wanted_gpu: str = "") -> int:
             raise SessionError("GRIDAGENT_SOCKET is not set; start it with `gridagent park`")
         gpu = gpu_choice.choose_for_spare(wanted_gpu, Path(socket).parent)
         # A context of the pool's process would take memory from the spare that gets its GPU.
-        (CONTEXT.use_gpu if CONTEXT.seat.pool else select_gpu)(gpu)
+        (CONTEXT.identity.use_gpu if CONTEXT.identity.seat.pool else select_gpu)(gpu)
     except SessionError as error:
         print(f"gridagent park: {error}", file=sys.stderr)
         return 2
@@ -71,8 +71,10 @@ def main(wanted_gpu: str = "") -> int:
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
         requests.put(CONTEXT.spare)
         _await_warm_up()
-        if CONTEXT.failed or CONTEXT.session is None:
-            raise LinkError(f"the script ended during warm-up: {CONTEXT.failed or 'it created no Session'}")
+        if CONTEXT.startup.failed or CONTEXT.session is None:
+            raise LinkError(
+                f"the script ended during warm-up: {CONTEXT.startup.failed or 'it created no Session'}"
+            )
         report: wire.SessionReport = CONTEXT.session.runtime.at_boundary(CONTEXT.session.report)
         if report.buckets != CONTEXT.spare.buckets:
             raise LinkError(
@@ -121,12 +123,12 @@ def _await_warm_up() -> bool:
         return f"{command_progress.files_read()}, {f'at step {session.step}' if session else 'starting'}"
 
     command_progress.current().watch(gauge)
-    return CONTEXT.warm.wait(wire.OPERATION_S_MAX)
+    return CONTEXT.startup.warm.wait(wire.OPERATION_S_MAX)
 
 
 def _loan(launch: wire.LaunchSpec, wanted_gpu: str) -> Loan:
-    gpu = CONTEXT.seat.gpu
-    return Loan(runner_of(CONTEXT.session_id), launch, wanted_gpu, gpu.index if gpu else -1)
+    gpu = CONTEXT.identity.seat.gpu
+    return Loan(runner_of(CONTEXT.identity.session_id), launch, wanted_gpu, gpu.index if gpu else -1)
 
 
 def _program(launch: wire.LaunchSpec) -> str:
@@ -148,19 +150,21 @@ def _rejoin(order: Rejoin, run: Callable[[wire.Specialise], None]) -> Any:
     transfer_key.forget(order.handover)
     mesh = Mesh(launch.rank, pair, settings.timeout_s)
     mesh.start(order.ticket)
-    membership.rejoin(mesh, settings)
+    membership.rejoin(mesh, settings, CONTEXT.registry.recording)
     CONTEXT.spare = wire.Specialise(
         handover=order.handover, launch=launch, epoch=0, step=0, gpu_by_local_rank=order.gpu_by_local_rank
     )
     run(CONTEXT.spare)
-    if not _await_warm_up() or CONTEXT.failed or CONTEXT.session is None:
-        raise LinkError(f"the script did not reach its first step: {CONTEXT.failed or 'it took too long'}")
+    if not _await_warm_up() or CONTEXT.startup.failed or CONTEXT.session is None:
+        raise LinkError(
+            f"the script did not reach its first step: {CONTEXT.startup.failed or 'it took too long'}"
+        )
     return {"step": CONTEXT.session.step}
 
 
 def select_gpu(gpu: wire.Gpu | None) -> None:
     """Make this the process's GPU. DeviceMesh selects none by itself once the driver is initialised."""
-    CONTEXT.use_gpu(gpu)
+    CONTEXT.identity.use_gpu(gpu)
     if gpu:
         torch.accelerator.set_device_index(gpu.index)
 
@@ -168,12 +172,12 @@ def select_gpu(gpu: wire.Gpu | None) -> None:
 def run_as_rank(spec: wire.Specialise) -> int:
     """Run the rank's script against fake process groups and return its exit status."""
     launch = spec.launch
-    CONTEXT.take_over(launch.env)
-    CONTEXT.parked_s = process_age_s()
+    CONTEXT.identity.take_over(launch.env)
+    CONTEXT.startup.parked_s = process_age_s()
     allocator.follow_environment()
-    select_gpu(gpu := CONTEXT.seat.gpu)
+    select_gpu(gpu := CONTEXT.identity.seat.gpu)
     become_rank_of(os.environ, launch, gpu.index if gpu and spec.gpu_by_local_rank else launch.local_rank)
-    CONTEXT.join_job()
+    CONTEXT.identity.join_job()
     if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
         torch.set_num_threads(int(threads))
     backend.take_over()
@@ -188,19 +192,19 @@ def run_as_rank(spec: wire.Specialise) -> int:
         OUTPUTS.hold(Protected.EXISTING)
         _run(launch)
     except SystemExit as error:
-        CONTEXT.failed = f"it exited with {error.code}"
-        CONTEXT.warm.set()
+        CONTEXT.startup.failed = f"it exited with {error.code}"
+        CONTEXT.startup.warm.set()
         raise
     except BaseException as error:
-        CONTEXT.failed = f"{type(error).__name__}: {error}"
-        CONTEXT.warm.set()
+        CONTEXT.startup.failed = f"{type(error).__name__}: {error}"
+        CONTEXT.startup.warm.set()
         if not isinstance(error, Exception):
             raise
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
-    if not CONTEXT.warm.is_set():
-        CONTEXT.failed = f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}"
-        CONTEXT.warm.set()
+    if not CONTEXT.startup.warm.is_set():
+        CONTEXT.startup.failed = f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}"
+        CONTEXT.startup.warm.set()
     return 0
 
 

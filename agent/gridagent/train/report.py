@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from gridagent import wire
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import allocator, device, gpu_choice
-from gridagent.train.context import CONTEXT
 from gridagent.train.handover.membership import make_room_for_handover
 from gridagent.train.handover.parts import Parts
 from gridagent.train.numerics import is_autotuned, unverified_numerics
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.state.inventory import CATEGORIES, RankState, StateError, inventory_digest
+from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
@@ -36,14 +36,14 @@ def describe(
     step_times_s: Sequence[float],
 ) -> wire.SessionReport:
     """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
-    runtime = parts.runtime
-    blockers = list(_device_blockers(runtime.state))
+    runtime, registry = parts.runtime, parts.runtime.registry
+    blockers = list(_device_blockers(runtime))
     sizes = dict.fromkeys(CATEGORIES, 0)
     inventory = ""
     try:
         found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-        if foreign := CONTEXT.registry.foreign_group():
+        if foreign := registry.foreign_group():
             text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
@@ -69,32 +69,31 @@ def describe(
         step=runtime.step,
         pid=os.getpid(),
         state_bytes=sizes,
-        groups=CONTEXT.registry.describe(),
-        groups_made=CONTEXT.registry.made,
+        groups=registry.describe(),
+        groups_made=registry.made,
         buckets=buckets,
         inventory=inventory,
-        facts=CONTEXT.facts(),
-        environment=CONTEXT.environment,
+        facts=runtime.identity.facts(),
+        environment=runtime.identity.environment,
         blockers=[*blockers, *differing],
         portions=rebalancer.counts,
-        startup_bytes=CONTEXT.registry.recording.size_bytes
-        + sum(map(len, CONTEXT.registry.recording.peers.values())),
+        startup_bytes=registry.recording.size_bytes + sum(map(len, registry.recording.peers.values())),
         unverified=[
-            *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
+            *registry.recording.unverified(runtime.state.modules.values()),
             *doubtful,
             *unverified_numerics(runtime.state.modules.values()),
             *allocator.unverified(),
         ],
         untested=runtime.untested,
         autotuned=is_autotuned(),
-        backend=job_backend(),
+        backend=job_backend(registry),
         device_free_bytes=device.free_bytes(),
         device_spare_bytes=device.spare_bytes(),
-        communicators=sum(group.used_nccl or group.eager for group in CONTEXT.registry.groups()),
-        startup_s=CONTEXT.startup_s,
-        collective_bytes=CONTEXT.registry.first_step_bytes,
+        communicators=sum(group.used_nccl or group.eager for group in registry.groups()),
+        startup_s=runtime.startup.took_s,
+        collective_bytes=registry.first_step_bytes,
         # As if it coordinated: a plan asks only the ranks that move, and a job's ranks have like limits.
-        file_shortage=make_room_for_handover(runtime.rank, runtime.world_size),
+        file_shortage=make_room_for_handover(runtime, runtime.world_size),
         quick_hash=known_hashes()[0],
         micro_batch_s=rebalancer.micro_batch_s,
         step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
@@ -121,27 +120,28 @@ def _variable_findings(parts: Parts) -> tuple[list[wire.Blocker], list[str]]:
     return [wire.Blocker(code=code, text=variables.describe(one), fatal=False) for code, one in found], doubts
 
 
-def _device_blockers(state: RankState) -> Iterator[wire.Blocker]:
-    if others := set(gpu_choice.devices_of(state.modules.values())) - {device.current()}:
+def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
+    if others := set(gpu_choice.devices_of(runtime.state.modules.values())) - {device.current()}:
         text = (
             f"part of the model is on {min(map(str, others))}, not on {device.current() or 'the CPU'}:"
             " give each rank one GPU, and move the model there before the Session is created"
         )
         yield wire.Blocker(code="state-cannot-move", text=text, fatal=True)
-    if CONTEXT.registry.captured:
+    if runtime.registry.captured:
         text = "a CUDA graph contains a collective, whose peers cannot change: keep collectives out of graphs"
         yield wire.Blocker(code="foreign-group", text=text, fatal=True)
 
 
-def structure_of(state: RankState) -> str:
+def structure_of(runtime: Runtime) -> str:
     """Return a digest that changes when a proof has become outdated."""
+    state, registry = runtime.state, runtime.registry
     groups = [[len(group["params"]) for group in one.param_groups] for one in state.optimizers.values()]
     trained = [
         sum(parameter.requires_grad for parameter in one.parameters()) for one in state.modules.values()
     ]
     stuck = sorted({one.name.rstrip("'") for one in state.variables.stuck})
-    parts: tuple[object, ...] = (CONTEXT.script, sys.argv[1:], CONTEXT.registry.made, groups, trained, stuck)
-    parts += (run,) if (run := CONTEXT.registry.recording.run) else ()
+    parts: tuple[object, ...] = (runtime.identity.script, sys.argv[1:], registry.made, groups, trained, stuck)
+    parts += (run,) if (run := registry.recording.run) else ()
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
@@ -152,15 +152,15 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
     blocked = attempts.is_aborted or (attempts.broken and runtime.stop_at >= 0)  # or is applying a last step
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
-        session=CONTEXT.session_id,
+        session=runtime.identity.session_id,
         pid=os.getpid(),
         job=runtime.job,
         rank=runtime.rank,
         world_size=runtime.world_size,
         epoch=runtime.epoch,
         step=runtime.step,
-        facts=CONTEXT.facts(),
-        environment=CONTEXT.environment,
+        facts=runtime.identity.facts(),
+        environment=runtime.identity.environment,
         state="frozen" if runtime.frozen else "standing" if blocked else "training",
         ward=attempts.buddy_exchange.peer_rank if blocked else -1,
         protection=wire.Protection(
@@ -190,7 +190,7 @@ def build_hello(parts: Parts, portion: int) -> wire.Hello:
             auto_resume=resumes_by_itself(),
             waits_until_unix_s=runtime.waits_until_unix_s if runtime.aborted else 0.0,
         ),
-        seat=CONTEXT.seat,
-        gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],
+        seat=runtime.identity.seat,
+        gpus=runtime.identity.gpus(),
         following=follower.status if follower else None,
     )

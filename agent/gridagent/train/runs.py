@@ -34,19 +34,19 @@ class SkipRun(BaseException):
 def begin(folder: object) -> None:
     """Find out which of the job's runs the script is starting."""
     recording = CONTEXT.registry.recording
-    CONTEXT.run_key = key_of_call(folder)
+    CONTEXT.identity.run_key = key_of_call(folder)
     if has_ended():
         CONTEXT.read_script()
         catch_up(recording.outcomes, recording.present_key)
     elif recording.outcomes and CONTEXT.last_run:
-        recording.note_runs(recording.outcomes, CONTEXT.run_key)
+        recording.note_runs(recording.outcomes, CONTEXT.identity.run_key)
 
 
 def catch_up(outcomes: list[bytes], present_key: str) -> None:
     """Take the job's runs, and pass those that the script has left out by itself."""
     recording = CONTEXT.registry.recording
     keys = [msgspec.msgpack.decode(outcome)[0] for outcome in outcomes[recording.run :]]
-    recording.run += nearest(CONTEXT.run_key, [*keys, present_key])
+    recording.run += nearest(CONTEXT.identity.run_key, [*keys, present_key])
     recording.note_runs(outcomes, present_key)
 
 
@@ -84,10 +84,10 @@ def note_outcome(outcome: Any) -> None:
     try:
         packed = pack(outcome, tensors)
         values = [(str(one.dtype).removeprefix("torch."), one.tolist()) for one in tensors]
-        data = msgspec.msgpack.encode((CONTEXT.run_key, packed, values))
+        data = msgspec.msgpack.encode((CONTEXT.identity.run_key, packed, values))
     except (PackError, TypeError):
         _log.debug("cannot keep the outcome of the run", exc_info=True)
-        data = msgspec.msgpack.encode((CONTEXT.run_key, b"", []))
+        data = msgspec.msgpack.encode((CONTEXT.identity.run_key, b"", []))
     recording = CONTEXT.registry.recording
     recording.note_runs([*recording.outcomes[: recording.run], data])
     recording.next_run()

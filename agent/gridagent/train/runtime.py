@@ -11,8 +11,8 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.local.agent_link import Link
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
+from gridagent.train.process import Context
 from gridagent.train.state.inventory import RankState
 from gridagent.wire.preemption import Preemption
 
@@ -28,11 +28,14 @@ class Runtime:
 
     def __init__(
         self,
+        context: Context,
         state: RankState,
         hello: Callable[[], wire.Hello],
         enter_generation: Callable[[int], None],
         restored: Callable[[], None] = lambda: None,
     ) -> None:
+        self.registry, self.identity, self.startup = context.registry, context.identity, context.startup
+        self.spare = context.spare  #: the order with which it began as a spare; it stays after the takeover
         self._restored = restored
         self.state, self.hello, self.enter_generation = state, hello, enter_generation
         self.rank, self.world_size = (
@@ -41,8 +44,9 @@ class Runtime:
         self.job = os.environ.get("GRIDAGENT_JOB", "job")
         self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         self.link: Link | None = None
-        spare, earlier = CONTEXT.warms_up_for, CONTEXT.last_run
-        self.resuming = CONTEXT.waits_for_checkpoint
+        self.has_agent = False  #: the process has a link, even if this session must not use it
+        spare, earlier = context.warms_up_for, context.last_run
+        self.resuming = context.waits_for_checkpoint
         #: The generation in which all processes of the job started this run together.
         self.first_epoch: int = earlier.epoch if earlier else 0
         self.epoch = spare.epoch if spare else self.first_epoch
@@ -72,6 +76,12 @@ class Runtime:
         self.lock, self._hello_lock = threading.Lock(), threading.Lock()
         self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+
+    @property
+    def agent(self) -> Link:
+        """`link`, for work that a command of the agent has caused."""
+        assert self.link is not None
+        return self.link
 
     def cancel_stop(self, last_job: Callable[[], None] | None = None) -> None:
         """Cancel the stop: the training thread leaves the boundary after `last_job`, or does not block."""

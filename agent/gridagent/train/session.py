@@ -110,13 +110,11 @@ class Session:
         self.state = state_of(objects if model is None else {"model": model, **objects})
         _bind_device(self.state)
         self._ddp = self.state.replicas
-        self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation, self._on_restore)
-        self.rank, self.world_size, self.job, self.tenant = (
-            runtime.rank,
-            runtime.world_size,
-            runtime.job,
-            runtime.tenant,
+        self.runtime = runtime = Runtime(
+            CONTEXT, self.state, self.hello, self._enter_generation, self._on_restore
         )
+        self.rank, self.world_size = runtime.rank, runtime.world_size
+        self.job, self.tenant = runtime.job, runtime.tenant
         self._warmup_left = spare.warmup_steps if (spare := CONTEXT.warms_up_for) else 0
         self._warming_up = spare is not None
         self._starting_up = CONTEXT.spare is None and not CONTEXT.registry.recording.run
@@ -131,7 +129,7 @@ class Session:
         self._final_digests: dict[str, str] | None = None
         self._batches_taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
-        self.feeds = Feeds(self.state)  #: what the script reads through `batches`
+        self.feeds = Feeds(self.state, runtime.registry)  #: what the script reads through `batches`
         self.loops = Loops()
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
@@ -139,12 +137,14 @@ class Session:
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
-        self.proofs = Proofs(runtime, self.feeds, self.attempts, self.standbys.check_loaders)
+        self.proofs = Proofs(
+            runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
+        )
         self._groups_made, self._first_groups = 0, list[str]()
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
-        self._resuming = Resuming(runtime, self.feeds, self.saver)
+        self._resuming = Resuming(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
         self._preemptions = Preemptions(runtime, self.saver)
         self._parts = Parts(
             runtime,
@@ -158,9 +158,7 @@ class Session:
         )
         self.handovers = Handovers(self._parts)
         self._tracer = tracer_for(runtime)
-        CONTEXT.registry.methods.clear()
-        CONTEXT.registry.first_step_bytes = 0
-        CONTEXT.registry.recording.phase = Phase.FIRST_STEP
+        CONTEXT.registry.begin_session()
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread calls into the session
         CONTEXT.is_catching_up = False
@@ -179,6 +177,7 @@ class Session:
         if flaw := job_name_error(self.job):
             unsupported_reason = f"GRIDAGENT_JOB: {flaw}"
         self.runtime.link = None if unsupported_reason else CONTEXT.connect()
+        self.runtime.has_agent = CONTEXT.link is not None
         if unsupported_reason:
             _log.warning("%s. Training runs without handover", unsupported_reason)
         elif self.runtime.link is None:
@@ -192,7 +191,9 @@ class Session:
                 "digest": lambda _args: self.runtime.at_boundary(self._digest),
                 "shadow": self.standbys.begin,
                 "prove": self.proofs.prove,
-                "startup": lambda args: startup_transfer.send(self.rank, args),
+                "startup": functools.partial(
+                    startup_transfer.send, self.runtime.link, CONTEXT.registry.recording, self.rank
+                ),
                 "replicate": self.snapshots.replicate,
                 "portions": self.rebalancer.request_counts,
                 "checkpoint": self.saver.configure,
@@ -373,8 +374,8 @@ class Session:
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.runtime.link is not None:
-            loss = _number(loss)
-            CONTEXT.startup_s = CONTEXT.startup_s or max(step_s, process_age_s() - CONTEXT.parked_s)
+            loss, startup = _number(loss), self.runtime.startup
+            startup.took_s = startup.took_s or max(step_s, process_age_s() - startup.parked_s)
             self.step_times_s.append(step_s)
             if self.runtime.is_owner:
                 self.runtime.link.step(self.runtime.epoch, self._entry(step_s, loss, _number(grad_norm)))
@@ -406,7 +407,7 @@ class Session:
         if self.state.variables.step_ended() or made != self._groups_made:
             self._first_groups = self._first_groups or CONTEXT.registry.describe()
             proofs.late_groups = [one for one in CONTEXT.registry.describe() if one not in self._first_groups]
-            before, proofs.structure, self._groups_made = proofs.structure, structure_of(self.state), made
+            before, proofs.structure, self._groups_made = proofs.structure, structure_of(self.runtime), made
             if before != proofs.structure and self.runtime.is_owner:
                 self.runtime.send_hello()
 
@@ -538,7 +539,7 @@ class Session:
         if spare := CONTEXT.spare:
             CONTEXT.registry.catch_up(spare.groups, spare.groups_made)
         self.state.poison()
-        CONTEXT.warm.set()
+        CONTEXT.startup.warm.set()
         self.runtime.run_jobs()  # returns once this process has its rank; otherwise the process exits
 
     def _buckets_rebuilt(self) -> bool:
@@ -629,7 +630,7 @@ def _report_to_launchers(
     def pod_report() -> RankReport:
         has_rank = (runtime.is_owner or CONTEXT.spare is None) and not runtime.frozen
         held = [runtime.rank, *runtime.absent] if has_rank else []
-        about = (held, runtime.epoch, recoverable(), CONTEXT.session_id, runtime.aborted)
+        about = (held, runtime.epoch, recoverable(), CONTEXT.identity.session_id, runtime.aborted)
         return RankReport(*about, leaving=runtime.leaving)
 
     REPORTER.start(runtime, ranks, recoverable)
@@ -664,13 +665,13 @@ def _bind_device(state: RankState) -> None:
     """Make the model's device the rank's. Raises `SessionError` on a spare that was parked on another."""
     own = next(iter(gpu_choice.devices_of(state.modules.values())), device.current())
     gpu = next((gpu for gpu in gpu_choice.visible_gpus() if gpu.index == own.index), None) if own else None
-    if gpu and (parked := CONTEXT.seat.gpu) and CONTEXT.spare and gpu.uuid != parked.uuid:
+    if gpu and (parked := CONTEXT.identity.seat.gpu) and CONTEXT.spare and gpu.uuid != parked.uuid:
         raise SessionError(
             f"the script put its model on {own}, but this spare has GPU {parked.index}: choose the device by"
             " LOCAL_RANK, or park the spare with only its own GPU in CUDA_VISIBLE_DEVICES"
         )
     device.bind(own if gpu else None)
-    CONTEXT.use_gpu(gpu)
+    CONTEXT.identity.use_gpu(gpu)
     if gpu and (socket := os.environ.get("GRIDAGENT_SOCKET")):
         gpu_choice.claim(gpu, Path(socket).parent)
 

@@ -20,7 +20,6 @@ from gridagent.launcher.exit_barrier import check_in
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.local.environment import EXIT_REQUEUE
-from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
@@ -46,12 +45,12 @@ class Reporter:
         self, runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
     ) -> None:
         """Start reporting on the `ranks` whose batches this process computes."""
-        supervised = SUPERVISED if CONTEXT.spare else CONTACT
+        supervised = SUPERVISED if runtime.spare else CONTACT
         if supervised not in os.environ:
             return
         is_first = self._runtime is None
         self._runtime, self._ranks, self._recoverable = runtime, ranks, recoverable
-        if CONTEXT.spare is None and is_first:
+        if runtime.spare is None and is_first:
             store = distributed_c10d._get_default_store()
             store.set(f"{_KEY}/{runtime.rank}", os.environ[CONTACT])
             store.add(_COUNT, 1)
@@ -59,8 +58,10 @@ class Reporter:
             self._thread.start()
             atexit.register(self._at_exit)
 
-    def start_replica(self, rank: int, incarnation: int, contacts: list[str]) -> None:
+    def start_replica(self, runtime: Runtime, incarnation: int, contacts: list[str]) -> None:
         """Start reporting on a rank of a quorum job, which has no store to find the supervisors in."""
+        rank, session = runtime.rank, runtime.identity.session_id
+        keep_reporting(lambda: RankReport([rank], incarnation, True, session))
         self._replica = ReplicaReporter(rank, incarnation, contacts)
 
     def finish(self, status: int) -> None:
@@ -87,7 +88,7 @@ class Reporter:
 
     def _run(self) -> None:
         while not self._stopped.wait(_POLL_S):
-            if self._runtime is not None and (self._runtime.is_owner or CONTEXT.spare is None):
+            if self._runtime is not None and (self._runtime.is_owner or self._runtime.spare is None):
                 self._report(self._runtime)
 
     def _report(self, runtime: Runtime, status: int | None = None) -> None:
@@ -138,7 +139,7 @@ def _first_contacts(store: Store, ranks: int) -> list[Contact]:
 
 
 def _is_moved(runtime: Runtime, rank: int) -> bool:
-    return CONTEXT.spare is not None or rank != runtime.rank
+    return runtime.spare is not None or rank != runtime.rank
 
 
 REPORTER = Reporter()
@@ -151,7 +152,6 @@ class ReplicaReporter:
     """
 
     def __init__(self, rank: int, incarnation: int, contacts: list[str]) -> None:
-        keep_reporting(lambda: RankReport([rank], incarnation, True, CONTEXT.session_id))
         peers = [msgspec.json.decode(text, type=Contact) for text in contacts] if all(contacts) else []
         self._supervisor = peers[rank] if peers else None
         moved = incarnation > 0

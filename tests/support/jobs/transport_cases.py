@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from gridagent.train import device
+from gridagent.train import CONTEXT, device
 from gridagent.train.state.inventory import Entry
 from gridagent.train.transport import pair, partial
 from gridagent.train.transport.encrypted import ChannelError, KeyPair, Listener, connect
@@ -25,7 +25,7 @@ def opened(sends, planned):
         store.set("port", str(listener.port))
         store.set("callee", listener.meet(store.get("caller"), "state"))
         channel = listener.accept(60)[1]
-    return open_transport(channel, planned, sends=sends)
+    return open_transport(channel, planned, CONTEXT.registry, sends=sends)
 
 
 def arrives_after_queued_work(transport, sends, live, value):

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any
 
+from gridagent.train import CONTEXT
 from gridagent.train.state.inventory import RankState
 from gridagent.train.transport.encrypted import ChannelError, KeyPair, Listener, connect
 from gridagent.train.transport.fault_injection import Damage
@@ -24,8 +25,8 @@ def connected(planned: str, at_target: str = "") -> Iterator[tuple[Transport, Tr
         channel = connect(
             listener.host, listener.port, keys, listener.meet(keys.public, "state"), "h", "state"
         )
-        opening = pool.submit(open_transport, channel, planned, sends=True)
-        far = open_transport(listener.accept(60)[1], at_target or planned, sends=False)
+        opening = pool.submit(open_transport, channel, planned, CONTEXT.registry, sends=True)
+        far = open_transport(listener.accept(60)[1], at_target or planned, CONTEXT.registry, sends=False)
     with closing(opening.result()) as near, closing(far):
         yield near, far
 

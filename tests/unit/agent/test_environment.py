@@ -98,11 +98,11 @@ import os, sys
 from gridagent import wire
 from gridagent.train import park
 from gridagent.train.context import CONTEXT
-first = CONTEXT.environment
+first = CONTEXT.identity.environment
 launch = wire.LaunchSpec(job="lm", rank=1, world_size=3, argv=["python", sys.argv[1]], cwd="/",
                          env={"MYJOB_LR": "2", "GRIDAGENT_CUDA_INNER": "gloo"})
 park.run_as_rank(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
-now = CONTEXT.environment
+now = CONTEXT.identity.environment
 assert first.keys() ^ now.keys() == {"MYJOB_LR"}, (first, now)
 assert first["LOSS_SCALE"] == now["LOSS_SCALE"]
 """

@@ -2,12 +2,13 @@
 
 from types import SimpleNamespace
 
+from gridagent.train.process import Context
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState
 
 
 def test_a_spare_is_released_even_if_it_takes_its_rank_at_once():
-    runtime, released = Runtime(RankState(), hello=None, enter_generation=None), []
+    runtime, released = Runtime(Context(), RankState(), hello=None, enter_generation=None), []
     runtime.is_owner = False
     runtime.jobs = SimpleNamespace(put=lambda job: job() if job else released.append(runtime.is_owner))
     runtime.cancel_stop(lambda: setattr(runtime, "is_owner", True))

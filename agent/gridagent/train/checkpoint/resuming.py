@@ -9,6 +9,7 @@ import queue
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -19,7 +20,6 @@ from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.local.environment import resumes_by_itself
 from gridagent.train import runs
 from gridagent.train.checkpoint.saving import RUN_KEY, Saver, provenance
-from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import hold_s, requeue
 from gridagent.train.run_keys import is_another_run
@@ -43,7 +43,10 @@ _SKIPPED = "with another command, only tensors are restored of what the script d
 class Resuming:
     """Handles the commands `load`, `probe` and `resume`, which raise `CheckpointError`."""
 
-    def __init__(self, runtime: Runtime, feeds: Feeds, saver: Saver) -> None:
+    def __init__(
+        self, runtime: Runtime, feeds: Feeds, saver: Saver, present_session: Callable[[], Any]
+    ) -> None:
+        self._present_session = present_session  #: another one once the script has begun a later run
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
         self._warmup_left = WARMUP_STEPS
         self._loaded: LoadedState | None = None
@@ -57,7 +60,7 @@ class Resuming:
         if self._warmup_left == 0:
             self._feeds.rehearse_now()
             bind_bucket_views(self._runtime.state)
-            if self._runtime.rank == 0 and CONTEXT.link and not resumes_by_itself():
+            if self._runtime.rank == 0 and self._runtime.has_agent and not resumes_by_itself():
                 print(
                     f"gridagent: waiting for `gridctl checkpoint restore {self._runtime.job}`",
                     file=sys.stderr,
@@ -99,24 +102,24 @@ class Resuming:
 
         if (found := self._run_at_boundary(work)) is not None:
             return wire.plain(found)
-        CONTEXT.warm.clear()
+        runtime.startup.warm.clear()
         runtime.jobs.put(_skip_run)
-        if not CONTEXT.warm.wait(_COMMAND_S) or CONTEXT.session is None:
+        if not runtime.startup.warm.wait(_COMMAND_S) or (session := self._present_session()) is None:
             raise CheckpointError("the script has not reached the training run of the checkpoint")
-        return CONTEXT.session.resuming.load(args)
+        return session.resuming.load(args)
 
     def _is_of_later_run(self, outcomes: list[bytes], shard: wire.Shard) -> bool:
-        recording, key = CONTEXT.registry.recording, shard.facts.get(RUN_KEY, "")
+        recording, key = self._runtime.registry.recording, shard.facts.get(RUN_KEY, "")
         if len(outcomes) < recording.run:
             raise CheckpointError("the script has skipped this checkpoint's training run: restart the job")
         if len(outcomes) > recording.run:
-            if not CONTEXT.run_key:
+            if not self._runtime.identity.run_key:
                 raise CheckpointError("the checkpoint is of a later training run than this script has")
             runs.catch_up(outcomes, key)
         if runs.has_ended():
             return True
-        is_same = shard.facts.get("script") == CONTEXT.facts().get("script")
-        if is_another_run(CONTEXT.run_key, key, same_script=is_same):
+        is_same = shard.facts.get("script") == self._runtime.identity.facts().get("script")
+        if is_another_run(self._runtime.identity.run_key, key, same_script=is_same):
             raise CheckpointError(
                 "it is of another training run than the script has begun, such as an earlier fold: if the"
                 " script skips that one by itself, start it without resuming"
@@ -162,18 +165,18 @@ class Resuming:
     def _install(self, loaded: "LoadedState") -> None:
         self._runtime.state.poison()
         # What a later run starts with comes from the earlier ones, which this process has skipped.
-        is_later = bool(CONTEXT.registry.recording.run)
+        is_later = bool(self._runtime.registry.recording.run)
         loaded.install(self._feeds.reopen, with_start=is_later and self._is_same_command(loaded.shard))
         self._runtime.take_over(loaded.shard.step)
 
     def _is_same_command(self, shard: wire.Shard) -> bool:
-        facts = provenance()
+        facts = provenance(self._runtime.identity)
         is_same = all(facts.get(name) == shard.facts.get(name) for name in ("script", "arguments"))
         return is_same and shard.world_size == self._runtime.world_size
 
     def _wait(self, loss: str) -> None:
         self._probed.put(loss)
-        CONTEXT.warm.set()
+        self._runtime.startup.warm.set()
         until_s = time.monotonic() + hold_s()
         try:
             while (job := self._runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
@@ -185,7 +188,7 @@ class Resuming:
 
     def _notes(self, shard: wire.Shard) -> list[str]:
         """Return the reasons why later losses may differ from those of the checkpoint's run."""
-        facts, size = provenance(), self._runtime.world_size
+        facts, size = provenance(self._runtime.identity), self._runtime.world_size
         caveats = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
         missed = self._runtime.state.variables.missed
         caveats += [describe(one) for one in missed if one.why == BUILT_DIFFERENTLY]
@@ -193,7 +196,7 @@ class Resuming:
         changed = {name for name, value in shard.facts.items() if facts.get(name) != value}
         if other := sorted(changed - {RUN_KEY}):
             notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
-        if CONTEXT.registry.recording.run and not self._is_same_command(shard):
+        if self._runtime.registry.recording.run and not self._is_same_command(shard):
             notes.append(_SKIPPED)
         if size != shard.world_size:
             rest = (

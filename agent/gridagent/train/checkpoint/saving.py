@@ -22,7 +22,7 @@ from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.common.redact import redacted_argv
 from gridagent.local.agent_link import LIVENESS_SOCKETS
-from gridagent.train.context import CONTEXT
+from gridagent.train.process import Identity
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.shares import SHARES
 from gridagent.train.step.shrink import share_entries
@@ -51,11 +51,13 @@ _SHRUNK = (
 _STORE_S = 5.0
 
 
-def provenance() -> dict[str, str]:
+def provenance(identity: Identity) -> dict[str, str]:
     """Return this process's `Shard.facts`."""
     arguments = hashlib.sha256(ascii(redacted_argv(sys.argv[1:])).encode()).hexdigest()[:16]
     return (
-        CONTEXT.facts() | {"arguments": arguments} | ({RUN_KEY: CONTEXT.run_key} if CONTEXT.run_key else {})
+        identity.facts()
+        | {"arguments": arguments}
+        | ({RUN_KEY: identity.run_key} if identity.run_key else {})
     )
 
 
@@ -215,7 +217,7 @@ class Saver:
         return wire.Shard(
             *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",
-            facts=provenance(),
+            facts=provenance(self._runtime.identity),
             caveats=[_SHRUNK, *caveats] if runtime.absent else caveats,
             loss="" if loss is None else repr(loss),
             step_s=step_s,
@@ -288,8 +290,7 @@ class Saver:
             if not ended.poll(0):
                 return self._connection
             self._connection.close()
-        assert CONTEXT.link is not None
-        self._connection = RpcConnection(CONTEXT.link.request("vault", {}, WAIT_TIMEOUT_S))
+        self._connection = RpcConnection(self._runtime.agent.request("vault", {}, WAIT_TIMEOUT_S))
         LIVENESS_SOCKETS.add(self._connection.socket)
         return self._connection
 

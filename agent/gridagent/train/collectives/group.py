@@ -450,6 +450,11 @@ class GroupRegistry:
         self.tape: Any = None  #: set during shadow steps: see `proof/tape.py`
         self._watching = self._left = False
 
+    def begin_session(self) -> None:
+        """Count afresh, from a session's first step."""
+        self.methods.clear()
+        self.first_step_bytes, self.recording.phase = 0, Phase.FIRST_STEP
+
     def tolerate_failures(self) -> FailureHandler:
         """Record failures within attempts from now on, and return the handler. For the training thread."""
         if self.failures is None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from gridagent import wire
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.data.batch import Opaque, Sample, contents
 from gridagent.train.data.loaders import ReplayedLoader, unwrapped
 from gridagent.train.state.inventory import (
@@ -56,15 +56,14 @@ class Feed:
 class Feeds:
     """All loaders that a script reads through `session.batches`."""
 
-    def __init__(self, state: RankState) -> None:
-        self._state = state
+    def __init__(self, state: RankState, registry: GroupRegistry) -> None:
+        self._state, self._registry = state, registry
         self._open: list[Feed] = []
         self._read: set[str] = set()  #: names of the registered loaders among them
         self.used = False
         self.unregistered_type = ""  #: type name of an unregistered loader that was read
-        self.rehearsal_blockers: list[
-            tuple[str, str, bool]
-        ] = []  #: (code, text, fatal): what a rehearsal has found
+        #: (code, text, fatal): what a rehearsal has found.
+        self.rehearsal_blockers: list[tuple[str, str, bool]] = []
         self.known_to_differ: dict[str, None] = {}  #: differences that spares found in this rank's loaders
         self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
@@ -98,10 +97,10 @@ class Feeds:
 
     def next(self, feed: Feed) -> Any:
         """Return the feed's next batch. Raises `StopIteration`."""
-        name, calls = self._unread.pop(feed, ""), CONTEXT.registry.calls
+        name, calls = self._unread.pop(feed, ""), self._registry.calls
         before = Rng.read(self._state.generators) if name else None
         batch = feed.next()
-        if CONTEXT.registry.calls != calls and isinstance(feed.loader, ReplayedLoader):
+        if self._registry.calls != calls and isinstance(feed.loader, ReplayedLoader):
             self._communicates = self._name(feed.loader)
         if before and (digest := Sample(batch).digest):
             drew = not before.same(Rng.read(self._state.generators))

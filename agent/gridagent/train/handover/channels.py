@@ -15,6 +15,7 @@ import msgspec
 from gridagent import wire
 from gridagent.local.agent_link import Link
 from gridagent.network.paths import own_addresses
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover import transfer_key
 from gridagent.train.handover.events import COORDINATOR
@@ -125,9 +126,11 @@ class Channels:
             self._states[rank].settimeout(timeout_s)
             return self._states[rank]
 
-    def open_transport(self, rank: int, planned: str, *, sends: bool) -> Transport:
+    def open_transport(self, rank: int, planned: str, registry: GroupRegistry, *, sends: bool) -> Transport:
         """Open the planned transport over the `state` channel, as the peer does. Raises `ChannelError`."""
-        transport = self._transports[rank] = open_transport(self._states[rank], planned, sends=sends)
+        transport = self._transports[rank] = open_transport(
+            self._states[rank], planned, registry, sends=sends
+        )
         if self._given_up:  # meanwhile, so `close` may have missed it
             transport.close()
         return transport

@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from gridagent.train import device
 from gridagent.train.collectives import nccl
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import HandoverError
 from gridagent.train.runtime import Runtime
 
@@ -26,9 +26,9 @@ _FABRIC = "Check the spare's fabric"
 class DeviceConnection:
     """`inners`: the new groups by key. `runtime`: of a rank that trains meanwhile, else None."""
 
-    def __init__(self, inners: Mapping[str, Any], runtime: Runtime | None) -> None:
-        self._groups = [(group, inners[group.key]) for group in CONTEXT.registry.groups() if group.has_nccl]
-        world = inners[CONTEXT.registry.groups()[0].key]
+    def __init__(self, registry: GroupRegistry, inners: Mapping[str, Any], runtime: Runtime | None) -> None:
+        self._groups = [(group, inners[group.key]) for group in registry.groups() if group.has_nccl]
+        world = inners[registry.groups()[0].key]
         self._world, self._runtime = getattr(world, "survivors_group", world), runtime
         self._boundary, self._shortage = 0, ""
         self._agreed, self._arrived, self._over = threading.Event(), threading.Event(), threading.Event()

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.local import command_progress
 from gridagent.train.collectives.keyed_store import new_secret
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import end_process, end_soon, requeue
 from gridagent.train.handover.channels import Channels
@@ -119,7 +118,7 @@ class Driver:
         self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
         self._coordinator: Coordinator | None = None
         self._channels = Channels(handover, members, self._expires_s, self._on_message, self._on_lost)
-        self._next = NextGeneration()
+        self._next = NextGeneration(parts.runtime.registry)
         self._records: RecordFile | None = None
         self._groups_made = -1
         self._damage = Damage("")
@@ -145,7 +144,7 @@ class Driver:
         return replace(self._next.host(self._channels.store_secret), extends=True)
 
     def _make_room(self, coordinated: int) -> None:
-        if why := make_room_for_handover(self._runtime.rank, coordinated):
+        if why := make_room_for_handover(self._runtime, coordinated):
             raise HandoverError(why)
 
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
@@ -163,8 +162,7 @@ class Driver:
         self._me = me.id
         self._frozen_s, self._sends_timings = order.frozen_s, order.store.takes_timings
         self._may_extend = order.store.extends
-        registry, link = CONTEXT.registry, CONTEXT.link
-        assert link is not None
+        registry, link = self._runtime.registry, self._runtime.agent
         self._damage = Damage(order.damage or damage_from_environment(link))
         self._member = Member(plan, me)
         self._state_source = StateSource(self._parts, order, self._damage)
@@ -201,11 +199,10 @@ class Driver:
     def _act_for_dead_source(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
         """Also act as the source for a dead rank, over separate channels like any other source."""
         party = Party(me.role, me.rank)
-        assert CONTEXT.link is not None
         self._dead_sources[party.id] = Member(plan, party)
         if order.me.session != order.chair.session:
-            self._channels.call(CONTEXT.link, order.chair, "star", me, party.id)
-        self._channels.call(CONTEXT.link, _target_of(me.rank, order.members), "state", me)
+            self._channels.call(self._runtime.agent, order.chair, "star", me, party.id)
+        self._channels.call(self._runtime.agent, _target_of(me.rank, order.members), "state", me)
 
     def _join_error(self) -> str:
         """Return why the join cannot complete, or ""."""
@@ -221,7 +218,7 @@ class Driver:
 
     def reached(self, step: int) -> None:
         self._log.blocked()
-        if self._groups_made != CONTEXT.registry.created:
+        if self._groups_made != self._runtime.registry.created:
             self.post(
                 "member", Refuse("process groups were created or destroyed after the handover was prepared")
             )
@@ -365,8 +362,8 @@ class Driver:
         """Record a machine's new phase for the report, the agent's spool and the crash matrix."""
         self._log.entered(name, phase)
         party = {"chair": COORDINATOR, "member": self._me}.get(name, name)
-        if CONTEXT.link is not None:
-            CONTEXT.link.send(
+        if (link := self._runtime.link) is not None:
+            link.send(
                 wire.Phase(
                     handover=self.handover,
                     phase=phase.name.lower(),
@@ -442,8 +439,8 @@ class Driver:
         runtime = self._runtime
         self._exit_handler.freeze()
         runtime.is_owner = False
-        if CONTEXT.link is not None:
-            CONTEXT.link.send(runtime.hello())
+        if (link := self._runtime.link) is not None:
+            link.send(runtime.hello())
 
     def _send(self, name: str, party: str, msg: Any) -> None:
         if name == "chair" and (party == self._me or party in self._dead_sources):

@@ -13,9 +13,9 @@ from gridagent import wire
 from gridagent.host.open_files import make_room
 from gridagent.train import device
 from gridagent.train.collectives import nccl
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.collectives.keyed_store import KeyedStore
-from gridagent.train.context import CONTEXT
 from gridagent.train.handover.devices import DeviceConnection
 from gridagent.train.handover.rendezvous import Rendezvous, connect_store, host_store
 from gridagent.train.runtime import Runtime
@@ -25,21 +25,22 @@ from gridagent.train.step.shrink import ShrunkGroup
 _BUILD_SHARE, _CONNECT_SHARE = 1 / 2, 5 / 6
 
 
-def make_room_for_handover(rank: int, coordinated: int) -> str:
+def make_room_for_handover(runtime: Runtime, coordinated: int) -> str:
     """Raise the limit on open files for the next generation. Return why it stays too low, or "".
 
     gloo connects to every peer in every group. Each of the `coordinated` members has a channel to this
     process, and a connection to its store.
     """
-    peers = sum(len(group.ranks) for group in CONTEXT.registry.groups())
+    peers = sum(len(group.ranks) for group in runtime.registry.groups())
     why = make_room(peers + 2 * coordinated)
-    return why and f"the process of rank {rank} {why}"
+    return why and f"the process of rank {runtime.rank} {why}"
 
 
 class NextGeneration:
     """The generation that a handover prepares during training, and the groups it may roll back to."""
 
-    def __init__(self) -> None:
+    def __init__(self, registry: GroupRegistry) -> None:
+        self._registry = registry
         self._store: Any = None
         self._server: TCPStore | None = None
         self._inners: dict[str, Any] = {}
@@ -78,7 +79,7 @@ class NextGeneration:
         `adopters` maps each rank that the generation goes without to the rank that does its work.
         `training`: this process's, if it holds a rank that trains meanwhile.
         """
-        registry, store = CONTEXT.registry, rendezvous.store
+        registry, store = self._registry, rendezvous.store
         self._broadcasts = rendezvous.check_in(me, parties)
         timeout = timedelta(seconds=_BUILD_SHARE * join_deadline_s)
         if adopters:
@@ -93,7 +94,7 @@ class NextGeneration:
         for group in registry.groups():
             self._inners[group.key].set_timeout(group.timeout)
         if device.current():
-            DeviceConnection(self._inners, training).run(
+            DeviceConnection(registry, self._inners, training).run(
                 rendezvous.abort_reason, _CONNECT_SHARE * join_deadline_s
             )
 
@@ -102,7 +103,7 @@ class NextGeneration:
 
         Returns why that failed, "" if it did not. Runs in the training thread.
         """
-        registry = CONTEXT.registry
+        registry = self._registry
         self._before, self._old_store = registry.switch(self._inners, self._store)
         world = registry.groups()[0].inner
         world = world.survivors_group if isinstance(world, ShrunkGroup) else world
@@ -131,14 +132,14 @@ class NextGeneration:
     def roll_back(self) -> None:
         """Switch back to the old groups."""
         if self._before:
-            CONTEXT.registry.switch(self._before, self._old_store)
+            self._registry.switch(self._before, self._old_store)
         elif self._old_store is not None:  # the job was stalled, so there are no old groups
-            CONTEXT.registry.tolerate_failures().fail("the handover was rolled back")
+            self._registry.tolerate_failures().fail("the handover was rolled back")
         self.forget()
 
     def forget(self) -> None:
         """Drop the groups and stores that no generation uses. They close with their last reference."""
-        live = [group.inner for group in CONTEXT.registry.groups()]
+        live = [group.inner for group in self._registry.groups()]
         held = (*self._inners.values(), *self._before.values())
         nccl.abort_in_background([inner for inner in held if inner not in live])
         self._inners, self._before = {}, {}

@@ -9,7 +9,6 @@ import msgspec
 
 from gridagent import wire
 from gridagent.train.collectives import sockets
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import end_process, end_soon, hold_s, print_notice, requeue
 from gridagent.train.handover.channels import MEET_TIMEOUT_S
@@ -163,7 +162,9 @@ class Handovers:
             driver.drop()
             raise HandoverError(f"cannot join handover {request.handover}: {error}") from error
         modules = self._runtime.state.modules.values()
-        unverified = CONTEXT.registry.recording.unverified(modules) if request.me.role == "target" else []
+        unverified = (
+            self._runtime.registry.recording.unverified(modules) if request.me.role == "target" else []
+        )
         return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *unverified]))
 
     def _check_epoch(self, epoch: int) -> None:
@@ -211,7 +212,7 @@ class Handovers:
         if runtime.step > int(args["step"]) + 1:
             raise HandoverError(f"the rank is not hung: it has reached step {runtime.step}")
         if not self._parts.attempts.broken:
-            sockets.sever(sockets.for_groups(group.inner for group in CONTEXT.registry.groups()))
+            sockets.sever(sockets.for_groups(group.inner for group in self._runtime.registry.groups()))
         return {}
 
     def _requeue(self, args: dict[str, Any]) -> Any:
@@ -219,7 +220,7 @@ class Handovers:
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:
-        check_spare_handover(CONTEXT.spare, args)
+        check_spare_handover(self._runtime.spare, args)
         if self._runtime.is_owner or self._runtime.frozen:
             raise HandoverError("this process is not a spare: it holds or held a rank")
         end_soon(self._runtime, "retired")

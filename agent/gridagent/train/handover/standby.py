@@ -10,7 +10,6 @@ import msgspec
 from gridagent import wire
 from gridagent.local import command_progress
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
@@ -33,9 +32,8 @@ class Standbys:
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
-        self.dropped_sessions: list[
-            str
-        ] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
+        #: Sessions of dropped standbys; a frozen one cannot report it itself.
+        self.dropped_sessions: list[str] = []
         self.lost_paths: list[str] = []  #: to the standby that this rank leads
         self.found = wire.Joined()  #: the result of checking this standby's loaders against its rank's
         self._standby_session = ""
@@ -53,14 +51,15 @@ class Standbys:
         until_s, command = time.monotonic() + request.ttl_s, command_progress.current()
         channels = Channels(request.handover, request.members, until_s, lambda *_: None, lambda _: None)
         command.watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
-        if CONTEXT.session_id == target.session:
+        if self._runtime.identity.session_id == target.session:
             return wire.plain(self._follow(request, channels))
-        assert CONTEXT.link is not None
-        channels.call(CONTEXT.link, target, "shadow", source)
+        channels.call(self._runtime.agent, target, "shadow", source)
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
         try:
             feeds = self._feeds
-            transport = channels.open_transport(source.rank, request.transport, sends=True)
+            transport = channels.open_transport(
+                source.rank, request.transport, self._runtime.registry, sends=True
+            )
             read = functools.partial(preview.rank_preview, self._runtime, feeds)
             if differs := preview.offer(channel, feeds, lambda more: read(with_variables=more)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan will report this and can be applied")
@@ -139,7 +138,7 @@ class Standbys:
         )
         try:
             channel = channels.state(source.rank, MEET_TIMEOUT_S)
-            transport = channels.open_transport(source.rank, order.transport, sends=False)
+            transport = channels.open_transport(source.rank, order.transport, runtime.registry, sends=False)
             self.found = preview.follow(channel, self.check_loaders)
             runtime.at_boundary(device.synchronize)  # the follower's thread has another stream
             self.follower = Follower(runtime, self._feeds, transport, status)

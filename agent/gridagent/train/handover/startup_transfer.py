@@ -7,24 +7,23 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.train.context import CONTEXT
+from gridagent.local.agent_link import Link
+from gridagent.train.collectives.startup import Recording
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.channels import Channels
 
 _FRAME_BYTES = 1 << 20
 
 
-def send(rank: int, args: dict[str, Any]) -> Any:
+def send(link: Link, recording: Recording, rank: int, args: dict[str, Any]) -> Any:
     """Carry out the command `startup` in the process of `rank`, which may act for a dead peer."""
     request = msgspec.convert(args, wire.Startup)
     source, target = request.members
-    recording = CONTEXT.registry.recording
     if source.rank == rank or not (data := recording.peers.get(source.rank)):
         data = recording.dump()
-    assert CONTEXT.link is not None
     channels = _channels(request)
     try:
-        channels.call(CONTEXT.link, target, "startup", source)
+        channels.call(link, target, "startup", source)
         channel = channels.state(source.rank, request.ttl_s)
         for start in range(0, len(data), _FRAME_BYTES):
             channel.send(data[start : start + _FRAME_BYTES])

@@ -59,7 +59,7 @@ class StateSource:
         """As source, open the transport and send a rank's loader preview. In the joining thread."""
         if not self._sources[rank].state_from:
             channel = channels.state(rank, self._ttl_s)
-            channels.open_transport(rank, self._planned_transport, sends=True)
+            channels.open_transport(rank, self._planned_transport, self._runtime.registry, sends=True)
             preview.offer(channel, self._parts.feeds, lambda more: self._preview(rank, boundary, more))
 
     def prepare(self, channels: Channels) -> None:
@@ -67,7 +67,7 @@ class StateSource:
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
             channel = channels.state(runtime.rank, self._ttl_s)
-            channels.open_transport(runtime.rank, self._planned_transport, sends=False)
+            channels.open_transport(runtime.rank, self._planned_transport, runtime.registry, sends=False)
             self.found = preview.follow(channel, self._parts.standbys.check_loaders)
         elif snapshot := self._snapshot:
             runtime.at_boundary(lambda: self._parts.feeds.follow(snapshot[1]), preview.SKIP_S)

@@ -22,7 +22,6 @@ from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.launcher.runner.options import read_options
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.context import CONTEXT
 from gridagent.train.exit import note_end, print_notice, requeue
 from gridagent.train.preemption.boundary import CommonCheckpoint
 from gridagent.train.preemption.signals import HeldSignals
@@ -59,7 +58,7 @@ class Preemptions:
         if runtime.link is None:
             return
         resumes = resumes_by_itself() and (runtime.is_owner or runtime.resuming)
-        if resumes or (runtime.is_owner and (CONTEXT.seat.home or self._takes_checkpoints())):
+        if resumes or (runtime.is_owner and (runtime.identity.seat.home or self._takes_checkpoints())):
             self._signals.hold()
         else:
             self._signals.let_through()

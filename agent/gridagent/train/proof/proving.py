@@ -18,7 +18,6 @@ import msgspec
 
 from gridagent import wire
 from gridagent.local import command_progress
-from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
@@ -64,16 +63,13 @@ class Proofs:
         feeds: Feeds,
         attempts: Attempts,
         check_loaders: Callable[[preview.Preview], wire.Joined],
+        has_finished: Callable[[], bool],
     ) -> None:
         self.replaying = Replaying(runtime, feeds, attempts)
         self.structure = ""  #: see `wire.Protection.structure`
         self.late_groups: list[str] = []  #: likewise
-        self._runtime, self._feeds, self._attempts, self._check_loaders = (
-            runtime,
-            feeds,
-            attempts,
-            check_loaders,
-        )
+        self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
+        self._check_loaders, self._has_finished = check_loaders, has_finished
         self._leading: _Leading | None = None
         self._channels: dict[str, Channels] = {}
         self._expecting = threading.Condition()
@@ -106,7 +102,7 @@ class Proofs:
         if leading.recorder is not None:
             leading.recorder.step_ended(self._runtime.step - 1, loss)
             if not leading.recorder.is_recording:
-                CONTEXT.registry.tape = self._leading = None
+                self._runtime.registry.tape = self._leading = None
             return
         leading.leader.step_ended()
         if leading.leader.settled.is_set() and leading.delay_steps and not leading.leader.drop_reason:
@@ -115,7 +111,7 @@ class Proofs:
             leading.leader.detach(about="attempts" * self._attempts.enabled)
             state, skipped = self._runtime.state, self.replaying.skipped_files
             if not leading.leader.drop_reason:
-                CONTEXT.registry.tape = leading.recorder = Recorder(
+                self._runtime.registry.tape = leading.recorder = Recorder(
                     state, leading.transport, leading.order.steps, skipped
                 )
             else:
@@ -144,7 +140,7 @@ class Proofs:
         self.replaying.close()
         if (leading := self._leading) is not None:
             leading.recorder.end("training has finished") if leading.recorder else leading.leader.close()
-        CONTEXT.registry.tape = self._leading = None
+        self._runtime.registry.tape = self._leading = None
 
     # ------------------------------------------------------------------------------ threads of the link
 
@@ -153,24 +149,25 @@ class Proofs:
         order = msgspec.convert(args, Prove)
         source, target = order.members
         until_s = time.monotonic() + _left_s(order)
-        if CONTEXT.session_id == order.donor:
+        if self._runtime.identity.session_id == order.donor:
             self._wait(lambda: order.handover in self._rebuilt, order)
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
         channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
         command_progress.current().watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
-        is_target = CONTEXT.session_id == target.session
+        is_target = self._runtime.identity.session_id == target.session
         try:
             if is_target:
                 with self._expecting:
                     self._channels = {order.handover: channels}
                     self._expecting.notify_all()
             else:
-                assert CONTEXT.link is not None
-                channels.call(CONTEXT.link, target, PURPOSE, source)
+                channels.call(self._runtime.agent, target, PURPOSE, source)
             channels.state(source.rank, MEET_TIMEOUT_S)
-            transport = channels.open_transport(source.rank, "tcp", sends=not is_target)
+            transport = channels.open_transport(
+                source.rank, "tcp", self._runtime.registry, sends=not is_target
+            )
             proof = self._run(order, transport, is_target=is_target)
             return wire.plain(msgspec.structs.replace(proof, rank=source.rank))
         except (ChannelError, TransferError) as error:
@@ -270,7 +267,7 @@ class Proofs:
         while not is_done() and _left_s(order) > 0:
             if self._attempts.broken:  # the recovery waits for this run's end
                 raise HandoverError("the job stalled during the shadow steps")
-            if CONTEXT.session is None:
+            if self._has_finished():
                 raise HandoverError("training has finished")
             time.sleep(_POLL_S)
 

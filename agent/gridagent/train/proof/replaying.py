@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from gridagent import wire
 from gridagent.common.plural import plural
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.output_guard import OUTPUTS
 from gridagent.train.proof import comparison, tape
@@ -99,7 +98,7 @@ class Replaying:
         current, self._pass = self._pass, None
         if current is not None:
             current.player.stop("training has finished")
-            CONTEXT.registry.tape, self._attempts.before_step, OUTPUTS.is_strict = None, None, False
+            self._runtime.registry.tape, self._attempts.before_step, OUTPUTS.is_strict = None, None, False
             current.over.set()
 
     # ------------------------------------------------------------------------------ threads of the link
@@ -119,7 +118,9 @@ class Replaying:
             )
             # Code that only a rank runs, such as an evaluation, may have been in these steps alone.
             is_doubtful = proof.verdict == DIFFERS and self.asked_if_owner and not (order.keeps or earlier)
-            is_wanted = (is_cut_short or is_doubtful) and tries < TRIES_MAX and not CONTEXT.failed
+            is_wanted = (
+                (is_cut_short or is_doubtful) and tries < TRIES_MAX and not self._runtime.startup.failed
+            )
             transport.channel.send_value(is_wanted)
             if not is_wanted:
                 break
@@ -182,17 +183,17 @@ class Replaying:
             raise StateError(f"the spare cannot take the rank's state: {error}") from None
         first, repeats, missed = player.result(), list[Pass](), self._runtime.state.variables.missed
         case.recording.wait_for(lambda: False, 1 << 62)
-        while len(repeats) < _REPEATS_MAX and case.recording.is_whole and not CONTEXT.failed:
+        while len(repeats) < _REPEATS_MAX and case.recording.is_whole and not self._runtime.startup.failed:
             if not comparison.may_be_noise(first, repeats):
                 break
             repeats.append(self._play(order, case).result())
         proof = comparison.judge(first, repeats)
-        if CONTEXT.failed and not player.stopped and proof.verdict != DIFFERS:
+        if self._runtime.startup.failed and not player.stopped and proof.verdict != DIFFERS:
             step = first.first_step + first.steps
             proof = replace(
                 proof,
                 verdict=DIFFERS,
-                text=f"in step {step}, the spare's script ended: {CONTEXT.failed}",
+                text=f"in step {step}, the spare's script ended: {self._runtime.startup.failed}",
                 step=step,
             )
         elif first.steps < STEPS_MIN and proof.verdict != DIFFERS:
@@ -219,13 +220,13 @@ class Replaying:
             runtime.take_over(case.head.step)
             (window := Window(state)).begin()
             player = Player(state, case.recording, case.head.step, order.steps, self.skipped_files)
-            self._pass, CONTEXT.registry.tape, OUTPUTS.is_strict = _Pass(player, window), player, True
+            self._pass, self._runtime.registry.tape, OUTPUTS.is_strict = _Pass(player, window), player, True
             self._attempts.before_step = make_eval_reset(state) if case.head.about else None
             runtime.jobs.put(None)
             return self._pass
 
         current: _Pass = runtime.at_boundary(begin, _INSTALL_S)
-        while not (current.over.wait(_POLL_S) or CONTEXT.failed):
+        while not (current.over.wait(_POLL_S) or self._runtime.startup.failed):
             pass
         return current.player
 

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.launcher.notices import CONTACT
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.collectives.startup import Recording
 from gridagent.train.errors import SessionError
 from gridagent.train.handover.rendezvous import connect_store, host_store
 from gridagent.train.quorum.mesh import Mesh
@@ -64,12 +65,12 @@ def _rules(settings: QuorumSettings) -> QuorumSettings:
     return replace(settings, record="", replay="yes" if settings.replay else "")
 
 
-def found(settings: QuorumSettings, ranks_per_replica: int) -> Membership:
+def found(settings: QuorumSettings, ranks_per_replica: int, recording: Recording, script: str) -> Membership:
     """Exchange keys and addresses: the job's last collective across replicas. Raises `SessionError`."""
     mesh = Mesh(dist.get_rank(), KeyPair(), settings.timeout_s)
     run = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}-{os.urandom(3).hex()}"
     own = msgspec.msgpack.encode((mesh.own, _rules(settings), run, os.environ.get(CONTACT, "")))
-    CONTEXT.registry.recording.enabled = False
+    recording.enabled = False
     cards = (
         msgspec.msgpack.decode(data, type=tuple[Peer, QuorumSettings, str, str]) for data in _gather(own)
     )
@@ -77,8 +78,7 @@ def found(settings: QuorumSettings, ranks_per_replica: int) -> Membership:
     if odd := [rank for rank, theirs in enumerate(rules) if theirs != rules[0]]:
         raise SessionError(f"ranks 0 and {odd[0]} differ in {QUORUM}*: give all ranks the same settings")
     mesh.start(Ticket(run=runs[0], ranks_per_replica=ranks_per_replica, peers=list(peers)))
-    recording = CONTEXT.registry.recording.dump()
-    return Membership(mesh, Charter(rules[0], CONTEXT.script, list(supervisors), recording))
+    return Membership(mesh, Charter(rules[0], script, list(supervisors), recording.dump()))
 
 
 def _gather(own: bytes) -> list[bytes]:
@@ -107,7 +107,7 @@ def admit(mesh: Mesh, request: Admit) -> Ticket:
     return mesh.ticket
 
 
-def rejoin(mesh: Mesh, settings: QuorumSettings) -> None:
+def rejoin(mesh: Mesh, settings: QuorumSettings, recording: Recording) -> None:
     """Get the charter over a started mesh, before the script runs. Raises `SessionError`."""
     global rejoined
     deadline_s = time.monotonic() + _JOIN_S
@@ -122,7 +122,7 @@ def rejoin(mesh: Mesh, settings: QuorumSettings) -> None:
     except SessionError:
         mesh.hang_up()
         raise
-    CONTEXT.registry.recording.load(charter.recording)
+    recording.load(charter.recording)
     rejoined = Membership(mesh, charter)
 
 
@@ -131,10 +131,10 @@ def _ask_for_charter(mesh: Mesh) -> bytearray | None:
     return next(filter(None, answers), None)
 
 
-def connect_siblings(mesh: Mesh) -> list[dist.Store]:
+def connect_siblings(mesh: Mesh, registry: GroupRegistry) -> list[dist.Store]:
     """Replace a new process's fake groups inside its replica by real ones. Keep the returned stores."""
     first, *others = mesh.siblings
-    CONTEXT.registry.fake_group_factory, CONTEXT.registry.recording.enabled = None, False
+    registry.fake_group_factory, registry.recording.enabled = None, False
     store: dist.Store = dist.HashStore()
     if mesh.rank != first:
         store = connect_store(mesh.take(first, wire.ChairOffer))
@@ -142,7 +142,7 @@ def connect_siblings(mesh: Mesh) -> list[dist.Store]:
         store, offer = host_store()
         for rank in others:
             mesh.post(rank, offer)
-    for group in CONTEXT.registry.groups():
+    for group in registry.groups():
         if set(group.ranks).issubset(mesh.siblings):
             group.inner = group.build(dist.PrefixStore(f"group/{group.group_name}", store), group.timeout)
     return [store]

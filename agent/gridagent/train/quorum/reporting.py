@@ -8,8 +8,6 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.train import gpu_choice
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import end_soon
 from gridagent.train.handover.requests import check_spare_handover
@@ -44,19 +42,19 @@ class Reporting:
         return {
             "role": "rank" if runtime.is_owner else "spare",
             "pid": os.getpid(),
-            "facts": CONTEXT.facts(),
-            "environment": CONTEXT.environment,
+            "facts": self._runtime.identity.facts(),
+            "environment": self._runtime.identity.environment,
             **{name: getattr(runtime, name) for name in ("job", "rank", "world_size", "epoch", "step")},
         }
 
     def hello(self, status: QuorumStatus) -> wire.Hello:
         return wire.Hello(
             **self._identity(),
-            session=CONTEXT.session_id,
+            session=self._runtime.identity.session_id,
             state="standing" if status.stalled else "training",
             protection=wire.Protection(tenant=self._runtime.tenant, quorum=status),
-            seat=CONTEXT.seat,
-            gpus=gpu_choice.guess_node_indices(CONTEXT.seat.gpu) if CONTEXT.seat.gpu else [],
+            seat=self._runtime.identity.seat,
+            gpus=self._runtime.identity.gpus(),
         )
 
     def _describe(self) -> wire.SessionReport:
@@ -66,7 +64,7 @@ class Reporting:
         return wire.SessionReport(
             **self._identity(),
             state_bytes=dict(sizes),
-            groups=CONTEXT.registry.describe(),
+            groups=self._runtime.registry.describe(),
             inventory=inventory_digest([e for e in self.entries if e.category in ("parameters", "buffers")]),
             blockers=[wire.Blocker(code=QUORUM_STEPS, text=_REFUSAL, fatal=True)],
             step_s_median=statistics.median(list(self.step_times_s) or [0.0]),
@@ -75,7 +73,7 @@ class Reporting:
     def _retire(self, args: dict[str, Any]) -> Any:
         if self._runtime.is_owner:
             raise SessionError(f"this process is rank {self._runtime.rank}, and no spare")
-        check_spare_handover(CONTEXT.spare, args)
+        check_spare_handover(self._runtime.spare, args)
         end_soon(self._runtime, "retired")
         return {}
 

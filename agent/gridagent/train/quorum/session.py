@@ -49,7 +49,7 @@ class QuorumSession:
 
     def __init__(self, state: RankState) -> None:
         settings = membership.settings_of(os.environ)
-        self.state, self.runtime = state, Runtime(state, self.hello, lambda _epoch: None)
+        self.state, self.runtime = state, Runtime(CONTEXT, state, self.hello, lambda _epoch: None)
         runtime, registry = self.runtime, CONTEXT.registry
         self.rank, self.world_size = runtime.rank, runtime.world_size
         self.job, self.tenant = runtime.job, runtime.tenant
@@ -73,7 +73,8 @@ class QuorumSession:
 
     def _join(self, settings: QuorumSettings) -> list[str]:
         """Link up with the other replicas, and return the ranks' supervisors."""
-        if self.runtime.resuming or (CONTEXT.registry.fake_group_factory and not membership.rejoined):
+        registry, identity = self.runtime.registry, self.runtime.identity
+        if self.runtime.resuming or (registry.fake_group_factory and not membership.rejoined):
             refuse("swaps, rehearsals and resuming from gridctl's checkpoints")
         eligibility.check(self.state)
         width = eligibility.ranks_per_replica(self.state)
@@ -83,15 +84,16 @@ class QuorumSession:
             raise SessionError(str(error)) from None
         decisions = record.read(settings.replay) if settings.replay else []
         CONTEXT.read_script()
-        member = membership.rejoined or membership.found(settings, width)
+        member = membership.rejoined or membership.found(settings, width, registry.recording, identity.script)
         mesh = self._mesh = member.mesh
         folder = Path(settings.record, mesh.ticket.run)
         if membership.rejoined:
-            if member.charter.script != CONTEXT.script:
+            if member.charter.script != identity.script:
                 raise SessionError(
                     "the script or its modules differ from the job's: restore the job's version"
                 )
-            self.runtime.is_owner, self.runtime.stores = False, membership.connect_siblings(mesh)
+            self.runtime.stores = membership.connect_siblings(mesh, registry)
+            self.runtime.is_owner = False
         elif not (decisions or os.environ.get("GRIDAGENT_SOCKET")):
             without_agent.publish(mesh, folder)
         self._voter, self._replay = None, Replay(mesh, decisions) if decisions and not mesh.shard else None
@@ -116,7 +118,7 @@ class QuorumSession:
             record=settings.replay or str(folder),
             replaying=bool(decisions),
         )
-        timeout_s = CONTEXT.registry.groups()[0].timeout.total_seconds()
+        timeout_s = registry.groups()[0].timeout.total_seconds()
         self._watch = Watch(
             self.runtime, mesh, self._voter, status, connect_s=settings.timeout_s, step_timeout_s=timeout_s
         )
@@ -130,14 +132,17 @@ class QuorumSession:
     def _connect(self, supervisors: list[str]) -> None:
         runtime = self.runtime
         runtime.link = CONTEXT.connect()
+        runtime.has_agent = runtime.link is not None
         if runtime.link is None:
             atexit.register(self._close_if_clean, os.getpid())
             return
         runtime.link.handlers |= self._reporting.handlers
         if runtime.is_owner:
             runtime.send_hello()
-        REPORTER.start_replica(self.rank, self._mesh.own.incarnation, supervisors)
-        keep_reporting(lambda: RankReport([self.rank] * runtime.is_owner, 0, True, CONTEXT.session_id))
+        REPORTER.start_replica(runtime, self._mesh.own.incarnation, supervisors)
+        keep_reporting(
+            lambda: RankReport([self.rank] * runtime.is_owner, 0, True, CONTEXT.identity.session_id)
+        )
         close_at_exit()
 
     def _close_if_clean(self, pid: int) -> None:
@@ -303,4 +308,4 @@ class QuorumSession:
         if is_new:
             print_notice(f"this process has rejoined {self.job} as rank {self.rank} at step {self.step}")
             runtime.send_hello()
-            CONTEXT.warm.set()
+            CONTEXT.startup.warm.set()

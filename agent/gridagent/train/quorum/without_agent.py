@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.train.collectives import fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.errors import SessionError
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.quorum import membership
@@ -57,7 +57,7 @@ def _ticket(folder: Path, world_size: int) -> Ticket:
     return replace(tickets[0], peers=peers)
 
 
-def rejoin() -> None:
+def rejoin(registry: GroupRegistry) -> None:
     """Join the folder's newest run, and let the script start without its peers. Raises `SessionError`."""
     if os.environ.get("GRIDAGENT_SOCKET"):
         raise SessionError(f"{REJOIN} is for jobs without agents: park a spare with `gridagent park` instead")
@@ -74,9 +74,9 @@ def rejoin() -> None:
     ticket.peers[rank] = Peer(rank=rank, key=mesh.own.key, incarnation=incarnation)
     mesh.start(ticket)
     publish(mesh, folder)
-    membership.rejoin(mesh, settings)
-    CONTEXT.registry.fake_group_factory = FakeGroup
-    fake_dcp.install(lambda: CONTEXT.registry.fake_group_factory is not None)
+    membership.rejoin(mesh, settings, registry.recording)
+    registry.fake_group_factory = FakeGroup
+    fake_dcp.install(lambda: registry.fake_group_factory is not None)
     install_rendezvous(world_size, rank)
     OUTPUTS.hold(Protected.EXISTING)
 

@@ -12,7 +12,6 @@ import msgspec
 import torch.distributed as dist
 
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import ReplayedLoader
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import digests, tree_entries
@@ -78,7 +77,7 @@ class Tracer:
             "backend": str(dist.get_backend()),
         }
         settings = {name: os.environ[name] for name in SETTINGS if name in os.environ}
-        return FinalState(found, CONTEXT.facts() | facts | settings)
+        return FinalState(found, self._runtime.identity.facts() | facts | settings)
 
 
 def tracer_for(runtime: Runtime) -> Tracer | None:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import end_process, hold_s
 from gridagent.train.runtime import Runtime
@@ -105,7 +104,7 @@ class Follower:
             self.transport.close()
             if not self._stopped.is_set():
                 self._set_status("orphaned", str(error))
-            if self._stopped.wait(hold_s(CONTEXT.startup_s)):  # as long as a stalled job waits
+            if self._stopped.wait(hold_s(self._runtime.startup.took_s)):  # as long as a stalled job waits
                 return
         end_process(self._runtime, "retired", 0)
 

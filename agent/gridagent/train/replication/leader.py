@@ -26,7 +26,6 @@ from torch import Tensor
 
 from gridagent import wire
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
 from gridagent.train.state.modules import unwrap
@@ -58,7 +57,7 @@ class Leader:
         self._sent_bytes, self._sent_s = 0, 0.0
         self._spent_s = 0.0  #: on the standby, in the running step
         self._step_costs_s: deque[float] = deque(maxlen=_TIMED_STEPS_MAX)
-        self._groups = CONTEXT.registry.created
+        self._groups = self._runtime.registry.created
         self._waiting = _units(runtime.state)
         self._last_gradient: dict[
             int, tuple[int, int]
@@ -85,7 +84,7 @@ class Leader:
         """After a step, synchronise the standby's state as far as the first copy has come."""
         was_hot = self.settled.is_set()
         with self._drop_on_error(), self._timing():
-            if self._groups != CONTEXT.registry.created:
+            if self._groups != self._runtime.registry.created:
                 raise StateError("process groups were created or destroyed after the standby warmed up")
             step = self._runtime.step
             self._members = {

@@ -22,8 +22,7 @@ from gridagent import wire
 from gridagent.checkpoint import snapshot_file
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.host.memory import MemoryClaim
-from gridagent.local.agent_link import LinkError
-from gridagent.train.context import CONTEXT
+from gridagent.local.agent_link import Link, LinkError
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests
 from gridagent.train.state.shares import SHARES, unpack_shares
@@ -74,7 +73,7 @@ class Snapshots:
         """Handle the command `replicate`. Raises `LinkError`."""
         request = msgspec.convert(args, wire.Replication)
         if request.cadence.memory_steps:
-            self._folder = _folder(request.series)
+            self._folder = _folder(self._runtime.agent, request.series)
         self.replication = request if request.cadence.memory_steps else None
         self._runtime.send_hello()
         return {}
@@ -87,7 +86,10 @@ class Snapshots:
         self.wait_for_copy()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         try:
-            with _draft(self._folder, taken) as file, self._encrypting(file, taken, replication) as content:
+            with (
+                _draft(runtime.agent, self._folder, taken) as file,
+                self._encrypting(file, taken, replication) as content,
+            ):
                 entries = partial.live_inventory(runtime.state)
                 claim = MemoryClaim(sum(entry.nbytes for entry in entries), "a snapshot", file.fileno())
                 size_bytes = write(content, taken, entries, claim)
@@ -106,7 +108,11 @@ class Snapshots:
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
         """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
         try:
-            with _open(_folder(wanted.series), "wanted", wanted) as raw, _buffered(raw, "rb") as file:
+            link = self._runtime.agent
+            with (
+                _open(link, _folder(link, wanted.series), "wanted", wanted) as raw,
+                _buffered(raw, "rb") as file,
+            ):
                 claim = MemoryClaim(os.fstat(raw.fileno()).st_size, "loading it")
                 head, entries = read(self._decrypting(file), wanted, claim)
             stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
@@ -128,14 +134,14 @@ class Snapshots:
     def _decrypting(self, file: BinaryIO) -> BinaryIO:
         if (header := snapshot_file.read_header(file)) is None:
             return file
-        assert CONTEXT.link is not None
-        key = self._keys.key_of(header) or bytes.fromhex(CONTEXT.link.request("snapshot_key", {}, _TIMEOUT_S))
+        key = self._keys.key_of(header) or bytes.fromhex(
+            self._runtime.agent.request("snapshot_key", {}, _TIMEOUT_S)
+        )
         return snapshot_file.decrypting(file, header, key)
 
     def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
-        assert CONTEXT.link is not None
         try:
-            CONTEXT.link.request(
+            self._runtime.agent.request(
                 "snapshot", wire.plain(taken), _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S
             )
         except LinkError as error:
@@ -189,17 +195,15 @@ def _name(snapshot: wire.Snapshot) -> str:
     return f"series {snapshot.series} rank {snapshot.rank} epoch {snapshot.epoch}"
 
 
-def _folder(series: str) -> Path:
-    assert CONTEXT.link is not None
-    return Path(CONTEXT.link.request("shelf", {"series": series}, _TIMEOUT_S))
+def _folder(link: Link, series: str) -> Path:
+    return Path(link.request("shelf", {"series": series}, _TIMEOUT_S))
 
 
-def _open(folder: Path, kind: str, snapshot: wire.Snapshot) -> FileIO:
+def _open(link: Link, folder: Path, kind: str, snapshot: wire.Snapshot) -> FileIO:
     """Create a rank's `draft`, or take its `wanted` file. Raises `OSError` or `LinkError`."""
     if not os.path.isdir(folder):  # Slurm and containers can give a job its own /dev/shm
-        assert CONTEXT.link is not None
         try:
-            sent: FileIO = CONTEXT.link.request(kind, wire.plain(snapshot), _TIMEOUT_S)
+            sent: FileIO = link.request(kind, wire.plain(snapshot), _TIMEOUT_S)
         except LinkError as error:
             raise LinkError(f"this process cannot see {folder}, and got no file from it: {error}") from None
         return sent
@@ -217,8 +221,8 @@ def _buffered(raw: FileIO, mode: Literal["rb", "wb"]) -> BinaryIO:
 
 
 @contextlib.contextmanager
-def _draft(folder: Path, taken: wire.Snapshot) -> Iterator[BinaryIO]:
-    with _open(folder, "draft", taken) as raw:
+def _draft(link: Link, folder: Path, taken: wire.Snapshot) -> Iterator[BinaryIO]:
+    with _open(link, folder, "draft", taken) as raw:
         try:
             with _buffered(raw, "wb") as file:
                 yield file

@@ -18,7 +18,6 @@ from typing import Any
 import torch
 
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
-from gridagent.train.context import CONTEXT
 from gridagent.train.data.batch import Batch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
@@ -351,12 +350,12 @@ class Attempts:
                 self.disabled_reason or "another rank reports that its steps cannot run as attempts"
             )
         if self.disabled_reason:
-            if CONTEXT.link is not None:
+            if runtime.has_agent:
                 _log.warning(
                     "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
                 )
             return False
-        self._failures = CONTEXT.registry.tolerate_failures()
+        self._failures = self._runtime.registry.tolerate_failures()
         give_up = functools.partial(requeue, runtime)
         self._failures.between = self._between = CollectiveLog(self._failures, self._block, give_up)
         self._window = Window(runtime.state)
@@ -518,7 +517,7 @@ class Attempts:
 
         The vote is a barrier: a rank that leaves it knows that all entered it with their peer's buddy state.
         """
-        failures = CONTEXT.registry.tolerate_failures()
+        failures = self._runtime.registry.tolerate_failures()
         try:
             if self.enabled:
                 self.buddy_exchange.exchange(self._runtime.step)
@@ -538,7 +537,7 @@ class Attempts:
         """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
         runtime, failures = self._runtime, self._failures
         assert failures is not None
-        until_s = time.monotonic() + hold_s(CONTEXT.startup_s)
+        until_s = time.monotonic() + hold_s(self._runtime.startup.took_s)
         why = failures.failure
         if not self.enabled:
             requeue(runtime, f"a job that shrank under an older gridagent cannot lose another rank ({why})")
@@ -577,7 +576,7 @@ class Attempts:
                 if runtime.in_cutover or not runtime.jobs.empty():  # a cutover has its own deadlines
                     until_s = time.monotonic() + 1.0
                     continue
-                waited_s = hold_s(CONTEXT.startup_s)
+                waited_s = hold_s(self._runtime.startup.took_s)
                 requeue(runtime, f"the process groups were not rebuilt within {waited_s:g} s ({why})")
             if job is not None:
                 job()

@@ -23,7 +23,6 @@ from torch import Tensor
 from gridagent.train import device
 from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.collectives.sockets import real_group
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN, MarkFile, fingerprint
@@ -507,7 +506,7 @@ class BuddyExchange:
 
     def restate_boundary(self, peer_state: bytes, peer_recording: bytes) -> None:
         """After a shrink: keep what the new peer has sent, and mark our own state with its new shares."""
-        CONTEXT.registry.recording.peers[self.ring.peer] = peer_recording
+        self._runtime.registry.recording.peers[self.ring.peer] = peer_recording
         if self.store and self.ended and self.ended.step == self._runtime.step:
             self.store.take_boundary(peer_state)
             had_begun = self._mark is None
@@ -518,7 +517,7 @@ class BuddyExchange:
     def _write_mark(self) -> None:
         assert self.store is not None
         if self._marks is None:
-            self._marks = MarkFile(os.environ.get("GRIDAGENT_SOCKET", ""), CONTEXT.session_id)
+            self._marks = MarkFile(os.environ.get("GRIDAGENT_SOCKET", ""), self._runtime.identity.session_id)
         if self.store.ended is not None:
             self._mark = (self.store.ended.step, self.store.fingerprint())
             self._marks.write(*self._mark)
@@ -533,7 +532,7 @@ class BuddyExchange:
         if buddy.follows or receive:
             received = self._swap(buddy.write_final() if buddy.follows else None, receive=receive)
             works = self.take_pending_sends()
-            CONTEXT.registry.tolerate_failures().wait(lambda: [work.wait() for work in works])
+            self._runtime.registry.tolerate_failures().wait(lambda: [work.wait() for work in works])
             if receive:
                 with contextlib.suppress(StateError):  # the first state stays, and records what it lacks
                     buddy.take(step, received)
@@ -566,7 +565,7 @@ class BuddyExchange:
 
     def _swap_with_recording(self, payload: bytes) -> bytes:
         """Run `_swap`, then exchange the start-up recording if it has grown: a spare needs it."""
-        recording = CONTEXT.registry.recording
+        recording = self._runtime.registry.recording
         peer, size_bytes = self.ring.peer, recording.size_bytes
         ours = recording.dump() if size_bytes != self._recorded_bytes else b""
         self._recorded_bytes = size_bytes
@@ -631,7 +630,7 @@ class BuddyExchange:
         if out.numel():
             self._sending.append(world_call("send", [out], ring.buddy_index, tag))
         if work is not None:
-            CONTEXT.registry.tolerate_failures().wait(work.wait)
+            self._runtime.registry.tolerate_failures().wait(work.wait)
 
 
 def _host_bytes(count: int) -> Tensor:

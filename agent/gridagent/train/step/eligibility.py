@@ -8,7 +8,6 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.tally import Tally, named, poll_interval_s
-from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError
@@ -58,7 +57,7 @@ def vote(store: dist.Store, rank: int, ranks: int, eligible: bool, timeout_s: fl
 
 def ineligible_reason(runtime: Runtime) -> str:
     """Return why a step of this session cannot be repeated; "" if it can."""
-    if CONTEXT.link is None:
+    if not runtime.has_agent:
         return "there is no agent on this node"
     if os.environ.get("GRIDAGENT_RECOVERY") == "0":
         return "GRIDAGENT_RECOVERY is 0"

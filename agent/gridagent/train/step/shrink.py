@@ -17,8 +17,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
-from gridagent.train.collectives.group import COLLECTIVES, GroupError
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import COLLECTIVES, GroupError, GroupRegistry
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loaders import ReplayedLoader, copy_epochs, reads_same_shard
 from gridagent.train.data.trail import Move, Trail
@@ -84,8 +83,8 @@ def _position(share: Share) -> Packed:
 class _Reader:
     """An absent rank's loader. Every method changes the random states."""
 
-    def __init__(self, loader: Any) -> None:
-        feeds = Feeds(RankState({"loader": loader}))
+    def __init__(self, loader: Any, registry: GroupRegistry) -> None:
+        feeds = Feeds(RankState({"loader": loader}), registry)
         self._feed: Feed = feeds.open(loader)
         self._at = b""  #: its position, if known
         self._batch: Any = None
@@ -143,7 +142,7 @@ class Shares:
     @property
     def possible(self) -> bool:
         """Whether this rank could continue in a shrunk job, judging by its script so far."""
-        state, registry = self._runtime.state, CONTEXT.registry
+        state, registry = self._runtime.state, self._runtime.registry
         if self.loader_of is None or self._bypassed or not state.replicas:
             return False
         return len(state.loaders) == registry.created == 1 and registry.methods <= _ALLOWED_COLLECTIVES
@@ -212,7 +211,7 @@ class Shares:
         runtime, exchange = self._runtime, self._buddy_exchange
         ring = neighbours(runtime.rank, runtime.world_size, exchange.shift, tuple(absent))
         own = exchange.store.write_boundary(boundary, self._prepared) if exchange.store else b""
-        data = msgspec.msgpack.encode((own, CONTEXT.registry.recording.dump()))
+        data = msgspec.msgpack.encode((own, self._runtime.registry.recording.dump()))
         if ring.buddy == runtime.rank:
             return data
         size = int.from_bytes(_pass_on(len(data).to_bytes(8), 8, ring, timeout_s))
@@ -238,7 +237,7 @@ class Shares:
                 f" {runtime.rank}. Recover with a spare; in the script, make a new loader and pass the rank"
                 " to its sampler"
             )
-        return _Reader(loader)
+        return _Reader(loader, self._runtime.registry)
 
     @contextmanager
     def _as_rank(self, rank: int, share: Share) -> Iterator[_Reader]:

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 from gridagent import wire
 from gridagent.train import device
-from gridagent.train.context import CONTEXT
+from gridagent.train.collectives.group import GroupRegistry
 from gridagent.train.transport.backend import Backend
 from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.interface import Transport
@@ -12,14 +12,16 @@ from gridagent.train.transport.pair import CONNECT_S, Pair
 from gridagent.train.transport.streams import Streams
 
 
-def job_backend() -> str:
+def job_backend(registry: GroupRegistry) -> str:
     """Return the backend that can send this rank's tensors point to point; "" if there is none."""
     if device.current() is None:
         return "gloo"
-    return "nccl" if any(group.has_nccl for group in CONTEXT.registry.groups()) else ""  # gloo cannot
+    return "nccl" if any(group.has_nccl for group in registry.groups()) else ""  # gloo cannot
 
 
-def open_transport(channel: EncryptedSocket, planned: str, *, sends: bool) -> Transport:
+def open_transport(
+    channel: EncryptedSocket, planned: str, registry: GroupRegistry, *, sends: bool
+) -> Transport:
     """Return this end of the transport. Raises `ChannelError`.
 
     The backend is used only if both ends were told to, and it works. Otherwise both use the encrypted
@@ -31,10 +33,14 @@ def open_transport(channel: EncryptedSocket, planned: str, *, sends: bool) -> Tr
         on_error.callback(streams.close)
         channel.settimeout(2 * CONNECT_S)
         streams.widen(sends=sends)
-        ours = _obstacle(planned, "source" if sends else "target")
-        channel.send_value((ours, job_backend()))
+        ours = _obstacle(planned, registry, "source" if sends else "target")
+        channel.send_value((ours, job_backend(registry)))
         theirs, backend = channel.receive_value(tuple[str, str])
-        why = ours or theirs or ("" if backend == job_backend() else "the two ends have different backends")
+        why = (
+            ours
+            or theirs
+            or ("" if backend == job_backend(registry) else "the two ends have different backends")
+        )
         if not why:
             pair = Pair(channel, sends=sends)
             on_error.callback(pair.close)
@@ -48,11 +54,11 @@ def open_transport(channel: EncryptedSocket, planned: str, *, sends: bool) -> Tr
     return transport
 
 
-def _obstacle(planned: str, role: str) -> str:
+def _obstacle(planned: str, registry: GroupRegistry, role: str) -> str:
     """Return why this end cannot use the backend, or ""."""
     if planned != "backend":
         return f"the {role} was not told to use the job's backend: its agent may be older"
-    if not job_backend():
+    if not job_backend(registry):
         return f"the {role}'s backend cannot send device tensors point to point"
     if (free_bytes := device.free_bytes()) is not None and free_bytes < wire.BACKEND_MEMORY_BYTES:
         return f"the {role} has only {free_bytes / 1e6:.0f} MB of free device memory"

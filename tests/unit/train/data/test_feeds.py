@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
+from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.state.inventory import RankState
 
@@ -130,7 +131,7 @@ def read(loader: Any, steps: int = 3, **generators: torch.Generator) -> tuple[Fe
     state.register("loader", loader)
     for name, generator in generators.items():
         state.register(name, generator)
-    feeds = Feeds(state)
+    feeds = Feeds(state, CONTEXT.registry)
     feed = feeds.open(loader)
     for _ in range(steps):
         feed.next()
@@ -213,7 +214,7 @@ def test_each_loader_continues_from_its_own_position() -> None:
     first, second = Plain(), Late()
     state.register("loader", first)
     state.register("more", second)
-    feeds = Feeds(state)
+    feeds = Feeds(state, CONTEXT.registry)
     reading = [feeds.open(second), feeds.open(first)]
     second.load_state_dict({"at": 6})
     first.load_state_dict({"at": 2})
@@ -225,7 +226,7 @@ def test_reading_a_loader_through_an_unregistered_wrapper_is_reported() -> None:
     state = RankState()
     loader = Plain()
     state.register("loader", loader)
-    feeds = Feeds(state)
+    feeds = Feeds(state, CONTEXT.registry)
     feeds.close(feeds.open(enumerate(loader)))
     found = {code: (text, fatal) for code, text, fatal in feeds.blockers()}
     assert found.keys() == {"unregistered-loader", "loader-beside"}

@@ -5,6 +5,7 @@ import random
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
+from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.data.passes import Passes
@@ -18,13 +19,13 @@ def new_loader() -> DataLoader:
 
 def passes_over(loader: DataLoader, reasons: list[str]) -> Passes:
     state = RankState({"loader": loader})
-    return Passes(state, Feeds(state), Loops(), reasons.append)
+    return Passes(state, Feeds(state, CONTEXT.registry), Loops(), reasons.append)
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_second_loader_follows_any_breaks_and_skips(seed: int) -> None:
     chance, loader = random.Random(seed).random, new_loader()
-    passes, reader = passes_over(loader, []), _Reader(new_loader())
+    passes, reader = passes_over(loader, []), _Reader(new_loader(), CONTEXT.registry)
     for epoch in range(12):
         loader.sampler.set_epoch(epoch)
         feed = passes.open(loader, between_steps=True)

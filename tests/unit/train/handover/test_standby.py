@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from gridagent import wire
+from gridagent.train import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.replication import leader, snapshots
 from gridagent.train.replication.follower import Follower
@@ -43,7 +44,8 @@ class Rank:
         )
         self.scaler = torch.amp.GradScaler("cpu", enabled=bool(options.get("fused")))
         self.state = RankState({"model": self.model, "optimizer": self.optimizer})
-        self.feeds = Feeds(self.state)
+        self.registry, self.startup = CONTEXT.registry, CONTEXT.startup
+        self.feeds = Feeds(self.state, CONTEXT.registry)
         self.train()
 
     def send_hello(self) -> None:

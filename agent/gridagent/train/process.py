@@ -1,0 +1,123 @@
+"""Process-wide state of a training process: standalone, a live rank with an agent, or a spare."""
+
+import os
+import threading
+import uuid
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.local.agent_link import Link
+from gridagent.local.environment import initial_environment, seat_from_environment, variable_digests
+from gridagent.train import gpu_choice
+from gridagent.train.code_digest import AGENT_CODE, script_digest
+from gridagent.train.collectives.group import GroupRegistry
+from gridagent.train.collectives.startup import Recording
+from gridagent.train.numerics import numeric_facts
+from gridagent.users.names import own_uid, session_of
+
+
+@dataclass
+class Startup:
+    """How the script's start went."""
+
+    warm: threading.Event = field(default_factory=threading.Event)
+    failed: str = ""  #: why a spare's script ended before it was warm
+    parked_s: float = 0.0  #: the age of a spare's process when it got its rank's command
+    took_s: float = 0.0  #: from the start of the script to the end of its first step
+
+
+class Identity:
+    """What the process tells its agent about itself. All but `session_id` changes, so keep no copy."""
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+        self.session_id = session_of(own_uid(), uuid.uuid4().hex[:16])
+        self.run_key = ""  #: of the framework's run that it has begun last: see `run_keys.py`
+        self.script = ""  #: digest of the script; "" before there is a session
+        #: Digests of the script's environment variables, see `gridagent.local.environment`.
+        self.environment = variable_digests(initial_environment())
+        self.seat = replace(seat_from_environment(os.environ), keyed_store=True)
+
+    def gpus(self) -> list[int]:
+        """Return the likely index of its GPU on the node; [] without one."""
+        return gpu_choice.guess_node_indices(self.seat.gpu) if self.seat.gpu else []
+
+    def use_gpu(self, gpu: wire.Gpu | None) -> None:
+        """Note the GPU that this process has, for its next hello."""
+        self.seat = replace(self.seat, gpu=gpu)
+
+    def take_over(self, launch: Mapping[str, str]) -> None:
+        """Update the environment digests with the rank's variables, which the script will also see."""
+        own = initial_environment()
+        self.environment = None if own is None else variable_digests({**own, **launch})
+
+    def join_job(self) -> None:
+        """Note where the job was started, once this spare has the rank's variables."""
+        job = seat_from_environment(os.environ)
+        self.seat = replace(
+            self.seat, home=job.home, requeues=job.requeues, borrowed=job.borrowed, pool=False
+        )
+
+    def facts(self) -> dict[str, str]:
+        """Return what a spare must share with the rank it takes over: code digests and numeric settings."""
+        run = self._recording.run
+        return {
+            **numeric_facts(self.seat.gpu.index if self.seat.gpu else None),
+            "agent_code": AGENT_CODE,
+            **({"script": self.script + f"/run-{run + 1}" * bool(run)} if self.script else {}),
+        }
+
+
+class Context:
+    """All that outlasts a session. `park` fills in the spare's fields before the user's script starts."""
+
+    def __init__(self) -> None:
+        self.registry = GroupRegistry()
+        self.identity, self.startup = Identity(self.registry.recording), Startup()
+        self.link: Link | None = None
+        self.spare: wire.Specialise | None = None
+        self.session: Any = None  #: the one `Session` of the process
+        self.last_run: Any = None  #: the `Runtime` of the last training run that it ended as its rank
+        self.is_catching_up = False  #: it has skipped a run, and not reached the job's present one yet
+
+    @property
+    def warms_up_for(self) -> wire.Specialise | None:
+        """`spare`, unless the process has had its rank since an earlier run."""
+        return None if self.last_run else self.spare
+
+    @property
+    def waits_for_checkpoint(self) -> bool:
+        """Whether a session that begins now does."""
+        return os.environ.get("GRIDAGENT_RESUME") == "1" and not (self.spare or self.last_run)
+
+    def say_hello(self) -> wire.Hello:
+        """Return the first frame of every connection to the agent."""
+        if self.session is not None:
+            hello: wire.Hello = self.session.hello()
+            return hello
+        return wire.Hello(
+            role="spare",
+            session=self.identity.session_id,
+            pid=os.getpid(),
+            facts=self.identity.facts(),
+            environment=self.identity.environment,
+            seat=self.identity.seat,
+            gpus=gpu_choice.guess_node_indices(self.identity.seat.gpu),
+        )
+
+    def read_script(self) -> None:
+        """Compute the digest of the script and its imports from the files as they are at its first run."""
+        if not (self.identity.script and self.registry.recording.run):
+            self.identity.script = script_digest(self.spare.launch.cwd if self.spare else "")
+
+    def connect(self) -> Link | None:
+        """Return the link to this node's agent, starting it on first use; None without an agent."""
+        path = os.environ.get("GRIDAGENT_SOCKET")
+        if self.link is None and path:
+            self.link = Link(path, self.say_hello)
+            self.link.start()
+        return self.link
