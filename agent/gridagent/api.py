@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import errno
+import socket
+import struct
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, TypeVar
@@ -17,7 +19,6 @@ from gridagent.common.nesting import shallow
 from gridagent.errors import OpFailed, Refused
 from gridagent.fabric.prober import Prober
 from gridagent.fabric.setup import HostSetup
-from gridagent.fabric.sink import absorb
 from gridagent.home import Home
 from gridagent.host.probe import round_trip_us
 from gridagent.lanes.marks import LANE_HEADER, end_on_silence, mark
@@ -54,7 +55,7 @@ from gridagent.wire import (
 from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
 from gridagent.wire.batches import CONTENT_TYPE
 from gridagent.wire.exposure import Inquiry
-from gridagent.wire.fabric import PathProbe, SetupRequest
+from gridagent.wire.fabric import LOAD_BYTES_MAX, Arrival, PathProbe, SetupRequest
 from gridagent.wire.lanes import Part
 from gridagent.wire.output import OutputQuery
 
@@ -70,6 +71,9 @@ ANY = ("node", "operator", "viewer")
 READERS = ("operator", "viewer")
 OPERATOR = ("operator",)
 NODE = ("node",)
+#: Linux's level, option that asks for the mark, and option that returns it as a control message.
+_DSCP_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 13, 9), socket.AF_INET6: (socket.IPPROTO_IPV6, 66, 6)}
+_CONTROL_MESSAGE = struct.Struct("Niii")
 
 
 class Node(Protocol):
@@ -427,3 +431,26 @@ def _number(request: web.Request, name: str, default: T) -> T:
 
 def _actor(peer: identity.Peer) -> str:
     return f"{peer.role} {peer.name}"
+
+
+async def absorb(request: web.Request) -> Arrival:
+    """Discard a probe's body and say how it was marked. Raises `Refused` if it is too long or breaks off."""
+    sock = request.get_extra_info("socket")
+    arrival, size_bytes = Arrival(arrived_dscp(sock) if sock else None), 0
+    try:
+        async for piece in request.content.iter_any():
+            if (size_bytes := size_bytes + len(piece)) > LOAD_BYTES_MAX:
+                raise Refused("bad-request", f"a probe sends at most {LOAD_BYTES_MAX} bytes")
+    except (ConnectionError, web.RequestPayloadError) as error:
+        raise Refused("bad-request", f"the probe broke off: {error}") from None
+    return arrival
+
+
+def arrived_dscp(sock: socket.socket) -> int | None:
+    """Return the DSCP that the kernel saw in an accepted connection's handshake, or None."""
+    level, ask, read = _DSCP_OPTIONS[sock.family]
+    try:
+        sock.setsockopt(level, ask, 1)
+        return int(_CONTROL_MESSAGE.unpack_from(sock.getsockopt(level, read, 64))[-1]) >> 2
+    except (OSError, struct.error):
+        return None

@@ -9,6 +9,7 @@ import socket
 import ssl
 import sys
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -62,10 +63,9 @@ from gridagent.sessions.peers import Meetings
 from gridagent.sessions.server import Sessions
 from gridagent.sessions.state import Session
 from gridagent.signals.recent import RecentDevices
-from gridagent.telemetry import Source
+from gridagent.telemetry import Reading, Source
 from gridagent.telemetry.coverage import Coverage
 from gridagent.telemetry.gpu.owners import with_processes
-from gridagent.telemetry.heartbeat import Heartbeat
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
@@ -80,6 +80,7 @@ RENEWAL_S = 900.0
 SHUTDOWN_WAIT_S = 10.0
 PATH_CHARS_MAX = 4096
 _IP_FREEBIND = 15
+HEARTBEAT_S = 1.0
 
 
 class Daemon:
@@ -223,7 +224,7 @@ class Daemon:
         coverage = self._coverage
         sources = coverage.statuses()
         self.sessions.locate_gpus(self.samples.index_of)
-        self.remains.look()
+        self.remains.note_processes()
         return NodeStatus(
             node=config.node,
             url=self._url,
@@ -494,3 +495,20 @@ def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> 
     """Log event loop errors, except failed TLS handshakes and broken connections."""
     if not isinstance(context.get("exception"), ssl.SSLError | ConnectionError):
         loop.default_exception_handler(context)
+
+
+class Heartbeat:
+    """One record per second. A node without it counts as unmonitored.
+
+    It counts from 1 at each agent start; the boot ID distinguishes a reboot from a restart.
+    """
+
+    def __init__(self, boot: str) -> None:
+        self._boot = boot
+
+    async def __aiter__(self) -> AsyncIterator[Reading]:
+        seq = 0
+        while True:
+            seq += 1
+            yield Reading("beat", {"boot": self._boot, "seq": seq})
+            await asyncio.sleep(HEARTBEAT_S)

@@ -96,4 +96,4 @@ def test_every_row_states_its_constants() -> None:
     ],
 )
 def test_the_agent_reads_recordings_within_the_same_limits(agent: str, gridctl: str) -> None:
-    assert constants(f"gridagent.telemetry.recorded {agent}") == constants(gridctl)
+    assert constants(f"gridagent.telemetry.replay {agent}") == constants(gridctl)

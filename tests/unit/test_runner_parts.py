@@ -134,14 +134,14 @@ def test_checkpoints_are_told_from_logs(tmp_path):
     assert not any(map(is_checkpoint, ["checkpoints/train.log", "ckpt/events.out.tfevents.1", "a/loss.txt"]))
     watch = CheckpointWatch("", ["python", "train.py", f"--out={tmp_path}"])
     (tmp_path / "train.log").touch()
-    watch.look(lambda: 1000)
+    watch.scan(lambda: 1000)
     (tmp_path / "of-another-job.pt").write_bytes(bytes(9000))
     os.utime(tmp_path / "of-another-job.pt", (4e9, 4e9))
-    watch.look(lambda: 1100)
+    watch.scan(lambda: 1100)
     assert not watch.written_unix_s
     (tmp_path / "own.pt").write_bytes(bytes(9000))
     os.utime(tmp_path / "own.pt", (5e9, 5e9))
-    watch.look(lambda: 10_100)
+    watch.scan(lambda: 10_100)
     assert watch.written_unix_s
 
 

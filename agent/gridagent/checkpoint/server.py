@@ -194,7 +194,7 @@ class _ClientConnection:
 
     @_verb
     def pace(self, sign: str, cordoned: bool) -> tuple[Pacing, list[PathChange]]:
-        self._places.pacer.tell(sign, cordoned=cordoned)
+        self._places.pacer.set_node_state(sign, cordoned=cordoned)
         return self._places.pacer.status(), self._places.routes.take_changes()
 
     @_verb

@@ -81,10 +81,8 @@ class Writer:
         if last and last.order == shard.order and time.monotonic() < self._key_until_s:
             shard = replace(shard, key_id=last.key_id, number=last.number + 1)
         else:
-            self._key, self._key_until_s = (
-                secrets.token_bytes(keys.KEY_BYTES),
-                time.monotonic() + KEY_LIFETIME_S,
-            )
+            self._key = secrets.token_bytes(keys.KEY_BYTES)
+            self._key_until_s = time.monotonic() + KEY_LIFETIME_S
             shard, self._born, self._copy_errors = replace(shard, key_id=secrets.token_hex(8)), {}, {}
         wrapped = keys.wrap(shard.order.escrow, self._key, keys.key_purpose(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.common.redact import redacted, redacted_argv, redacted_text
-from gridagent.evidence import Order, Outcome, RankProcess, files, stacks, tools
+from gridagent.evidence import Order, Outcome, RankProcess, files, tools
 from gridagent.users.rights import guest_uid
 from gridagent.users.untrusted import runs_as
 from gridagent.wire import EvidenceItem
@@ -34,6 +34,11 @@ BMC_S = 30.0
 BUG_REPORT_S = 120.0
 
 Collected = tuple[bytes, str]
+THREADS_MAX = 512
+PROC_FILE_BYTES_MAX = 16 << 10
+PY_SPY_S = 15.0
+#: Read for each thread; `stack` needs the privilege to see kernel frames.
+THREAD_FILES = ("comm", "wchan", "syscall", "stack")
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -121,7 +126,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
         if rank.state == "finished" or not runs_as(rank.pid, guest_uid(rank.owner)):
             continue  # its pid may have been reused
         name = f"stacks/{_safe_name(rank.job)}-{rank.rank}-{rank.pid}.txt"
-        yield Item(name, SMALL_BYTES, 2 * stacks.PY_SPY_S, partial(stacks.dump_process, rank.pid, work))
+        yield Item(name, SMALL_BYTES, 2 * PY_SPY_S, partial(dump_process, rank.pid, work))
     root = Path(order.sysroot)
     yield Item("kernel.log", LOG_BYTES, FILE_S, partial(files.kernel_log, root))
     for rank in order.ranks:
@@ -215,3 +220,41 @@ def _prune_archives(folder: Path, keep: Path) -> None:
     for old in others[: max(0, len(others) - ARCHIVES_KEPT + 1)]:
         with contextlib.suppress(OSError):
             old.unlink()
+
+
+def dump_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[bytes, str]:
+    """Return py-spy's frames and each thread's kernel state, and a note on what is missing.
+
+    Raises `OSError` if the process has exited.
+    """
+    process = Path("/proc") / str(pid)
+    argv = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+    parts = [f"process {pid}: {' '.join(redacted_argv(argv))}\n", _read_proc(process / "status")]
+    python, missing = _python_frames(pid, folder, bytes_max // 2, min(PY_SPY_S, seconds))
+    parts += ["\n== Python\n", python or f"none: {missing}\n", "\n== threads (kernel view)\n"]
+    threads = sorted(os.listdir(process / "task"), key=int)
+    for thread in threads[:THREADS_MAX]:
+        parts.append(f"-- thread {thread}\n")
+        for name in THREAD_FILES:
+            text = _read_proc(process / "task" / thread / name)
+            parts.append(f"{name}: {text.rstrip()}\n" if text else "")
+    if len(threads) > THREADS_MAX:
+        missing = f"{missing}; truncated after {THREADS_MAX} of {len(threads)} threads".lstrip("; ")
+    return "".join(parts).encode()[:bytes_max], missing
+
+
+def _python_frames(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[str, str]:
+    """Return the Python frames without pausing the process: a killed py-spy would leave it stopped."""
+    program = tools.find("py-spy")
+    if program is None:
+        return "", "py-spy is not installed on this node: pip install py-spy"
+    command = [program, "dump", "--nonblocking", "--pid", str(pid)]
+    data, problem = tools.run(command, folder, bytes_max, seconds)
+    text = redacted_text(data.decode(errors="replace"))
+    return ("", f"{problem}: {text.strip()[:400]}") if problem else (text, "")
+
+
+def _read_proc(path: Path) -> str:
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        return file.read(PROC_FILE_BYTES_MAX).decode(errors="replace")
+    return ""

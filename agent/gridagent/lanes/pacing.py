@@ -34,7 +34,7 @@ class Pacer:
         self._copies, self._promoted = 0, Counter[str]()
         self._sign, self._sign_until_s, self._forget_at_s = "", 0.0, 0.0
 
-    def tell(self, sign: str, *, cordoned: bool) -> None:
+    def set_node_state(self, sign: str, *, cordoned: bool) -> None:
         """Take what only the agent knows: the node's sign of congestion, and whether it is cordoned."""
         self._sign, self._sign_until_s, self.cordoned = sign, time.monotonic() + _SIGN_EXPIRY_S, cordoned
 

@@ -8,11 +8,11 @@ import contextlib
 import os
 import re
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 
 from gridagent.common import squeue
+from gridagent.common.notice import print_notice
 from gridagent.exits.notes import Note
 from gridagent.local.environment import EXIT_LEFT, EXIT_REQUEUE, hold_s, resumes_by_itself
 
@@ -88,11 +88,11 @@ def _requeue(*, was_terminated: bool) -> bool:
         )
         why = "its partition cancels preempted jobs" if mode and "CANCEL" in mode[1] else ""
     if not why:
-        _log(f"requeueing Slurm job {job.id}")
+        print_notice(f"requeueing Slurm job {job.id}")
         failed, said = _run("scontrol", "requeue", job.id)
         why = said.strip() if failed > 0 else ""  # the requeue may have ended scontrol too
     if why:
-        _log(f"Slurm job {job.id} is not requeued: {why}")
+        print_notice(f"Slurm job {job.id} is not requeued: {why}")
     return not why
 
 
@@ -106,7 +106,9 @@ def _own_job() -> squeue.Row | None:
         if job and (job.state, str(job.requeues)) == ("RUNNING", os.environ.get("SLURM_RESTART_COUNT", "0")):
             return job
     if failed > 0:
-        _log(f"cannot ask Slurm about job {number} ({said.strip()}); see RequeueExit in docs/deploy/slurm.md")
+        print_notice(
+            f"cannot ask Slurm about job {number} ({said.strip()}); see RequeueExit in docs/deploy/slurm.md"
+        )
     return None
 
 
@@ -127,8 +129,3 @@ def _run(*words: str) -> tuple[int, str]:
     except (OSError, subprocess.TimeoutExpired) as error:
         return 1, str(error)
     return done.returncode, done.stderr if done.returncode else done.stdout
-
-
-def _log(text: str) -> None:
-    with contextlib.suppress(OSError):
-        print(f"gridagent: {text}", file=sys.stderr, flush=True)

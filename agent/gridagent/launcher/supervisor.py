@@ -14,7 +14,6 @@ import secrets
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.launcher.detect import SUPERVISED, find_store
@@ -171,8 +171,7 @@ class Supervisor:
                 os.kill(self._child.pid, number)
 
     def _log(self, text: str) -> None:
-        with contextlib.suppress(OSError):  # a launcher that is gone has closed the pipe
-            print(f"gridagent: rank {self._rank} {text}", file=sys.stderr, flush=True)
+        print_notice(f"rank {self._rank} {text}")
 
 
 def die_with(parent: int) -> None:

@@ -29,7 +29,7 @@ class Remains:
         self._holders, self._sessions, self._log = holders, sessions, log
         self._checkpoints, self._keys = checkpoints, keys
 
-    def look(self) -> None:
+    def note_processes(self) -> None:
         """Note the current processes. Call it before a controller can learn of them."""
         for rank in self._sessions.ranks():
             self._holders.see(rank.session, rank.pid)
@@ -40,7 +40,7 @@ class Remains:
 
     def sweep(self) -> None:
         """Look for ends. Call it periodically."""
-        self.look()
+        self.note_processes()
         self._holders.sweep()
 
     async def confirm(self, inquiry: Inquiry) -> list[Gone]:
@@ -57,7 +57,7 @@ class Remains:
         return found
 
     def drop_keys(self) -> None:
-        self.look()
+        self.note_processes()
         self._keys.forget()
         self._checkpoints.close()
 

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from io import FileIO
@@ -17,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.errors import OpFailed, SessionLost
 from gridagent.exits import process
 from gridagent.exits.notes import Note, folder_of, remove
@@ -292,7 +292,7 @@ class Sessions(SessionTable):
     def _answer_open(self, account: Account, ask: Ask) -> Any:
         if ask.kind == "start":
             return self._on_start(ask.args, account.uid)
-        own = self._of(account.uid)
+        own = self._sessions_of(account.uid)
         return {
             **self._about_node(),
             "ranks": [plain(s.as_rank()) for s in own if s.role == "rank"],
@@ -308,7 +308,7 @@ class Sessions(SessionTable):
             self._warned_s[guest], text = time.monotonic(), f"uid {guest}: {text[:500]}"
         if text != self._last_warning:
             self._last_warning = text
-            _warn(text)
+            print_notice(ascii(text)[1:-1])
 
     def _admit(
         self, session: Session | None, message: Message, pid: int, owner: Owner, writer: asyncio.StreamWriter
@@ -333,7 +333,7 @@ class Sessions(SessionTable):
         if known and (known.pid, known.guest) != (pid, guest_uid(owner)):
             raise WireError(f"process {pid} claims the session of process {known.pid}")
         if (guest := guest_uid(owner)) is not None:
-            live = {other.id for other in self._of(guest) if not other.ended}
+            live = {other.id for other in self._sessions_of(guest) if not other.ended}
             if not self.accounts.of(guest).admit(message.session, pid, live):
                 raise WireError(f"this user has {allowance.CONNECTIONS_MAX} sessions: end some processes")
         return self._attach(known, message, pid, owner, writer)
@@ -458,7 +458,7 @@ class Sessions(SessionTable):
                 future.set_exception(SessionLost(f"session {session.id} ended: {reason}"))
 
     def _forget_ended(self, guest: int | None) -> None:
-        ended = [session for session in self._of(guest) if session.ended]
+        ended = [session for session in self._sessions_of(guest) if session.ended]
         for session in ended[: max(len(ended) - ENDED_MAX, 0)]:
             del self._by_id[session.id]
 
@@ -533,8 +533,3 @@ def _send_file(writer: asyncio.StreamWriter, number: int, file: FileIO) -> None:
 async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
     writer.write(frame(message))
     await writer.drain()
-
-
-def _warn(text: str) -> None:
-    with contextlib.suppress(OSError):  # the log may be on a full disk
-        print(f"gridagent: {ascii(text)[1:-1]}", file=sys.stderr, flush=True)

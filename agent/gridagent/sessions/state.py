@@ -129,9 +129,9 @@ class SessionTable:
 
     def last_user(self, gpus: list[int], guest: int | None = None) -> Gpu | None:
         """Return how a user's latest process on these GPUs saw its own."""
-        return next((s.seat.gpu for s in reversed(self._of(guest)) if s.gpus == gpus), None)
+        return next((s.seat.gpu for s in reversed(self._sessions_of(guest)) if s.gpus == gpus), None)
 
-    def _of(self, guest: int | None) -> list[Session]:
+    def _sessions_of(self, guest: int | None) -> list[Session]:
         return [session for session in self._by_id.values() if session.guest == guest]
 
     def ranks(self) -> list[RankStatus]:

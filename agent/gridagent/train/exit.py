@@ -11,6 +11,7 @@ import time
 from typing import Any
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.common.redact import redacted_text
 from gridagent.exits import notes
 from gridagent.launcher.pod.reports import report_now
@@ -21,12 +22,6 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
 
 __all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
-
-
-def print_notice(text: str) -> None:
-    """Print one line to the job's log. Avoids `logging`, which frameworks silence on most ranks."""
-    with contextlib.suppress(OSError, ValueError):  # a closed or full log must not stop a handover
-        print(f"gridagent: {text}", file=sys.stderr, flush=True)
 
 
 def note_end(what: str, detail: str = "", status: int | None = None) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import torch
 
+from gridagent.common.notice import print_notice
 from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
-from gridagent.train.exit import print_notice
 from gridagent.train.output_guard import OUTPUTS, Protected
 from gridagent.train.run_keys import key_of_call, nearest
 from gridagent.train.state.inventory import RankState

@@ -146,7 +146,7 @@ class Runtime:
             self.attention = True
 
     def run_boundary_hooks(self) -> None:
-        """For the training thread."""
+        """Call the hooks of `at_each_boundary`, in the training thread."""
         for hook in self.boundary_hooks.copy():
             if hook(self.step):
                 self.boundary_hooks.remove(hook)

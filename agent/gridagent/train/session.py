@@ -27,6 +27,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.common.plural import plural
 from gridagent.launcher.pod.reports import RankReport, keep_reporting
 from gridagent.local.environment import resumes_by_itself
@@ -44,7 +45,7 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.engines import state_of
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, note_end, print_notice, requeue
+from gridagent.train.exit import close_at_exit, note_end, requeue
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
+from gridagent.common.notice import print_notice
 from gridagent.local.environment import ATTEMPT
-from gridagent.train.exit import print_notice
 
 #: The rows of docs/reference/frameworks.md. Any other release is trusted once a proof has passed.
 TESTED = {

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from gridagent.api import arrived_dscp
 from gridagent.fabric.prober import Prober
-from gridagent.fabric.sink import arrived_dscp
 from gridagent.home import AgentConfig
 from gridagent.wire.fabric import PathProbe, PathReading
 from gridctl.assess.path_log import PathLog

@@ -53,8 +53,8 @@ def test_endless_congestion_stretches_a_copy_to_its_budget_and_no_further(clock:
 
 def test_nothing_is_held_without_congestion_if_pacing_is_off_or_on_a_cordoned_node(clock: Clock) -> None:
     cordoned, told_long_ago = Pacer(), Pacer()
-    cordoned.tell("", cordoned=True)
-    told_long_ago.tell("CNPs", cordoned=False)
+    cordoned.set_node_state("", cordoned=True)
+    told_long_ago.set_node_state("CNPs", cordoned=False)
     clock.sleep(10)
     for pacer, sign in ((told_long_ago, ""), (Pacer(enabled=False), "CNPs"), (cordoned, "CNPs")):
         assert copy_s(clock, pacer, 10**9, 20, sign) == pytest.approx(1)

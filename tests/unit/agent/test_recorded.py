@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.telemetry import recorded
-from gridagent.telemetry.recorded import records_of
+from gridagent.telemetry import replay
+from gridagent.telemetry.replay import records_of
 
 HEADER = b'{"recording":1}\n'
 NOTE = b'{"t":2,"node":"a","kind":"note","text":"x"}\n'
@@ -33,7 +33,7 @@ def test_a_bad_line_is_named_after_the_good_ones(tmp_path: Path, line: bytes, wh
 
 
 def test_a_bomb_and_a_truncated_archive_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorded, "UNPACKED_FREE_BYTES", 1000)
+    monkeypatch.setattr(replay, "UNPACKED_FREE_BYTES", 1000)
     path, packed = tmp_path / "r.jsonl.gz", gzip.compress(HEADER + NOTE * 20_000)
     for content, why in ((packed, "200 times its size"), (packed[:60], "ended before")):
         path.write_bytes(content)

@@ -121,12 +121,12 @@ def test_only_an_admitted_key_gets_the_state_and_only_a_dead_replica_is_replaced
         for mesh in meshes:
             mesh.start(Ticket(run="run", ranks_per_replica=1, peers=[live.own, old.own]))
             stack.callback(mesh.close, 0)
-        assert live.wait_for(lambda: live.hears(1), 60)
+        assert live.wait_for(lambda: live.is_connected(1), 60)
         assert not new.call(0, "state")
         with pytest.raises(SessionError, match="still connected"):
             admit(live, request)
         old.close(0)
-        assert live.wait_for(lambda: not live.hears(1), 60)
+        assert live.wait_for(lambda: not live.is_connected(1), 60)
         admit(live, request)
         assert new.call(0, "state") == state
         assert not old.call(0, "state")

@@ -14,6 +14,7 @@ from collections import Counter
 
 import msgspec
 
+from gridagent.common.notice import print_notice
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
@@ -186,7 +187,7 @@ class PodLauncher:
         unaware = self._others if own.verdict else []
         while (unaware or self._workers) and self._tick() < until_s:
             concerned = [own.starters] if own.verdict and own.verdict.status else [own.starters, []]
-            views = self._peers.ask(unaware)
+            views = self._peers.poll(unaware)
             unaware = [view.index for view in views if not view.verdict and view.starters in concerned]
         for worker in self._workers.values():
             worker.send_signal(signal.SIGKILL)
@@ -205,7 +206,7 @@ class PodLauncher:
                 self._ledger.beat(now_s)
                 self._fence_if_replaced(worker, now_s)
         self._reap_orphans()
-        self._peers.tell(self._ledger.view)
+        self._peers.publish(self._ledger.view)
         return now_s
 
     def _environment(self, local_rank: int) -> dict[str, str]:
@@ -270,7 +271,7 @@ class PodLauncher:
             while True:
                 gathers = self._layout.index == 0 and not self._ledger.view.starters
                 count = len(self._others) if gathers else min(_ASKED, len(self._others))
-                self._rounds.put(self._peers.ask(random.sample(self._others, count)))
+                self._rounds.put(self._peers.poll(random.sample(self._others, count)))
                 time.sleep(_ROUND_S)
 
     def _stop(self, number: int, _frame: object) -> None:
@@ -283,5 +284,4 @@ class PodLauncher:
                     os.kill(worker.pid, number)
 
     def _log(self, text: str) -> None:
-        with contextlib.suppress(OSError):
-            print(f"gridagent: pod {self._layout.index} of {self._layout.job} {text}", file=sys.stderr)
+        print_notice(f"pod {self._layout.index} of {self._layout.job} {text}")

@@ -38,15 +38,15 @@ class Peers:
             ) from None
         threading.Thread(target=self._serve, daemon=True).start()
 
-    def tell(self, view: View) -> None:
+    def publish(self, view: View) -> None:
         """Answer with this view from now on."""
         self._told = msgspec.json.encode(view)
 
-    def ask(self, indexes: Iterable[int]) -> list[View]:
+    def poll(self, indexes: Iterable[int]) -> list[View]:
         """Return the views of those pods that answer."""
-        return [view for view in self._pool.map(self._ask, indexes) if view]
+        return [view for view in self._pool.map(self._query, indexes) if view]
 
-    def _ask(self, index: int) -> View | None:
+    def _query(self, index: int) -> View | None:
         for host in filter(None, (self._addresses.get(index), self._layout.hosts[index])):
             try:
                 with socket.create_connection((host, self._layout.port), TIMEOUT_S) as connection:

@@ -86,7 +86,7 @@ class Monitor:
                 self._ended.clear()
             if self.looks and (has_ended or self._urgent or time.monotonic() >= self._look_s):
                 began_s = time.monotonic()
-                self._checkpoints.look((lambda: None) if has_ended else self._written_bytes)
+                self._checkpoints.scan((lambda: None) if has_ended else self._written_bytes)
                 self._look_s = began_s + (time.monotonic() - began_s) / _LOOK_SHARE
             child = self.child
             self._latest = child, self._sample(child, time.time())

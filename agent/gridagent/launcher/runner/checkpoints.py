@@ -52,7 +52,7 @@ class CheckpointWatch:
             if folder not in self._folders:
                 self._folders = [folder, *self._folders][: _FOLDERS_MAX + len(self._folders) // 2]
 
-    def look(self, written_bytes: Callable[[], int | None]) -> None:
+    def scan(self, written_bytes: Callable[[], int | None]) -> None:
         """Update `written_unix_s` and `every_s`. This may block.
 
         Other jobs may save below the same folder, so a file counts only if the rank wrote about as much.

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.common.notice import print_notice
 from gridagent.exits import notes
 from gridagent.exits.starts import announce_start
 from gridagent.home import AgentConfig, Home
@@ -426,7 +427,7 @@ class Runner:
         before_unix_s = self._monitor.activity.checkpoint_unix_s
         if order.signal and (number := self._options.checkpoint_signal) and (child := self._child):
             self._asked_to_save = True  # first, since the script may exit at once
-            self._asked_to_save = child.tree.ask(number)
+            self._asked_to_save = child.tree.signal_handlers(number)
         seen = self._monitor.await_checkpoint(order, before_unix_s, lambda: self._status.state == "running")
         return {"seen": seen or self._status.state == "stopped"}
 
@@ -533,5 +534,4 @@ class Runner:
 
     def _log(self, text: str) -> None:
         who = f"rank {self._status.rank}" if self._status.rank >= 0 else "a spare"
-        with contextlib.suppress(OSError):  # a launcher that is gone has closed the pipe
-            print(f"gridagent: {who} of {self._status.job} {text}", file=sys.stderr, flush=True)
+        print_notice(f"{who} of {self._status.job} {text}")

@@ -67,7 +67,7 @@ class Tree:
                 os.kill(process.pid, number)
         return found
 
-    def ask(self, number: int) -> bool:
+    def signal_handlers(self, number: int) -> bool:
         """Signal the topmost members that catch the signal, since a wrapping shell would die of it."""
         below: set[int] = set()
         for process in self.processes():

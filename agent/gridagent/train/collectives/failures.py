@@ -97,7 +97,6 @@ class FailureHandler:
         self.between: Any = None  #: the `CollectiveLog` of the code between two steps
         self.armed = False  #: an attempt is running
         self.failure = ""  #: the first failure since the last `reset`
-        self.failed_s = 0.0  #: when, on the monotonic clock
         self.got_placeholder = False  #: the training thread was given a placeholder result
         self.buckets_got_placeholder = False  #: DDP's exchange of its bucket layout got one too
         self.left_early = False  #: an aborted step was left early, so that DDP still waits for gradients
@@ -225,7 +224,7 @@ class FailureHandler:
             if self.unguarded:
                 nccl.end_process(why)
             self.guarded.clear()
-            self.failure, self.failed_s = why, time.monotonic()
+            self.failure = why
             dropped = self._drop()
             self._dropped, self._aborted = sockets.for_groups(dropped), threading.Event()
             for work in list(self._works):

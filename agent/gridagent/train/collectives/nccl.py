@@ -3,7 +3,6 @@
 import contextlib
 import faulthandler
 import os
-import sys
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup, Store
 
+from gridagent.common.notice import print_notice
 from gridagent.train import device
 from gridagent.train.collectives.keyed_store import KeyedStore
 from gridagent.wire.session import COMMUNICATOR_BYTES
@@ -183,12 +183,7 @@ def wants_exit_on_error() -> bool:
 
 def end_process(why: str) -> None:
     """End as torch's watchdog does, before the script can use the result of a failed collective."""
-    with contextlib.suppress(OSError, ValueError):
-        print(
-            f"gridagent: {why}; no step can be repeated here, so this process ends",
-            file=sys.stderr,
-            flush=True,
-        )
+    print_notice(f"{why}; no step can be repeated here, so this process ends")
     faulthandler.dump_traceback_later(2 * _DUMP_S, exit=True)  # the dump may hang, and it holds the GIL
     dump_flight_recorder()
     os.abort()

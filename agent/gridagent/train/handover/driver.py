@@ -276,7 +276,7 @@ class Driver:
             return
         if isinstance(message, Armed) and not can_wait:
             self.post("chair", CannotExtend())
-        self._log.heard(message)
+        self._log.received(message)
         self.post(self._machine_for(party), Received(message, party))
 
     def _on_lost(self, party: str) -> None:

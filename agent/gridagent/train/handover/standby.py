@@ -117,10 +117,8 @@ class Standbys:
             raise HandoverError(f"rank {self._runtime.rank} already has a hot standby")
         if hidden := wrapper_optimizer(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
-        self.leader, self._standby_session = (
-            Leader(self._runtime, transport, lambda: self._attempts.broken),
-            spare,
-        )
+        leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
+        self.leader, self._standby_session = leader, spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:

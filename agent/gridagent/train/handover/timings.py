@@ -38,7 +38,7 @@ class CutoverLog:
         if phase in (Phase.STANDING, Phase.PREPARED):
             self._starts_s.append(now_s)
 
-    def heard(self, message: Message) -> None:
+    def received(self, message: Message) -> None:
         """Record that a message has arrived."""
         if isinstance(message, Arm | Go):
             self._heard_s.setdefault(Phase.ARMED if isinstance(message, Arm) else Phase.GO, self._clock())

@@ -33,7 +33,7 @@ class _Handler:
 
 
 class HeldSignals:
-    """One per process.
+    """Holds back the process's stop signals.
 
     Args:
         despite_handler: those of the `NOTICES` that are held even if the script handles them.

@@ -19,10 +19,11 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.common.notice import print_notice
 from gridagent.launcher.runner.options import read_options
 from gridagent.local.environment import hold_s, resumes_by_itself
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.exit import note_end, print_notice, requeue
+from gridagent.train.exit import note_end, requeue
 from gridagent.train.preemption.boundary import CommonCheckpoint
 from gridagent.train.preemption.signals import HeldSignals
 from gridagent.train.runtime import Runtime
@@ -35,7 +36,7 @@ _POLL_S = 0.05
 
 
 class Preemptions:
-    """One per session. Create it before any other part sets a signal's handler."""
+    """Stops a session's rank on a preemption. Create it before any other part sets a signal's handler."""
 
     def __init__(self, runtime: Runtime, saver: Saver) -> None:
         self._runtime, self._saver = runtime, saver

@@ -54,9 +54,8 @@ class Replaying:
     """`follow`, `referee` and `pass_on` run in a thread of the link, the rest in the training thread."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
-        self.skipped_files: set[str] = (
-            set()
-        )  #: of code that a spare does not run, and whose collectives do no harm
+        #: Of code that a spare does not run, and whose collectives do no harm.
+        self.skipped_files: set[str] = set()
         self.held_back = ""  #: what else it does not run, which may explain a difference
         self.asked_if_owner = False
         self.is_following = False

@@ -99,7 +99,9 @@ def admit(mesh: Mesh, request: Admit) -> Ticket:
         raise SessionError(f"ranks {ranks} are not one replica: each has {width} of {len(mesh.ticket.peers)}")
     if all(mesh.ticket.peers[rank].key == key for rank, key in request.keys.items()):
         return mesh.ticket
-    if replica == mesh.replica or not mesh.wait_for(lambda: not mesh.hears(mesh.counterparts[replica]), 2.0):
+    if replica == mesh.replica or not mesh.wait_for(
+        lambda: not mesh.is_connected(mesh.counterparts[replica]), 2.0
+    ):
         raise SessionError(f"replica {replica} is still connected: end its processes before replacing it")
     # The time keeps apart the admissions of two ranks that do not hear each other.
     incarnation = max(mesh.ticket.peers[ranks[0]].incarnation + 1, time.time_ns() // 1_000_000)
@@ -127,7 +129,7 @@ def rejoin(mesh: Mesh, settings: QuorumSettings, recording: Recording) -> None:
 
 
 def _ask_for_charter(mesh: Mesh) -> bytearray | None:
-    answers = (mesh.call(rank, _CHARTER) for rank in mesh.counterparts if mesh.hears(rank))
+    answers = (mesh.call(rank, _CHARTER) for rank in mesh.counterparts if mesh.is_connected(rank))
     return next(filter(None, answers), None)
 
 

@@ -122,7 +122,7 @@ class Mesh:
                 for rank in self._letters:
                     self.send(rank, _Table(table))
 
-    def hears(self, rank: int) -> bool:
+    def is_connected(self, rank: int) -> bool:
         return rank in self._incoming
 
     def has_finished(self, replica: int) -> bool:

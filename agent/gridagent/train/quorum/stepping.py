@@ -2,8 +2,8 @@
 
 import time
 
+from gridagent.common.notice import print_notice
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import print_notice
 from gridagent.train.quorum.eligibility import refuse
 from gridagent.train.quorum.gradients import Gradients
 from gridagent.train.quorum.messages import Decision
@@ -16,7 +16,7 @@ from gridagent.train.state.inventory import Entry
 
 
 class Stepping:
-    """For the training thread."""
+    """Takes one replica through its quorum steps, in the training thread."""
 
     def __init__(self, runtime: Runtime, replica: Replica, watch: Watch) -> None:
         self._runtime, self._replica, self._watch = runtime, replica, watch

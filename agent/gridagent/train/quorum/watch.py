@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from gridagent.train.exit import hold_s, print_notice, requeue
+from gridagent.common.notice import print_notice
+from gridagent.train.exit import hold_s, requeue
 from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.quorum.voter import Voter
 from gridagent.train.runtime import Runtime
@@ -80,7 +81,9 @@ class Watch:
 
     def _read(self, now_s: float) -> QuorumStatus:
         mesh, voter = self._mesh, self._voter
-        heard = [r for r, rank in enumerate(mesh.counterparts) if rank == mesh.rank or mesh.hears(rank)]
+        heard = [
+            r for r, rank in enumerate(mesh.counterparts) if rank == mesh.rank or mesh.is_connected(rank)
+        ]
         present = voter.present() if voter else heard
         self._seen.update(present if now_s < self._connected_by_s else range(self.status.replicas))
         hung = [r for r in voter.hung() if not mesh.has_finished(r)] if voter else []

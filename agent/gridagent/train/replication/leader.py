@@ -59,9 +59,7 @@ class Leader:
         self._step_costs_s: deque[float] = deque(maxlen=_TIMED_STEPS_MAX)
         self._groups = self._runtime.registry.created
         self._waiting = _units(runtime.state)
-        self._last_gradient: dict[
-            int, tuple[int, int]
-        ] = {}  #: parameter -> its last gradient's step and bytes
+        self._last_gradient: dict[int, tuple[int, int]] = {}  #: by parameter: its step and bytes
         self._offered = self._stepping = ""  #: names of optimizers
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
         self._copy_bytes = max(_COPY_BYTES_MIN, -(-state_bytes // wire.COPY_STEPS))

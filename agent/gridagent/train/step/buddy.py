@@ -47,9 +47,7 @@ _encode = msgspec.msgpack.Encoder().encode
 #: Tells these messages from the script's own. The remainder of a long message uses the next tag.
 _TAG = 0x67726964
 _HEAD_BYTES = 8
-_INITIAL_CAPACITY_BYTES = (
-    16 << 10
-)  #: initial capacity of the first message; both ends grow it by the same rule
+_INITIAL_CAPACITY_BYTES = 16 << 10  #: of the first message; both ends grow it by the same rule
 #: Of parameters that differ between replicas, with their optimizer state.
 _DRIFTING_BYTES_MAX = 32 << 20
 _DRIFTING = (

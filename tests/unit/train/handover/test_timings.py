@@ -33,8 +33,8 @@ def test_the_pause_begins_with_the_first_blocked_rank_however_late_that_is_known
         chair.at(2).entered("chair", Phase.GO)
         for _ in range(3):
             member, arm_s, go_s = Node(draw(-1e5, 1e5)), draw(0, 1), draw(0, 1)
-            member.at(arm_s).heard(Arm("h", 9))
-            member.at(2 + go_s).heard(Go("h"))
+            member.at(arm_s).received(Arm("h", 9))
+            member.at(2 + go_s).received(Go("h"))
             blocked.append(draw(1, 6))  # before or after Go
             earliest.append(blocked[-1] - min(arm_s, go_s))
             member.at(blocked[-1]).blocked()
