@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import errno
+import math
 import socket
 import struct
 import sys
-from collections.abc import Awaitable, Callable
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -36,7 +38,6 @@ from gridagent.ops.snapshots import Snapshots
 from gridagent.output.store import OutputStore
 from gridagent.sessions.peers import Meetings
 from gridagent.sessions.server import Sessions
-from gridagent.telemetry.batching import batches
 from gridagent.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
 from gridagent.telemetry.spool import Spool
 from gridagent.tpm.device import Tpm
@@ -51,9 +52,10 @@ from gridagent.wire import (
     OpRequest,
     Refusal,
     Snapshot,
+    StreamRecord,
 )
 from gridagent.wire.attestation import Credential, QuoteRequest, TpmRequest
-from gridagent.wire.batches import CONTENT_TYPE
+from gridagent.wire.batches import CONTENT_TYPE, STATUS_S, Packer
 from gridagent.wire.exposure import Inquiry
 from gridagent.wire.fabric import LOAD_BYTES_MAX, Arrival, PathProbe, SetupRequest
 from gridagent.wire.lanes import Part
@@ -74,6 +76,10 @@ NODE = ("node",)
 #: Linux's level, option that asks for the mark, and option that returns it as a control message.
 _DSCP_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 13, 9), socket.AF_INET6: (socket.IPPROTO_IPV6, 66, 6)}
 _CONTROL_MESSAGE = struct.Struct("Niii")
+#: Bounds how long a reader works on one node's backlog before it turns to the others.
+ROWS_MAX = 64
+
+_decode_record = msgspec.json.Decoder(StreamRecord).decode
 
 
 class Node(Protocol):
@@ -454,3 +460,34 @@ def arrived_dscp(sock: socket.socket) -> int | None:
         return int(_CONTROL_MESSAGE.unpack_from(sock.getsockopt(level, read, 64))[-1]) >> 2
     except (OSError, struct.error):
         return None
+
+
+async def batches(
+    chunks: AsyncIterator[bytes], status: Callable[[], NodeStatus], hold_s: float, thin_until: int
+) -> AsyncGenerator[bytes, None]:
+    """Yield the spool's lines in batches, forever. Those with nothing urgent are at least `hold_s` apart."""
+    packer, sent_s, status_due_s = Packer(thin_until), -math.inf, time.monotonic()
+    hold_s = min(hold_s, STATUS_S) if hold_s > 0 else 0.0
+    reading = asyncio.ensure_future(anext(chunks))
+
+    def wait_s() -> float:
+        due_s = min(status_due_s, sent_s + hold_s) if packer.waiting else status_due_s
+        return 0.0 if packer.urgent else max(0.0, due_s - time.monotonic())
+
+    try:
+        while True:
+            await asyncio.wait([reading], timeout=wait_s())
+            if reading.done():
+                for line in reading.result().split(b"\n")[:-1]:
+                    with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):  # damaged on disk
+                        packer.add(_decode_record(line))
+                    if packer.waiting >= ROWS_MAX:
+                        yield packer.line(time.monotonic())
+                reading = asyncio.ensure_future(anext(chunks))
+            if not wait_s():
+                sent_s = time.monotonic()
+                if with_status := sent_s >= status_due_s - hold_s / 2:  # a little early saves a batch
+                    status_due_s = sent_s + STATUS_S
+                yield packer.line(sent_s, status() if with_status else None)
+    finally:
+        reading.cancel()

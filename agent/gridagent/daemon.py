@@ -4,16 +4,18 @@ import asyncio
 import contextlib
 import gc
 import os
+import pwd
 import signal
 import socket
 import ssl
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from gridagent import __version__, identity
 from gridagent.api import BODY_BYTES_MAX, Service
@@ -65,13 +67,13 @@ from gridagent.sessions.state import Session
 from gridagent.signals.recent import RecentDevices
 from gridagent.telemetry import Reading, Source
 from gridagent.telemetry.coverage import Coverage
-from gridagent.telemetry.gpu.owners import with_processes
+from gridagent.telemetry.gpu.worker import Processes
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.tpm.device import Tpm
 from gridagent.users.folders import open_home
-from gridagent.wire import Ask, DeviceReport, NodeStatus
+from gridagent.wire import Ask, DeviceReport, GpuProcess, NodeStatus
 
 HOUSEKEEPING_S = 1.0
 #: Interval between checks whether the certificate must be renewed.
@@ -512,3 +514,28 @@ class Heartbeat:
             seq += 1
             yield Reading("beat", {"boot": self._boot, "seq": seq})
             await asyncio.sleep(HEARTBEAT_S)
+
+
+def with_processes(
+    report: DeviceReport, found: Mapping[str, Processes], status: NodeStatus, root: Path
+) -> DeviceReport:
+    """Add the processes to the GPUs that have a current count. `root` contains /proc. May block."""
+    roles = {spare.pid: "spare" for spare in status.spares if spare.connected}
+    roles |= {rank.pid: f"{rank.job}/{rank.rank}" for rank in status.ranks if rank.connected}
+    listed = {
+        name: replace(
+            gpu, processes=[_gpu_process(pid, mib, roles.get(pid, ""), root) for pid, mib in found[name]]
+        )
+        for name, gpu in report.devices.items()
+        if name in found and "processes" in gpu.values
+    }
+    return replace(report, devices=report.devices | listed)
+
+
+def _gpu_process(pid: int, mem_used_mib: int | None, role: str, root: Path) -> GpuProcess:
+    folder, name, user = root / "proc" / str(pid), "", ""
+    with contextlib.suppress(OSError, KeyError):  # it has ended, is hidden, or its user has no name here
+        name = (folder / "comm").read_text(errors="replace").strip()
+        user = str(folder.stat().st_uid)
+        user = pwd.getpwuid(int(user)).pw_name
+    return GpuProcess(pid=pid, mem_used_mib=mem_used_mib, name=name, user=user, role=role)

@@ -161,15 +161,16 @@ class Home:
 
 def boot_id(sysroot: str) -> str:
     """Return the kernel's boot ID, or "" if there is none."""
-    return _read_line(Path(sysroot) / "proc/sys/kernel/random/boot_id")
+    return read_line(Path(sysroot) / "proc/sys/kernel/random/boot_id")
 
 
 def chassis_serial(config: AgentConfig) -> str:
     """Return the chassis serial from agent.toml or the firmware, or "" if neither has one."""
-    return config.serial or _read_line(Path(config.sysroot) / "sys/class/dmi/id/product_serial")
+    return config.serial or read_line(Path(config.sysroot) / "sys/class/dmi/id/product_serial")
 
 
-def _read_line(path: Path) -> str:
+def read_line(path: Path) -> str:
+    """Return a small file's text, or "" if it is unreadable."""
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

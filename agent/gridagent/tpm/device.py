@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from gridagent.errors import OpFailed, Refused
-from gridagent.home import AgentConfig
+from gridagent.home import AgentConfig, read_line
 from gridagent.tpm import endorsement
 from gridagent.tpm.tools import Tools
 from gridagent.wire import NodeStatus
@@ -103,19 +103,12 @@ class Tpm:
 
 def versions(sysroot: Path, driver: str) -> dict[str, list[str]]:
     """Return the distinct versions of driver, kernel and firmware; "" stands for an unreadable GPU's."""
-    nvidia = [_read(path / "information") for path in sysroot.glob("proc/driver/nvidia/gpus/*")]
-    amd = [_read(path / "vbios_version") for path in sysroot.glob("sys/bus/pci/drivers/amdgpu/*:*")]
+    nvidia = [read_line(path / "information") for path in sysroot.glob("proc/driver/nvidia/gpus/*")]
+    amd = [read_line(path / "vbios_version") for path in sysroot.glob("sys/bus/pci/drivers/amdgpu/*:*")]
     found = {
-        "driver": [_read(sysroot / "sys/module/nvidia/version") or driver],
-        "bios": [_read(sysroot / "sys/class/dmi/id/bios_version")],
+        "driver": [read_line(sysroot / "sys/module/nvidia/version") or driver],
+        "bios": [read_line(sysroot / "sys/class/dmi/id/bios_version")],
         "vbios": ["".join(re.findall(r"Video BIOS:[ \t]*(\S+)", text)) for text in nvidia] + amd,
-        "kernel": [_read(sysroot / "proc/sys/kernel/osrelease")],
+        "kernel": [read_line(sysroot / "proc/sys/kernel/osrelease")],
     }
     return {name: sorted({text[:100] for text in texts}) for name, texts in found.items() if any(texts)}
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""

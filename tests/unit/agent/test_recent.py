@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from gridagent.daemon import with_processes
 from gridagent.signals.recent import KEPT, XIDS_MAX, RecentDevices
-from gridagent.telemetry.gpu.owners import with_processes
 from gridagent.wire import DeviceReport
 
 

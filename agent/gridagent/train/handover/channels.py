@@ -37,8 +37,8 @@ class Channels:
         handover: str,
         members: Sequence[wire.Member],
         until_s: float,
-        on_message: Callable[[str, dict[str, Any]], None],
-        on_lost: Callable[[str], None],
+        on_message: Callable[[str, dict[str, Any]], None] = lambda *_: None,
+        on_lost: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._handover = handover
         self._members = {(member.role, member.rank) for member in members}

@@ -49,7 +49,7 @@ class Standbys:
         request = msgspec.convert(args, wire.Shadow)
         source, target = request.members
         until_s, command = time.monotonic() + request.ttl_s, command_progress.current()
-        channels = Channels(request.handover, request.members, until_s, lambda *_: None, lambda _: None)
+        channels = Channels(request.handover, request.members, until_s)
         command.watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         if self._runtime.identity.session_id == target.session:
             return wire.plain(self._follow(request, channels))

@@ -75,5 +75,4 @@ class Receiver:
 
 
 def _channels(order: wire.Startup) -> Channels:
-    until_s = time.monotonic() + order.ttl_s
-    return Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+    return Channels(order.handover, order.members, time.monotonic() + order.ttl_s)

@@ -154,7 +154,7 @@ class Proofs:
             return wire.plain(
                 self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
             )
-        channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+        channels = Channels(order.handover, order.members, until_s)
         command_progress.current().watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         is_target = self._runtime.identity.session_id == target.session
         try:
