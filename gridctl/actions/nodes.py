@@ -3,6 +3,8 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from gridctl.actions.verb import DISRUPTIVE, REVERSIBLE, Param, Verb
 from gridctl.client import routes
 from gridctl.model.cluster.hostlist import expand
@@ -42,6 +44,12 @@ def _collect(client: "Client", name: str, gate: Gate, value: Path) -> CollectedE
 def _collected(_: str, found: CollectedEvidence) -> str:
     missing = f"{len(found.missing_items)} of {len(found.items)} missing"
     return f"{found.node}: evidence saved to {found.file}; {missing}"
+
+
+def _rehearse(client: "Client", name: str, gate: Gate, request: RehearsalRequest | None = None) -> Rehearsal:
+    return client.request(
+        routes.REHEARSAL_START, replace(request or RehearsalRequest(nodes=expand(name)), gate=gate)
+    )
 
 
 def preview_rehearsal(client: "Client", nodes: list[str]) -> Rehearsal:
@@ -91,9 +99,7 @@ REHEARSE: Verb[Rehearsal] = Verb(
     "try a swap, a kill and a restore on idle nodes",
     DISRUPTIVE,
     "rehearse --nodes {name}",
-    lambda client, name, gate: client.request(
-        routes.REHEARSAL_START, RehearsalRequest(nodes=expand(name), gate=gate)
-    ),
+    _rehearse,
     lambda _, started: f"{started.id} started",
     unknown_node,
     opens="rehearsals",

@@ -1,14 +1,10 @@
 """Apply a plan, and abort, roll back or resume its run."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from gridctl.actions.verb import DISRUPTIVE, Verb
 from gridctl.model.display.live import Picture
 from gridctl.model.runs import Run
-
-if TYPE_CHECKING:
-    pass
 
 
 def _run(picture: Picture, name: str) -> Run | None:

@@ -49,6 +49,11 @@ class Param:
         """Return an option without a value, which the console asks for as no or yes."""
         return cls(name, label, option, "no", _NO_YES, parse="yes".__eq__)
 
+    @property
+    def is_flag(self) -> bool:
+        """Return whether it is an option without a value."""
+        return self.choices == _NO_YES
+
     def read(self, text: str) -> Any:
         """Return the value of a text; None if an optional one is empty. Raises `UsageError`."""
         if not text:
@@ -64,7 +69,7 @@ class Param:
 
     def words(self, text: str) -> list[str]:
         """Return how the command line is given this text."""
-        if self.choices == _NO_YES:
+        if self.is_flag:
             return [self.option] * (text == "yes")
         return [*self.option.split(), self.spell(text)] if text else []
 

@@ -1,25 +1,23 @@
-"""Apply a plan and follow its run. Progress goes to stderr, the result to stdout and the exit code."""
+"""Show plans, dry runs and runs, and follow a run: its progress goes to stderr, its result to stdout."""
 
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Annotated
 
 import typer
 
-from gridctl.cli import complete
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, to_gate
-from gridctl.cli.dry_run import calls_page
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, display_width, escape, print_notice, wrap
-from gridctl.cli.page import Page, local_time, present, print_preview, to_full_builtins
-from gridctl.errors import NoResponse, Refused
+from gridctl.cli.page import Page, local_time, present, to_full_builtins
+from gridctl.common.cells import flatten
+from gridctl.errors import NoResponse
+from gridctl.model.display.plan_text import evidence, verdict
 from gridctl.model.display.units import duration
-from gridctl.model.plans import Plan
-from gridctl.model.runbooks import REJOIN, RESET
+from gridctl.model.plans import DryCall, Plan
+from gridctl.model.runbooks import REJOIN
 from gridctl.model.runs import ENDS, Run, StepRun
 
 #: A step's progress is printed once in this time.
@@ -34,8 +32,76 @@ STEPS = (
     Column("text", lambda s: s.error or s.text, wraps=True),
 )
 
-PlanId = Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)]
-Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
+MOVES = (
+    Column("rank", lambda m: m.rank),
+    Column("from", lambda m: m.origin or m.source.node),
+    Column("state_from", lambda m: m.source.state_from or m.source.node),
+    Column("to", lambda m: m.target.node),
+    Column("gpus", lambda m: m.gpus),
+)
+PLANNED_STEPS = (
+    Column("step", lambda s: s.name),
+    Column("calls", lambda s: len(s.calls)),
+    Column("undone_by", lambda s: sorted({call.kind for call in s.inverse})),
+    Column("deadline_s", lambda s: s.deadline_s, duration),
+    Column("text", lambda s: s.text, wraps=True),
+)
+BLOCKERS = (Column("code", lambda b: b.code), Column("text", lambda b: b.text, wraps=True))
+RANKING = (
+    Column("node", lambda r: r.node),
+    Column("behind_for", lambda r: r.behind, label="ranked lower because"),
+    Column("reasons", lambda r: ", ".join(r.reasons), wraps=True),
+)
+SOURCES = (
+    Column("source", lambda s: s.name),
+    Column("chosen", lambda s: s.chosen),
+    Column("steps_lost", lambda s: s.steps_lost),
+    Column("text", lambda s: s.text, wraps=True),
+)
+CALLS = (
+    Column("step", lambda c: c.step),
+    Column("when", lambda c: c.when),
+    Column("method", lambda c: c.method),
+    Column("url", lambda c: c.url),
+    Column("kind", lambda c: c.kind),
+    Column("args", lambda c: c.args),
+)
+CALLS_SHOWN = (
+    *CALLS[:2],
+    Column("call", lambda c: " ".join(filter(None, (c.method, c.url, c.kind, flatten(c.args)))), wraps=True),
+)
+
+
+def plan_page(plan: Plan, why_not: str = "") -> Page:
+    """Return a plan's page: its verdict, then the evidence. `why_not`: why the plan is only a preview."""
+    facts = [*evidence(plan), ("expires", local_time(plan.expires_unix_s)), ("digest", plan.digest)]
+    below = [
+        Page(data=None, columns=MOVES, items=plan.moves, title=plan.traits.moves_title),
+        Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
+        Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
+        Page(
+            data=None,
+            columns=BLOCKERS,
+            items=plan.blockers,
+            title="What you accept" if plan.traits.restarts else "Why it would not be bit-identical",
+        ),
+    ]
+    return Page(
+        data=to_full_builtins(plan),
+        columns=PLANNED_STEPS,
+        items=plan.steps,
+        verdict=verdict(plan, time.time(), why_not),
+        facts=facts,
+        below=below,
+        title="Steps",
+    )
+
+
+def calls_page(calls: Sequence[DryCall]) -> Page:
+    """Return a page with one row per call, in order."""
+    return Page(
+        data=[to_full_builtins(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN
+    )
 
 
 def _took_s(step: StepRun) -> float | None:
@@ -74,40 +140,6 @@ def _result(run: Run) -> str:
     how = "grew onto" if run.grows else f"moved from {run.node} to"
     moved = f"{run.job}: {how} {', '.join(run.targets)}; the cutover's pause {pause}."
     return f"{moved} Bit-identical: {run.assurance}."
-
-
-def confirm_and_apply(
-    console: Console,
-    plan_id: str,
-    runbook: str,
-    page: Callable[[Plan], Page],
-    reason: str,
-    form: Format | None,
-    *,
-    yes: bool,
-    dry_run: bool,
-    detach: bool,
-    brief: bool = False,
-) -> Run | None:
-    """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run.
-
-    Without a `form`, a run that succeeds is not printed.
-    """
-    if not dry_run:
-        console.require_writable("apply a plan")
-    plan = console.controller.get("plan", plan_id, Plan)
-    if (plan.runbook == RESET) != (runbook == RESET):
-        raise Refused(
-            "bad-request", f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
-        )
-    if dry_run:
-        present(calls_page(console.controller.dry_run(plan.id)), form or Format.table)
-        return None
-    if not yes and sys.stdin.isatty():
-        print_preview(page(plan))
-    confirmation = consent(plan.name, yes=yes, reason=reason)
-    run = console.controller.apply(plan.id, to_gate(confirmation, plan.digest))
-    return follow(console, run, form, detach=detach, brief=brief)
 
 
 def _report_news(run: Run, reported: dict[str, str]) -> None:
@@ -186,6 +218,8 @@ def follow(
     console: Console, run: Run, form: Format | None, *, detach: bool = False, brief: bool = False
 ) -> Run:
     """Wait until a run ends or needs an operator, and return it. `brief` leaves out its steps.
+
+    Without a `form`, a run that succeeds is not printed.
 
     Raises:
         typer.Exit: the run did not complete, or the wait was interrupted.

@@ -8,11 +8,11 @@ import typer
 from gridctl.actions import attestation
 from gridctl.cli import complete
 from gridctl.cli.commands.recover import Node
-from gridctl.cli.confirm import check_can_confirm, consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, age, listing, present, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
 from gridctl.model.security.attestation import BASELINE, MODES, Attestations
 
@@ -54,46 +54,41 @@ def status(
 
 
 @app.command()
-def verify(context: typer.Context, nodes: Nodes = None, output: Output = Format.table) -> None:
+@changes(_QUOTE, confirmed=False)
+def verify(change: Change, nodes: Nodes = None) -> None:
     """Judge a fresh quote of each node; exit with 7 unless all are attested."""
-    console = Console.of(context)
-    console.require_writable(_QUOTE)
-    found = attestation.verify(console.controller, " ".join(nodes or ()))
-    _present(found, output)
+    found = change.run(attestation.VERIFY, " ".join(nodes or ()))
+    _present(found, change.output)
     if not (found.nodes and all(verdict.attested for verdict in found.nodes)):
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 
 @app.command()
+@changes(_QUOTE)
 def baseline(
-    context: typer.Context,
+    change: Change,
     nodes: Nodes = None,
     save: Annotated[bool, typer.Option("--save", help="Add the values to policy.toml.")] = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Print reference values for policy.toml, from nodes that you know to be good.
 
     Nodes that booted alike share one reference. A node that departs from its references must be named.
     Exits with 7 if a node was left out.
     """
-    console = Console.of(context)
-    console.require_writable(_QUOTE)
+    change.check_writable()
     if save:
-        check_can_confirm(yes=yes, reason=reason)
-    elif yes:
+        change.begin()
+    elif change.yes:
         raise UsageError("without --save there is nothing to confirm: add it to write to policy.toml")
-    found = attestation.measure(console.controller, " ".join(nodes or ()))
-    if output is Format.table:
+    found = attestation.measure(change.client, " ".join(nodes or ()))
+    if change.output is Format.table:
         emit("".join(f"\n{reference.as_toml()}" for reference in found.references))
     else:
-        present(listing(found.references, _REFERENCES, ""), output)
+        change.show(listing(found.references, _REFERENCES, ""))
     for note in found.notes():
         print_notice(note)
     if found.references and save:
-        gate = to_gate(consent(BASELINE, yes=yes, reason=reason))
-        print_notice(attestation.save(console.controller, found.references, gate))
+        print_notice(attestation.save(change.client, found.references, change.confirm(BASELINE)))
     elif found.references:
         print_notice("not saved: add this to policy.toml, or repeat with --save")
     if found.failed:
@@ -101,12 +96,10 @@ def baseline(
 
 
 @app.command()
-def forget(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
+@changes("forget a TPM", output=False)
+def forget(change: Change, node: Node) -> None:
     """Forget which TPM a node has, after its board was replaced or it was renamed."""
-    console = Console.of(context)
-    console.require_writable("forget a TPM")
-    gate = to_gate(consent(node, yes=yes, reason=reason))
-    print_notice(attestation.FORGET.call(console.controller, node, gate))
+    change.report(attestation.FORGET, node)
 
 
 def _present(found: Attestations, output: Format, where: str = "") -> None:

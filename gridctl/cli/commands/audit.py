@@ -14,6 +14,7 @@ from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, discard_blocked_output, emit, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -91,7 +92,8 @@ def _audit_page(found: "AuditResult") -> Page:
 
 
 @app.command()
-def checkpoint(context: typer.Context) -> None:
+@changes("sign the journal", confirmed=False, output=False)
+def checkpoint(change: Change) -> None:
     """Sign the journal's current position.
 
     Uses the audit key in the keyring, and creates it if there is none. The signature file is stored next
@@ -99,9 +101,8 @@ def checkpoint(context: typer.Context) -> None:
     """
     from gridctl.control.hosted import signatures
 
-    console = Console.of(context)
-    console.require_writable("sign the journal")
-    signed, text = signatures.sign(console.home)
+    change.check_writable()
+    signed, text = signatures.sign(change.console.home)
     print_notice(text)
     if not signed:
         raise typer.Exit(Exit.NOT_VERIFIED)

@@ -9,10 +9,10 @@ import typer
 from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import local_who, passphrase_from_file, prompt_passphrase
 from gridctl.cli.confirm import who
-from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
 from gridctl.home import Home
 from gridctl.model.display.units import size
@@ -48,14 +48,14 @@ SUMMARY = (
 
 
 @app.command()
+@changes("copy the fleet's keys", confirmed=False)
 def create(
-    context: typer.Context,
+    change: Change,
     path: Annotated[str, typer.Argument(help="Write this new file, or a dated file in this folder.")],
     passphrase_file: PassphraseFile = "",
     no_history: Annotated[
         bool, typer.Option("--no-history", help="Leave out the telemetry history and the evidence.")
     ] = False,
-    output: Output = Format.table,
 ) -> None:
     """Back up the home's keys, configuration, journal and history.
 
@@ -64,7 +64,7 @@ def create(
     from gridctl.backup import create as creating
     from gridctl.control.fleet.trust.admissions import record
 
-    home = _own_home(context, "copy the fleet's keys")
+    home = _own_home(change)
     if path == "-" or (path.endswith("/") and not Path(path).is_dir()):
         raise UsageError(f"there is no folder {path}: name a new file, or a folder that exists")
     target = creating.target_of(home, Path(path))
@@ -72,7 +72,7 @@ def create(
     name = local_who(home)
     summary = creating.create(home, target, passphrase, name, history=not no_history)
     record(home, "backup", summary.path, name)
-    _present(summary, output)
+    _present(summary, change.output)
     if summary.missing:
         print_notice("create one backup where the keyring is unlocked; later ones take its keys from there")
         raise typer.Exit(Exit.NOT_VERIFIED)
@@ -101,21 +101,17 @@ def verify(file: BackupFile, passphrase_file: PassphraseFile = "", output: Outpu
 
 
 @app.command()
-def restore(
-    context: typer.Context,
-    file: BackupFile,
-    passphrase_file: PassphraseFile = "",
-    output: Output = Format.table,
-) -> None:
+@changes("restore a backup", confirmed=False)
+def restore(change: Change, file: BackupFile, passphrase_file: PassphraseFile = "") -> None:
     """Restore a backup into this home, which must be empty.
 
     Set GRIDCTL_HOME to choose the place. The restored home takes no action until `gridctl thaw`.
     """
     from gridctl.backup import restore as restoring
 
-    home = _own_home(context, "restore a backup")
+    home = _own_home(change)
     restoring.check_empty(home)
-    _present(restoring.restore(file, read_passphrase(passphrase_file), home, who()), output)
+    _present(restoring.restore(file, read_passphrase(passphrase_file), home, who()), change.output)
 
 
 def read_passphrase(file: str, *, new: bool = False) -> str:
@@ -129,12 +125,11 @@ def read_passphrase(file: str, *, new: bool = False) -> str:
     return passphrase
 
 
-def _own_home(context: typer.Context, what: str) -> Home:
-    console = Console.of(context)
-    if console.home.context is not None:
-        raise UsageError(f"cannot {what} through a context: run this on the controller's machine")
-    console.require_writable(what)
-    return console.home
+def _own_home(change: Change) -> Home:
+    if change.console.home.context is not None:
+        raise UsageError(f"cannot {change.what} through a context: run this on the controller's machine")
+    change.check_writable()
+    return change.console.home
 
 
 def _present(summary: "Summary", output: Format) -> None:

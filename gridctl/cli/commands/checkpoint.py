@@ -14,26 +14,15 @@ from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.backup import PassphraseFile, read_passphrase
 from gridctl.cli.commands.keys import read_share
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.confirm import check_can_confirm, consent, who
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import (
-    Output,
-    Page,
-    age,
-    listing,
-    local_time,
-    present,
-    print_preview,
-    to_full_builtins,
-    where_option,
-)
+from gridctl.cli.page import Output, Page, age, listing, local_time, present, to_full_builtins, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.errors import UsageError
 from gridctl.model.display.units import size
 from gridctl.model.fleet import join_names
-from gridctl.model.plans import Gate
 from gridctl.model.recovery.checkpoints import (
     CheckpointRequest,
     Exported,
@@ -44,13 +33,8 @@ app = typer.Typer(
     no_args_is_help=True,
     help="Take, verify and restore encrypted checkpoints.\n\nThey restart a job of which no rank survives.",
 )
-for _command in (
-    checkpoint_schedule.start,
-    checkpoint_schedule.stop,
-    checkpoint_schedule.now,
-    checkpoint_schedule.advise,
-):
-    app.command()(_command)
+for _name in ("start", "stop", "now", "advise"):
+    app.command(_name)(getattr(checkpoint_schedule, _name))
 
 Name = Annotated[
     str, typer.Argument(metavar="CHECKPOINT", help="Specify JOB (its newest), JOB@STEP, or an ID.")
@@ -170,28 +154,25 @@ def diff(
 
 
 @app.command()
+@changes("release keys", confirmed=False)
 def verify(
-    context: typer.Context,
+    change: Change,
     name: Name,
     on: Annotated[
         str, typer.Option(metavar="NODE", help="Run the sandbox on this node (default: an idle node).")
     ] = "",
-    output: Output = Format.table,
 ) -> None:
     """Verify a checkpoint by training one step from it.
 
     Reads every copy, then runs the job's script for one step in a scratch process.
     """
-    console = Console.of(context)
-    console.require_writable("release keys")
-    _report_trials(
-        checkpoints.VERIFY.call(console.controller, name, Gate(who=who()), on=on), "verified", output
-    )
+    _report_trials(change, change.run(checkpoints.VERIFY, name, on=on), "verified")
 
 
 @app.command()
+@changes("make changes to {}", dry_run=PreviewOnly)
 def restore(
-    context: typer.Context,
+    change: Change,
     name: Name,
     into: Annotated[
         str, typer.Option(metavar="JOB", help="Restore into this waiting job, if its name differs.")
@@ -199,10 +180,6 @@ def restore(
     force: Annotated[
         bool, typer.Option("--force", help="Restore despite suspect statistics or a revoked signer.")
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PreviewOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Resume a job from a checkpoint.
 
@@ -210,23 +187,18 @@ def restore(
     digests and run a trial step before they train. With JOB alone, an older checkpoint is used if the
     newest is unusable.
     """
-    console = Console.of(context)
-    planned = listing(
-        checkpoints.RESTORE.call(console.controller, name, None, into=into, force=force), TRIALS, ""
-    )
-    if dry_run:
-        return present(planned, output)
-    confirmation = _confirm(console, planned, into or name.partition("@")[0], reason, yes=yes)
-    return _report_trials(
-        checkpoints.RESTORE.call(console.controller, name, confirmation, into=into, force=force),
-        "restored",
-        output,
-    )
+    planned = listing(checkpoints.RESTORE.call(change.client, name, None, into=into, force=force), TRIALS, "")
+    if change.dry_run:
+        change.show(planned)
+        return
+    gate = change.confirm(checkpoints.RESTORE.confirms(name, {"into": into}), planned)
+    _report_trials(change, change.run(checkpoints.RESTORE, name, gate, into=into, force=force), "restored")
 
 
 @app.command()
+@changes("make changes to {}", dry_run=PreviewOnly)
 def export(
-    context: typer.Context,
+    change: Change,
     name: Name,
     folder: Annotated[Path, typer.Argument(help="Create this folder, on this machine.")],
     form: Annotated[
@@ -253,10 +225,6 @@ def export(
     force: Annotated[
         bool, typer.Option("--force", help="Export despite a rejection or a revoked signer.")
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PreviewOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Write a checkpoint, unencrypted, in a format that needs no gridctl.
 
@@ -269,11 +237,7 @@ def export(
         raise UsageError("an offline export needs both --backup FILE and --from FOLDER or URL")
     if module and form is ExportFormat.dcp:
         raise UsageError("--module needs --format safetensors: a DCP folder has all modules")
-    console, request, folder = (
-        Console.of(context),
-        CheckpointRequest(name=name, force=force),
-        folder.absolute(),
-    )
+    request, folder = CheckpointRequest(name=name, force=force), folder.absolute()
     exporting.check_possible(folder, form)
     with contextlib.ExitStack() as cleanup:
         source: offline.OfflineSource | exporting.ControllerSource
@@ -283,13 +247,13 @@ def export(
                 offline.opened(backup, read_passphrase(passphrase_file), stores, given)
             )
         else:
-            source = exporting.ControllerSource(console.controller)
+            source = exporting.ControllerSource(change.client)
         found = source.find(request)
         page = listing([replace(found, copies=[], needs=[])], CHECKPOINTS, "")
-        if dry_run:
-            return present(page, output)
+        if change.dry_run:
+            return change.show(page)
         print_notice(f"{folder} will hold {found.id} unencrypted" + f"; {found.why}" * bool(found.why))
-        gate = _confirm(console, page, found.job, reason, yes=yes)
+        gate = change.confirm(found.job, page)
         request = replace(request, name=found.id, other=f"{form} in {folder}", gate=gate)
         wanted = Exported(
             checkpoint=found.id,
@@ -305,60 +269,54 @@ def export(
         )
     for text in done.notes:
         print_notice(text)
-    return present(Page(data=to_full_builtins(done), columns=EXPORTED, items=[done], vertical=True), output)
+    return change.show(Page(data=to_full_builtins(done), columns=EXPORTED, items=[done], vertical=True))
 
 
 @app.command()
+@changes("make changes to {}")
 def pin(
-    context: typer.Context,
+    change: Change,
     name: Name,
     yes: Yes = False,
     reason: Reason = "",
     remove: Annotated[bool, typer.Option("--remove", help="Remove the pin.")] = False,
-    output: Output = Format.table,
 ) -> None:
     """Protect a checkpoint from removal, except in memory."""
-    console = Console.of(context)
-    checkpoint = console.controller.request(routes.CHECKPOINT, CheckpointRequest(name=name))
-    gate = _confirm(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes)
-    found = (checkpoints.UNPIN if remove else checkpoints.PIN).call(console.controller, checkpoint.id, gate)
-    present(listing([found], CHECKPOINTS, ""), output)
+    checkpoint = change.client.request(routes.CHECKPOINT, CheckpointRequest(name=name))
+    gate = change.confirm(checkpoint.job, listing([checkpoint], CHECKPOINTS, ""))
+    found = change.run(checkpoints.UNPIN if remove else checkpoints.PIN, checkpoint.id, gate)
+    change.show(listing([found], CHECKPOINTS, ""))
 
 
 @app.command()
+@changes("make changes to {}", dry_run=PreviewOnly)
 def gc(
-    context: typer.Context,
+    change: Change,
     job: Job,
     keep: Annotated[
         int | None, typer.Option(min=1, help="Keep this many per tier (default: as scheduled).")
     ] = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PreviewOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Remove old checkpoints.
 
     Always keeps pinned checkpoints, the newest verified one, and the last one before a suspect step.
     """
-    console = Console.of(context)
-    found = checkpoints.PRUNE.call(console.controller, job, None, keep=keep or 0)
-    if found and not dry_run:
-        confirmation = _confirm(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
-        found = checkpoints.PRUNE.call(console.controller, job, confirmation, keep=keep or 0)
-    present(listing(found, REMOVALS, "nothing to remove"), output)
+    found = checkpoints.PRUNE.call(change.client, job, None, keep=keep or 0)
+    if found and not change.dry_run:
+        gate = change.confirm(job, listing(found, REMOVALS, ""))
+        found = change.run(checkpoints.PRUNE, job, gate, keep=keep or 0)
+    change.show(listing(found, REMOVALS, "nothing to remove"))
 
 
 @app.command()
-def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "") -> None:
+@changes("rotate a key", output=False)
+def rotate(change: Change, tenant: Tenant) -> None:
     """Create a new escrow key for a tenant.
 
     Older keys still decrypt their checkpoints until you run `retire`.
     """
-    console = Console.of(context)
-    console.require_writable("rotate a key")
-    request = CheckpointRequest(name=tenant, gate=to_gate(consent(tenant, yes=yes, reason=reason)))
-    for job in console.controller.request(routes.CHECKPOINT_KEY, request, verb="rotate"):
+    request = CheckpointRequest(name=tenant, gate=change.confirm(tenant))
+    for job in change.client.request(routes.CHECKPOINT_KEY, request, verb="rotate"):
         print_notice(
             f"to switch {job} to the new key, run `gridctl checkpoint start {job}`,"
             f" and `gridctl replicate {job}` for snapshots"
@@ -367,8 +325,9 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
 
 
 @app.command()
+@changes("make changes to {}", dry_run=PreviewOnly, output=False)
 def retire(
-    context: typer.Context,
+    change: Change,
     tenant: Tenant,
     yes: Yes = False,
     reason: Reason = "",
@@ -382,25 +341,17 @@ def retire(
 
     Checkpoints encrypted under the destroyed keys can never be read again.
     """
-    console, request = Console.of(context), CheckpointRequest(name=tenant, force=force)
-    unreadable = console.controller.request(routes.CHECKPOINT_KEY, request, verb="retire")
+    request = CheckpointRequest(name=tenant, force=force)
+    unreadable = change.client.request(routes.CHECKPOINT_KEY, request, verb="retire")
     page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
-    if not dry_run:
-        confirmation = _confirm(console, page, tenant, reason, yes=yes)
-        console.controller.request(routes.CHECKPOINT_KEY, replace(request, gate=confirmation), verb="retire")
+    if not change.dry_run:
+        gate = change.confirm(tenant, page)
+        change.client.request(routes.CHECKPOINT_KEY, replace(request, gate=gate), verb="retire")
         print_notice("earlier backups still hold the destroyed keys: create a new one, and delete those")
-    present(page, Format.table)
+    change.show(page)
 
 
-def _confirm(console: Console, page: Page, name: str, reason: str, *, yes: bool) -> Gate:
-    console.require_writable(f"make changes to {name}")
-    check_can_confirm(yes=yes, reason=reason)
-    if not yes:
-        print_preview(page)
-    return to_gate(consent(name, yes=yes, reason=reason))
-
-
-def _report_trials(trials: list[Trial], expected: str, form: Format) -> None:
-    present(listing(trials, TRIALS, ""), form)
+def _report_trials(change: Change, trials: list[Trial], expected: str) -> None:
+    change.show(listing(trials, TRIALS, ""))
     if trials[-1].outcome != expected:
         raise typer.Exit(Exit.NOT_VERIFIED)

@@ -8,10 +8,10 @@ from gridagent.common.plural import plural
 from gridctl.actions import cadence
 from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
-from gridctl.cli.context import Console, Reason, Yes, time_option
-from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
+from gridctl.cli.context import Console, time_option
+from gridctl.cli.output import Column
+from gridctl.cli.page import Page, print_preview, to_full_builtins
+from gridctl.cli.runner import Change, applies, changes, command_for
 from gridctl.errors import GridctlError
 from gridctl.model.display.units import duration, money
 from gridctl.model.price import ASSUMED, dollars
@@ -29,8 +29,9 @@ def _every_nth_option(where: str) -> Any:
     return typer.Option(min=0, max=10**9, metavar="N", help=f"Also write every Nth {where}; 0 disables.")
 
 
+@applies
 def start(
-    context: typer.Context,
+    change: Change,
     job: Job,
     every: Annotated[
         str, typer.Option(metavar="STEPS|TIME", help="Set the interval: 500 (steps), 90s, 5m, 1h.")
@@ -46,68 +47,50 @@ def start(
     keep: Annotated[
         int | None, typer.Option(min=1, max=10**9, help="Keep this many per tier (initially 3).")
     ] = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Start checkpointing a running job, or change its schedule.
 
     Options that are not given keep their current values.
     """
-    given: dict[str, Any] = {
+    counts = {
         "memory_each": memory_each,
         "erasure_each": erasure_each,
         "object_each": object_each,
+        "keep": keep,
     }
-    given = {name: value for name, value in {**given, "keep": keep}.items() if value is not None}
+    given: dict[str, Any] = {name: value for name, value in counts.items() if value is not None}
     try:
         given["every"] = cadence.parse_interval(every) if every else None
         given["code"] = cadence.parse_code(code) if code else None
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    plan_and_apply(context, cadence.START, job, reason, output, yes=yes, dry_run=dry_run, **given)
+    change.plan_and_apply(cadence.START, job, **given)
 
 
-def stop(
-    context: typer.Context,
-    job: Job,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
-) -> None:
-    """Stop checkpointing a job; existing checkpoints are kept."""
-    plan_and_apply(context, cadence.STOP, job, reason, output, yes=yes, dry_run=dry_run)
+stop = command_for(cadence.STOP, "Stop checkpointing a job; existing checkpoints are kept.", job=Job)
 
 
-def now(
-    context: typer.Context,
-    job: Job,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
-) -> None:
-    """Write one checkpoint at the job's next step boundary.
-
-    It goes to every tier of the job's schedule, and training continues. The job needs no schedule.
-    """
-    plan_and_apply(context, cadence.NOW, job, reason, output, yes=yes, dry_run=dry_run)
+now = command_for(
+    cadence.NOW,
+    "Write one checkpoint at the job's next step boundary.\n\n"
+    "It goes to every tier of the job's schedule, and training continues. The job needs no schedule.",
+    job=Job,
+)
 
 
-def _price(context: typer.Context) -> float:
+def _price(console: Console) -> float:
     """Return the site's price of a GPU-hour, or 0: advice without a job needs no fleet."""
     from gridctl.control.hosted import config
 
     try:
-        return config.policy(Console.of(context).home).price_usd_per_gpu_h
+        return config.policy(console.home).price_usd_per_gpu_h
     except GridctlError:
         return 0.0
 
 
+@changes("apply a plan")
 def advise(
-    context: typer.Context,
+    change: Change,
     job: Annotated[
         str,
         typer.Argument(help="Advise on this job. Without one, give --mtti and --stall; no fleet is needed."),
@@ -120,9 +103,6 @@ def advise(
     apply: Annotated[
         bool, typer.Option("--apply", help="Apply the simulation's interval to the job.")
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Recommend a checkpoint interval.
 
@@ -130,11 +110,11 @@ def advise(
     """
     if not job and (apply or mtti is None or stall is None):
         raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
-    job = job_names.resolve(Console.of(context), job, yes=yes)
-    client = Console.of(context).controller if job else None
-    conditions, found = cadence.ADVISE.call(
-        client, job, None, mtti=mtti, stall=stall, restart=restart, price=None if job else _price(context)
-    )
+    job = job_names.resolve(change.console, job, yes=change.yes)
+    client = change.client if job else None
+    given = {"mtti": mtti, "stall": stall, "restart": restart}
+    price = None if job else _price(change.console)
+    conditions, found = cadence.ADVISE.call(client, job, None, price=price, **given)
     price = f"at {money(conditions.usd_per_gpu_h)}/GPU-h" if conditions.usd_per_gpu_h else ASSUMED
     basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"
     facts = [
@@ -153,7 +133,7 @@ def advise(
         {"conditions": to_full_builtins(conditions), "advice": to_full_builtins(found)}, ADVICE, found, facts
     )
     if not apply:
-        return present(page, output)
+        return change.show(page)
     print_preview(page)
     every = {"every_s": cadence.best_interval_s(found)}
-    return plan_and_apply(context, cadence.START, job, reason, output, yes=yes, dry_run=False, every=every)
+    return change.plan_and_apply(cadence.START, job, every=every)

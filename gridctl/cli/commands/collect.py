@@ -8,16 +8,16 @@ import typer
 from gridagent.common.plural import plural
 from gridctl.actions import nodes as node_actions
 from gridctl.cli import complete
-from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
-from gridctl.cli.dry_run import calls_page
-from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, Page, local_time, present, to_full_builtins
+from gridctl.cli.follow import calls_page
+from gridctl.cli.output import Column, print_notice
+from gridctl.cli.page import Page, local_time, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import Refused
 from gridctl.model.display.units import size
 from gridctl.model.fleet import Node
 from gridctl.model.health.evidence import CollectedEvidence
-from gridctl.model.plans import DryCall, Gate
+from gridctl.model.plans import DryCall
 from gridctl.model.runs import Incident
 
 ITEMS = (
@@ -28,8 +28,9 @@ ITEMS = (
 )
 
 
+@changes("collect evidence", confirmed=False, dry_run=DryRun)
 def collect(
-    context: typer.Context,
+    change: Change,
     target: Annotated[
         str,
         typer.Argument(
@@ -39,8 +40,6 @@ def collect(
         ),
     ],
     out: Annotated[Path, typer.Option("--out", help="Write the archive to this directory.")] = Path("."),
-    dry_run: DryRun = False,
-    output: Output = Format.table,
 ) -> None:
     """Collect evidence from a node.
 
@@ -49,13 +48,11 @@ def collect(
     a node's is collected each time. Secrets are redacted by name. An unreachable node is reported (exit
     code 5) and is not retried later.
     """
-    console = Console.of(context)
-    if dry_run:
-        present(calls_page(_calls(console, target)), output)
+    if change.dry_run:
+        change.show(calls_page(_calls(change.console, target)))
         return
-    console.require_writable("collect evidence")
-    found = node_actions.COLLECT.call(console.controller, target, Gate(who=who()), value=out)
-    present(_page(found), output)
+    found = change.run(node_actions.COLLECT, target, value=out)
+    change.show(_page(found))
     missing = (
         f"; {len(found.missing_items)} of {plural(len(found.items), 'item')} missing"
         if found.missing_items

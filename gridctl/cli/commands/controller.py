@@ -5,10 +5,11 @@ from typing import Annotated
 import typer
 
 from gridctl.cli.commands.watch import Listen
-from gridctl.cli.confirm import consent, who
-from gridctl.cli.context import Console, Reason, Yes
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, local_time, present
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.common import contexts
 from gridctl.model.display.lag import lag_warning
@@ -72,11 +73,10 @@ def start(context: typer.Context, listen: Listen = "") -> None:
 
 
 @app.command()
+@changes("stop the controller", output=False)
 def stop(
-    context: typer.Context,
+    change: Change,
     force: Annotated[bool, typer.Option("--force", help="Interrupt the runs in progress.")] = False,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Stop the controller until `controller start` or `watch`.
 
@@ -85,13 +85,12 @@ def stop(
     """
     from gridctl.client.spawn import stop_running
 
-    console = Console.of(context)
-    if remote := console.home.context:
-        console.require_writable("stop the controller")
-        reason = consent(remote.name, yes=yes, reason=reason).reason
-    elif console.read_only_flag:  # not fleet.toml's setting: lifting that takes a restart
-        console.require_writable("stop the controller")
-    pid = stop_running(console.home, StopRequest(who=who(), reason=reason, force=force))
+    reason = change.reason
+    if remote := change.console.home.context:
+        reason = change.confirm(remote.name).reason
+    elif change.console.read_only_flag:  # not fleet.toml's setting: lifting that takes a restart
+        change.check_writable()
+    pid = stop_running(change.console.home, StopRequest(who=who(), reason=reason, force=force))
     done = f"controller {pid} stopped" if pid else "no controller was running"
     print_notice(
         f"{done}; it stays stopped until `gridctl controller start` or `gridctl watch` on its machine"

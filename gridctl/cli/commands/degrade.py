@@ -6,10 +6,7 @@ import typer
 
 from gridctl.actions import planning
 from gridctl.cli.commands.recover import Job, Node
-from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
-from gridctl.cli.context import Reason, Yes
-from gridctl.cli.output import Format
-from gridctl.cli.page import Output
+from gridctl.cli.runner import Change, applies
 
 app = typer.Typer(no_args_is_help=True, help="Reduce a node's work or power instead of swapping it.")
 
@@ -17,8 +14,9 @@ Restore = Annotated[bool, typer.Option("--restore", help="Restore the original s
 
 
 @app.command()
+@applies
 def shares(
-    context: typer.Context,
+    change: Change,
     job: Job,
     rank: Annotated[int | None, typer.Option(min=0, help="Take work from this slow rank.")] = None,
     speed: Annotated[
@@ -26,10 +24,6 @@ def shares(
         typer.Option(min=0.01, max=1, help="Set its speed relative to the others (default: measured)."),
     ] = None,
     restore: Restore = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Move micro-batches from a slow rank to the others.
 
@@ -37,23 +31,19 @@ def shares(
     """
     if restore != (rank is None):
         raise typer.BadParameter("give either --rank or --restore")
-    slow = {"rank": -1 if rank is None else rank, "speed": speed or 0.0}
-    plan_and_apply(context, planning.DEGRADE, job, reason, output, yes=yes, dry_run=dry_run, **slow)
+    change.plan_and_apply(planning.DEGRADE, job, rank=-1 if rank is None else rank, speed=speed or 0.0)
 
 
 @app.command()
+@applies
 def power(
-    context: typer.Context,
+    change: Change,
     node: Node,
     watts: Annotated[int | None, typer.Option(min=1, max=100_000, help="Set this limit on each GPU.")] = None,
     gpu: Annotated[
         list[int] | None, typer.Option(min=0, help="Limit only this GPU; repeatable (default: all).")
     ] = None,
     restore: Restore = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Lower the power limit of a node's GPUs.
 
@@ -61,15 +51,6 @@ def power(
     """
     if restore != (watts is None):
         raise typer.BadParameter("give either --watts or --restore")
-    devices = [f"gpu:{index}" for index in gpu or []]
-    plan_and_apply(
-        context,
-        planning.CAP,
-        node,
-        reason,
-        output,
-        yes=yes,
-        dry_run=dry_run,
-        devices=devices,
-        limit_w=watts or 0,
+    change.plan_and_apply(
+        planning.CAP, node, devices=[f"gpu:{index}" for index in gpu or []], limit_w=watts or 0
     )

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gridctl.cli.commands.swap import plan_page
 from gridctl.cli.commands.tui import require_terminal
 from gridctl.cli.confirm import check_can_confirm, consent
 from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
+from gridctl.cli.follow import plan_page
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, present, print_preview
 from gridctl.errors import GridctlError

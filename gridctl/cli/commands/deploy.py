@@ -15,6 +15,7 @@ from gridctl.cli import complete, job_names
 from gridctl.cli.commands.trust import change_trust
 from gridctl.cli.context import Console, seconds
 from gridctl.cli.output import emit, print_notice
+from gridctl.cli.runner import Change, changes
 from gridctl.deploy.firewall import PORTS, rules_for
 from gridctl.errors import GridctlError, NoResponse, UsageError
 from gridctl.home import Home
@@ -29,8 +30,9 @@ _NO_ADDRESS = "the controller has no address yet: run `gridctl controller start 
 
 
 @app.command()
+@changes("enrol nodes or install a unit", confirmed=False, output=False)
 def systemd(
-    context: typer.Context,
+    change: Change,
     folder: Folder = FOLDER,
     nodes: Annotated[
         str, typer.Option(metavar="HOSTLIST", help="Put a join token for these nodes into their script.")
@@ -59,12 +61,12 @@ def systemd(
     from gridctl.config.files import load_fleet
     from gridctl.deploy import systemd as units
 
-    console, ttl_s = Console.of(context), seconds(ttl)
-    console.require_local("write the controller's unit")
-    home, listen = console.home, _listen_address(console.home)
+    ttl_s = seconds(ttl)
+    change.console.require_local("write the controller's unit")
+    home, listen = change.console.home, _listen_address(change.console.home)
     if nodes or slurm or install:
-        if nodes or slurm or console.read_only_flag:  # a read-only fleet needs a controller too
-            console.require_writable("enrol nodes or install a unit")
+        if nodes or slurm or change.console.read_only_flag:  # a read-only fleet needs a controller too
+            change.check_writable()
         load_fleet(home)  # says what to do without one
         if not listen:
             raise UsageError(_NO_ADDRESS)
@@ -73,7 +75,7 @@ def systemd(
     _write(folder, {})  # fail before a token exists
     token, hosts = "", "NODES"
     if nodes or slurm:
-        made = change_trust(console, "enroll", TrustRequest(name=nodes, slurm=slurm, ttl_s=ttl_s))
+        made = change_trust(change.console, "enroll", TrustRequest(name=nodes, slurm=slurm, ttl_s=ttl_s))
         token, hosts = made.token, made.nodes or nodes
         print_notice(f"install-agent.sh holds a secret token, valid for {ttl}. {made.notice}".strip())
     _write(folder, {f"{service.name}.service": service.unit for service in (controller, agent)})

@@ -10,11 +10,11 @@ from gridctl.actions import fabric
 from gridctl.cli import complete
 from gridctl.cli.commands.attest import Nodes
 from gridctl.cli.commands.recover import Node
-from gridctl.cli.confirm import check_can_confirm, consent
-from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
+from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, age, listing, present, to_full_builtins, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import UsageError
 from gridctl.model.cluster.fabric import LOAD, Fabric, FabricQuery, bandwidth_text, latency_text
 
@@ -70,71 +70,56 @@ def paths(
 
 
 @app.command()
+@changes("send probes")
 def check(
-    context: typer.Context,
+    change: Change,
     nodes: Nodes = None,
     to: To = "",
     load: Annotated[
         bool, typer.Option("--load", help="Also measure the bandwidth of nodes that train.")
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Measure the paths now; exit with 7 unless all are up."""
-    console = Console.of(context)
-    console.require_writable("send probes")
-    gate = to_gate(consent(LOAD, yes=yes, reason=reason)) if load else None
-    found = fabric.check(console.controller, FabricQuery(nodes=" ".join(nodes or ()), to=to, load=gate))
-    _present(found, output)
+    change.check_writable()
+    gate = change.confirm(LOAD) if load else None
+    found = fabric.check(change.client, FabricQuery(nodes=" ".join(nodes or ()), to=to, load=gate))
+    _present(found, change.output)
     if not found.passed:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 
 @app.command()
+@changes("change a node's network", output=False)
 def setup(
-    context: typer.Context,
+    change: Change,
     node: Node,
     apply: Annotated[bool, typer.Option("--apply", help="Run the commands on the node.")] = False,
     only: Only = None,
     rate_mbit: Annotated[
         int | None, typer.Option(min=1, max=RATE_MBIT_MAX, help="Set the links' rate; default: their speed.")
     ] = None,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Print the commands that give a node its three lanes and MPTCP."""
-    if yes and not apply:
+    if change.yes and not apply:
         raise UsageError("without --apply there is nothing to confirm: add it to run the commands")
     request = SetupRequest(only=only or "", rate_mbit=rate_mbit or 0)
-    _change(Console.of(context), node, request, apply=apply, yes=yes, reason=reason)
+    _set_up(change, node, request, apply=apply)
 
 
 @app.command()
-def undo(
-    context: typer.Context,
-    node: Node,
-    only: Only = None,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    reason: Reason = "",
-) -> None:
+@changes("change a node's network", dry_run=DryRun, output=False)
+def undo(change: Change, node: Node, only: Only = None, dry_run: DryRun = False) -> None:
     """Take a node's set-up back, except what somebody has changed since."""
-    request = SetupRequest(undo=True, only=only or "")
-    _change(Console.of(context), node, request, apply=not dry_run, yes=yes, reason=reason)
+    _set_up(change, node, SetupRequest(undo=True, only=only or ""), apply=not dry_run)
 
 
-def _change(
-    console: Console, node: str, request: SetupRequest, *, apply: bool, yes: bool, reason: str
-) -> None:
+def _set_up(change: Change, node: str, request: SetupRequest, *, apply: bool) -> None:
     if apply:
-        console.require_writable("change a node's network")
-        check_can_confirm(yes=yes, reason=reason)
-    shown = fabric.preview(console.controller, node, request)
+        change.begin()
+    shown = fabric.preview(change.client, node, request)
     emit("".join(f"{escape(line)}\n" for line in fabric.lines(shown)))
     if apply and shown.commands:
-        gate = to_gate(consent(node, yes=yes, reason=reason))
-        print_notice(fabric.change(console.controller, node, request, shown, gate))
+        print_notice(fabric.change(change.client, node, request, shown, change.confirm(node)))
     elif apply:
         print_notice(fabric.nothing_to_do(node, shown))
     elif shown.commands and not request.undo:

@@ -11,15 +11,15 @@ import typer
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.actions.fixing import find_fixes, open_rung, the_one
 from gridctl.cli import complete, job_names
-from gridctl.cli.commands import swap
-from gridctl.cli.confirm import check_can_confirm, who
-from gridctl.cli.context import Console, Reason, Yes
+from gridctl.cli.commands.swap import ShowPlan
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.follow import Detach, confirm_and_apply, follow
+from gridctl.cli.follow import follow, plan_page
 from gridctl.cli.output import STALLED, Column, Format, print_notice
-from gridctl.cli.page import Output, Page, present, print_preview, to_full_builtins
+from gridctl.cli.page import Page, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.client.queries import stalls_of
-from gridctl.errors import Refused
 from gridctl.model.display.plan_text import Fact
 from gridctl.model.fleet import Job
 from gridctl.model.plans import NOT_PROVEN, Plan
@@ -49,8 +49,9 @@ def _names(incomplete: str, ctx: typer.Context) -> list[str]:
     return [*complete.jobs(incomplete, ctx), *complete.nodes_or_incidents(incomplete, ctx)]
 
 
+@changes("fix {}", dry_run=ShowPlan, detach=True)
 def fix(
-    context: typer.Context,
+    change: Change,
     name: Annotated[
         str,
         typer.Argument(
@@ -59,11 +60,6 @@ def fix(
             autocompletion=_names,
         ),
     ],
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
-    detach: Detach = False,
-    output: Output = Format.table,
 ) -> None:
     """Plan the recommended action, show it, ask, and follow it to the end.
 
@@ -71,62 +67,45 @@ def fix(
     A run that is already under way is followed. If only a person can act, it says what to do and exits with
     3. With --yes, a plan with known differences is refused. `-o wide` shows the whole plan and every step.
     """
-    console, brief = Console.of(context), output is not Format.wide
-    found, others = _settled(console, job_names.resolve(console, name, yes=yes))
+    console, output = change.console, change.output
+    brief = output is not Format.wide
+    found, others = _settled(console, job_names.resolve(console, name, yes=change.yes))
     while found.plans:
-        rung, why = open_rung(console.controller, found, who())
+        rung, why = open_rung(change.client, found, who())
         more = [("recommended", rung.text), ("not live", why), ("or", found.hint), *_also_open(others)]
         page = partial(_plan_page, name=name, more=more, output=output)
-        if dry_run:
-            plan = console.controller.preview(rung.request(who()))
-            whole = swap.plan_page(plan, _DRY_RUN)
-            present(page(plan, _DRY_RUN) if output.is_table else whole, output)
+        if change.dry_run:
+            plan = change.client.preview(rung.request(who()))
+            change.show(page(plan, _DRY_RUN) if output.is_table else plan_page(plan, _DRY_RUN))
             return
-        console.require_writable(f"fix {name}")
-        check_can_confirm(yes=yes, reason=reason)
-        plan = console.controller.plan(rung.request(who()))
-        if yes:
-            print_preview(page(plan))
-            _check_unread(plan, rung)
-        goes_on = rung.action == FENCE and not detach  # a fence only turns a hang into a stall
-        form = None if goes_on else output
-        confirm_and_apply(
-            console,
-            plan.id,
-            plan.runbook,
-            page,
-            reason,
-            form,
-            yes=yes,
-            dry_run=False,
-            detach=detach,
-            brief=brief,
-        )
-        if not goes_on:
-            if rung.job and not detach:
+        change.begin(name)
+        plan = change.client.plan(rung.request(who()))
+        run = change.apply(plan, page(plan), partial(_known_difference, rung))
+        if rung.action != FENCE or change.detach:
+            change.follow(run, brief=brief)
+            if rung.job and not change.detach:
                 print_notice(_job_now(console, rung.job))
             return
+        follow(console, run, None, brief=brief)  # a fence only turns a hang into a stall
         found, others = _settled(console, f"job/{rung.job}", after_fence=True)
-    if found.action == FOLLOW and not dry_run:
+    if found.action == FOLLOW and not change.dry_run:
         print_notice(f"Run {found.run} is already under way.")
-        follow(console, console.controller.driven_run(found.run), output, detach=detach, brief=brief)
+        change.follow(change.client.driven_run(found.run), brief=brief)
         return
-    present(_advice_page(console, found, others, output), output)
+    change.show(_advice_page(console, found, others, output))
     if found.action in _EXITS:
         raise typer.Exit(_EXITS[found.action])
 
 
-def _check_unread(plan: Plan, found: Fix) -> None:
-    """Refuse a plan that nobody has read if it has known differences."""
+def _known_difference(found: Fix, plan: Plan) -> str:
     # A quorum job is not bit-identical whether or not its replica comes back.
     harmless = (NOT_PROVEN, QUORUM_STEPS) if found.action == RECOVER_RANK else (NOT_PROVEN,)
-    if differences := [blocker.text for blocker in plan.blockers if blocker.code not in harmless]:
-        raise Refused("not-confirmed", f"{differences[0]}; to accept that: {plan.apply_command}")
+    return next((blocker.text for blocker in plan.blockers if blocker.code not in harmless), "")
 
 
 def _plan_page(plan: Plan, why_not: str = "", *, name: str, more: list[Fact], output: Format) -> Page:
     """Return the plan's verdict with `more`; its evidence only for `-o wide`."""
-    whole = swap.plan_page(plan, why_not)
+    whole = plan_page(plan, why_not)
     verdict = [whole.verdict[0], *more, *whole.verdict[1:]]
     if output is Format.wide:
         return replace(whole, verdict=verdict)

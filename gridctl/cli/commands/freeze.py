@@ -5,17 +5,16 @@ from typing import Annotated
 import typer
 
 from gridctl.actions import safety
+from gridctl.actions.verb import FLEET
 from gridctl.cli import complete, job_names
-from gridctl.cli.confirm import Consent, consent
-from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
+from gridctl.cli.context import DryRun
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, print_notice
-from gridctl.cli.page import Output, listing, present
-from gridctl.cli.second_person import with_approval
+from gridctl.cli.output import Column, print_notice
+from gridctl.cli.page import listing
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Node, join_names
-
-FLEET = "fleet"
+from gridctl.model.plans import Gate
 
 Scope = Annotated[
     str,
@@ -25,64 +24,41 @@ Scope = Annotated[
 REPLIES = (Column("node", lambda r: r["node"]), Column("answer", lambda r: r["answer"]))
 
 
-def freeze(
-    context: typer.Context,
-    scope: Scope = FLEET,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    output: Output = Format.table,
-) -> None:
+@changes("freeze", dry_run=DryRun)
+def freeze(change: Change, scope: Scope = FLEET) -> None:
     """Stop all actions on the fleet or on a job.
 
     The agents enforce the freeze. Training continues, and a handover in progress can still be aborted.
     Exits with 5 if a node was not reached, and with 3 if all nodes refuse your certificate. Also works
     without a controller and with a full disk, but is then not recorded in the journal.
     """
-    _set_frozen(context, scope, True, yes, reason, dry_run, output)
+    _set_frozen(change, scope, frozen=True)
 
 
-def thaw(
-    context: typer.Context,
-    scope: Scope = FLEET,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    output: Output = Format.table,
-) -> None:
+@changes("thaw", dry_run=DryRun)
+def thaw(change: Change, scope: Scope = FLEET) -> None:
     """End a freeze.
 
     In a team, a thaw of the whole fleet needs another operator's `gridctl approve`.
     Exits with 5 if a node was not reached, and with 3 if all nodes refuse.
     """
-    _set_frozen(context, scope, False, yes, reason, dry_run, output)
+    _set_frozen(change, scope, frozen=False)
 
 
-def _set_frozen(
-    context: typer.Context, scope: str, frozen: bool, yes: bool, reason: str, dry_run: bool, form: Format
-) -> None:
-    console = Console.of(context)
-    verb = "freeze" if frozen else "thaw"
-    if dry_run:
-        nodes = console.controller.view("nodes", Node)
+def _set_frozen(change: Change, scope: str, *, frozen: bool) -> None:
+    if change.dry_run:
+        nodes = change.client.view("nodes", Node)
         calls = [{"node": node.name, "answer": f"would POST {node.url}/v1/freeze"} for node in nodes]
-        present(listing(calls, REPLIES, "the fleet has no nodes"), form)
+        change.show(listing(calls, REPLIES, "the fleet has no nodes"))
         return
-    console.require_writable(verb)
-    confirmation = consent(scope, yes=yes, reason=reason)
+    gate = change.confirm(scope)
     retry_hint = "it is sent again when they respond"
     if frozen:
-        answers, retry_hint, missed = _send_freeze(console, scope, confirmation, retry_hint)
+        answers, retry_hint, missed = _send_freeze(change, scope, gate, retry_hint)
     else:
-        missed = [] if scope == FLEET else job_names.started_as(scope, job_names.known_jobs(console))
-        answers = with_approval(
-            console,
-            verb,
-            scope,
-            confirmation,
-            lambda: safety.THAW.call(console.controller, scope, to_gate(confirmation)),
-        )
-    present(listing(answers, REPLIES, "the fleet has no nodes"), form)
+        missed = [] if scope == FLEET else job_names.started_as(scope, job_names.known_jobs(change.console))
+        answers = change.run(safety.THAW, scope, gate)
+    change.show(listing(answers, REPLIES, "the fleet has no nodes"))
     state = "frozen" if frozen else "thawed"
     code = _report_outcome(f"{scope}: {state}", answers, retry_hint)
     for job in sorted(missed):
@@ -111,7 +87,7 @@ def _report_outcome(done: str, answers: list[dict[str, str]], retry_hint: str) -
 
 
 def _send_freeze(
-    console: Console, scope: str, confirmation: Consent, retry_hint: str
+    change: Change, scope: str, gate: Gate, retry_hint: str
 ) -> tuple[list[dict[str, str]], str, list[str]]:
     """Freeze through the controller, or directly if it is unavailable (e.g. its disk is full).
 
@@ -120,12 +96,12 @@ def _send_freeze(
         and the guests' jobs that were probably meant.
     """
     try:
-        answers = safety.FREEZE.call(console.controller, scope, to_gate(confirmation))
-        if console.controller.health()["journal_owed"]:
+        answers = change.run(safety.FREEZE, scope, gate)
+        if change.client.health()["journal_owed"]:
             print_notice(
                 "cannot write the journal now; the controller will record the freeze as soon as it can"
             )
-        known = {FLEET} if scope == FLEET else job_names.known_jobs(console)
+        known = {FLEET} if scope == FLEET else job_names.known_jobs(change.console)
         if scope not in known:
             print_notice(
                 f"no job named {scope} is known; the freeze will apply to a job started under that name"
@@ -134,7 +110,7 @@ def _send_freeze(
     except (GridctlError, OSError) as error:
         if isinstance(error, Refused) and error.code not in ("no-database", "not-leader"):
             raise
-        if console.home.context:
+        if change.console.home.context:
             error.add_note("On a controller's machine, `gridctl freeze` works without the controller.")
             raise
         noted = [line for note in getattr(error, "__notes__", ()) for line in note.splitlines()]
@@ -146,5 +122,5 @@ def _send_freeze(
     from gridagent.wire import FreezeRequest
     from gridctl.control.fleet.freezes import freeze_directly
 
-    request = FreezeRequest(scope=scope, frozen=True, who=confirmation.who, reason=confirmation.reason)
-    return freeze_directly(console.home, request), "freeze again when they respond", []
+    request = FreezeRequest(scope=scope, frozen=True, who=gate.who, reason=gate.reason)
+    return freeze_directly(change.console.home, request), "freeze again when they respond", []

@@ -11,11 +11,12 @@ import typer
 
 from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import local_who
-from gridctl.cli.confirm import check_can_confirm, consent, who
-from gridctl.cli.context import Console, Reason, Yes
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import GridctlError, NoResponse, Refused, UsageError
 from gridctl.home import Home
 
@@ -40,8 +41,9 @@ Listen = Annotated[
 
 
 @app.command()
+@changes("move this home", output=False)
 def enable(
-    context: typer.Context,
+    change: Change,
     database: Annotated[
         str, typer.Option(help="Use this empty database; - reads the URL from stdin.", metavar="URL")
     ],
@@ -53,16 +55,14 @@ def enable(
             metavar="STORE",
         ),
     ] = "",
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Move this home's journal and files to PostgreSQL.
 
     Stops the home's controller; training goes on. Give a URL that holds a password on stdin: other users can
     see a command's arguments.
     """
-    home = _home(context, "move this home")
-    check_can_confirm(yes=yes, reason=reason)
+    home = _home(change)
+    change.begin()
     from gridctl.ha import move
     from gridctl.ha.database import Database
     from gridctl.ha.shared import audit_key
@@ -72,7 +72,7 @@ def enable(
     with closing(Database(wanted.database)) as server:
         for hazard in server.hazards():
             print_notice(f"warning: {hazard}")
-    audit = _confirm(home, yes, reason)
+    audit = _confirm(change)
     with _stopped(home):
         records = move.enable(home, wanted, audit)
     with suppress(GridctlError):  # `doctor` reports an unsigned journal
@@ -84,23 +84,19 @@ def enable(
 
 
 @app.command()
-def invite(
-    context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="Create this file.")],
-    yes: Yes = False,
-    reason: Reason = "",
-) -> None:
+@changes("invite a controller", output=False)
+def invite(change: Change, file: Annotated[Path, typer.Argument(help="Create this file.")]) -> None:
     """Write the file with which further controllers join.
 
     Whoever has it controls the fleet: transfer it securely, then delete it.
     """
-    home = _home(context, "invite a controller")
+    home = _home(change)
     settings = _settings(home)
     from gridctl.control.fleet.trust.admissions import record
     from gridctl.ha.move import invitation
     from gridctl.ha.shared import changing_files
 
-    audit = _confirm(home, yes, reason)
+    audit = _confirm(change)
     content = invitation(home, settings)
     with (
         changing_files(home),
@@ -115,13 +111,14 @@ def invite(
 
 
 @app.command()
+@changes("add a controller", confirmed=False, output=False)
 def join(
-    context: typer.Context,
+    change: Change,
     file: Annotated[Path, typer.Argument(help="Read this file of `gridctl ha invite`.")],
     listen: Listen,
 ) -> None:
     """Make this machine's empty home a further controller's."""
-    home = _home(context, "add a controller")
+    home = _home(change)
     from gridctl.ha import move
 
     home.make_state()
@@ -147,14 +144,15 @@ def status(context: typer.Context, output: Output = Format.table) -> None:
 
 
 @app.command()
+@changes("forget a controller", confirmed=False, output=False)
 def forget(
-    context: typer.Context, url: Annotated[str, typer.Argument(help="Specify it as `ha status` lists it.")]
+    change: Change, url: Annotated[str, typer.Argument(help="Specify it as `ha status` lists it.")]
 ) -> None:
     """Take a controller that is gone for good off the list.
 
     This revokes nothing: if it starts again, it is listed again.
     """
-    _settings(home := _home(context, "forget a controller"))
+    _settings(home := _home(change))
     from gridctl.ha.cluster import Cluster
 
     with closing(Cluster.of(home)) as cluster:
@@ -165,8 +163,9 @@ def forget(
 
 
 @app.command()
+@changes("move this home", output=False)
 def disable(
-    context: typer.Context,
+    change: Change,
     without_database: Annotated[
         bool,
         typer.Option(
@@ -174,18 +173,16 @@ def disable(
             help="Go on from this home's copy, if the database is lost. Stop all other controllers first.",
         ),
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Move the fleet back into this home's files, for a single controller.
 
     Stops this home's controller, ends the others' right to act, and drops gridctl's tables.
     """
-    settings = _settings(home := _home(context, "move this home"))
+    settings = _settings(home := _home(change))
     from gridctl.ha import move
     from gridctl.ha.shared import keep_audit_key
 
-    audit = _confirm(home, yes, reason)
+    audit = _confirm(change)
     if not without_database and (warning := keep_audit_key(home)):
         print_notice(warning)
     with _stopped(home):
@@ -196,12 +193,11 @@ def disable(
     )
 
 
-def _home(context: typer.Context, change: str) -> Home:
-    console = Console.of(context)
-    if console.home.context:
+def _home(change: Change) -> Home:
+    if change.console.home.context:
         raise UsageError("run this on a controller's machine; from here, try `gridctl ha status`")
-    console.require_writable(change)
-    return console.home
+    change.check_writable()
+    return change.console.home
 
 
 def _settings(home: Home) -> "Settings":
@@ -225,11 +221,11 @@ def _read_url() -> str:
     return (getpass("Database URL (not shown): ") if sys.stdin.isatty() else sys.stdin.readline()).strip()
 
 
-def _confirm(home: Home, yes: bool, reason: str) -> dict[str, str]:
+def _confirm(change: Change) -> dict[str, str]:
     from gridctl.config.files import load_fleet
 
-    confirmation = consent(load_fleet(home).fleet.name, yes=yes, reason=reason)
-    return {"who": local_who(home), "reason": confirmation.reason}
+    gate = change.confirm(load_fleet(change.console.home).fleet.name)
+    return {"who": local_who(change.console.home), "reason": gate.reason}
 
 
 @contextmanager

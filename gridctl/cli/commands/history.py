@@ -11,6 +11,7 @@ from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.model.display.units import size
 
 app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and telemetry.")
@@ -72,13 +73,13 @@ def stats(context: typer.Context, output: Output = Format.table) -> None:
 
 
 @app.command()
+@changes("compact the history", confirmed=False)
 def compact(
-    context: typer.Context,
+    change: Change,
     rebuild: Annotated[
         bool,
         typer.Option("--rebuild", help="Archive the whole journal again; drop what is damaged."),
     ] = False,
-    output: Output = Format.table,
 ) -> None:
     """Archive the journal and telemetry as Parquet.
 
@@ -87,27 +88,25 @@ def compact(
     """
     from gridctl.control.hosted import store
 
-    Console.of(context).require_writable("compact the history")
-    found = store.compact(Console.of(context).home, rebuild=rebuild)
-    present(Page(data=to_full_builtins(found), columns=COMPACTED, items=[found], vertical=True), output)
+    change.check_writable()
+    found = store.compact(change.console.home, rebuild=rebuild)
+    change.show(Page(data=to_full_builtins(found), columns=COMPACTED, items=[found], vertical=True))
     if found.problem or found.damaged:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 
 @app.command()
-def retain(context: typer.Context, dry_run: DryRun = False, output: Output = Format.table) -> None:
+@changes("downsample telemetry", confirmed=False, dry_run=DryRun)
+def retain(change: Change) -> None:
     """Downsample telemetry according to its age.
 
     The tiers are seconds, minutes and hours, as set under [history] in policy.toml.
     """
     from gridctl.control.hosted import store
 
-    if dry_run:
-        found = store.due(Console.of(context).home)
-    else:
-        Console.of(context).require_writable("downsample telemetry")
-        found = store.retain(Console.of(context).home)
-    present(listing(found, DUE, "nothing to downsample"), output)
+    change.check_writable()
+    found = (store.due if change.dry_run else store.retain)(change.console.home)
+    change.show(listing(found, DUE, "nothing to downsample"))
 
 
 @app.command()
@@ -129,10 +128,10 @@ def export(
 
 
 @app.command("import")
+@changes("import a history", confirmed=False)
 def import_(
-    context: typer.Context,
+    change: Change,
     file: Annotated[Path, typer.Argument(help="Read this file from `gridctl history export`.", exists=True)],
-    output: Output = Format.table,
 ) -> None:
     """Import an export into a home that has no history.
 
@@ -141,9 +140,8 @@ def import_(
     from gridctl.control.hosted import store
     from gridctl.history.query.export import import_history
 
-    console = Console.of(context)
-    console.require_writable("import a history")
-    place, retention = store.locations(console.home)
-    console.home.make_state()
+    change.check_writable()
+    place, retention = store.locations(change.console.home)
+    change.console.home.make_state()
     found = import_history(place, retention, file)
-    present(Page(data=to_full_builtins(found), columns=EXPORTED, items=[found], vertical=True), output)
+    change.show(Page(data=to_full_builtins(found), columns=EXPORTED, items=[found], vertical=True))

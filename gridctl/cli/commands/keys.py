@@ -9,11 +9,12 @@ import typer
 
 from gridagent.common.plural import plural
 from gridctl.cli.commands.trust import PassphraseFile, local_who, root_key_prompt
-from gridctl.cli.confirm import check_can_confirm, consent, who
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, listing, present, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.errors import Refused, UsageError
 from gridctl.model.cluster import hostlist
@@ -47,14 +48,13 @@ def status(
 
 
 @app.command()
+@changes("split a key", output=False)
 def split(
-    context: typer.Context,
+    change: Change,
     tenant: Tenant,
     folder: Annotated[Path, typer.Argument(help="Create this folder, with a file for each holder.")],
     holders: Annotated[str, typer.Option(metavar="NAME,NAME", help="Name the 2 to 16 holders.")],
     threshold: Annotated[int, typer.Option(metavar="K", help="Set how many shares unlock the key.")] = 2,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Split a tenant's escrow key among people, or change its holders.
 
@@ -63,36 +63,34 @@ def split(
     """
     from gridctl.trust import shares
 
-    console, names = Console.of(context), holders.replace(",", " ").split()
-    console.require_writable("split a key")
+    home, names = change.console.home, holders.replace(",", " ").split()
+    change.check_writable()
     try:
         made, dealt = shares.deal(threshold, names)
     except Refused as error:
         raise UsageError(error.text) from None
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(f"{folder} already exists; specify a new folder")
-    if any(
-        folder.resolve().is_relative_to(root.resolve()) for root in (console.home.config, console.home.state)
-    ):
+    if any(folder.resolve().is_relative_to(root.resolve()) for root in (home.config, home.state)):
         raise UsageError(f"{folder} is inside the home, beside what the shares protect: choose another place")
-    check_can_confirm(yes=yes, reason=reason)
+    change.begin()
     print_notice(
         f"{made} will be needed after each start of the controller. Losing"
         f" {plural(len(names) - threshold + 1, 'share')} loses all checkpoints of {tenant}."
     )
-    gate = to_gate(consent(tenant, yes=yes, reason=reason))
+    gate = change.confirm(tenant)
     # Nothing depends on a proposal, and a refusal leaves no shares lying about.
-    found = console.controller.request(
-        routes.KEY_SPLIT, KeyRequest(tenant=tenant, gate=gate, split=made), verb="split"
-    )
+    request = KeyRequest(tenant=tenant, gate=gate, split=made)
+    found = change.client.request(routes.KEY_SPLIT, request, verb="split")
     shares.write(folder, tenant, made, dealt)
     print_notice(f"Give each holder their file from {folder}, then delete it there.")
     _report(found)
 
 
 @app.command()
+@changes("unlock a key", confirmed=False, output=False)
 def unlock(
-    context: typer.Context,
+    change: Change,
     tenant: Tenant,
     share: Annotated[
         list[str] | None,
@@ -103,44 +101,37 @@ def unlock(
 
     It waits an hour for the others, in memory. While the key is unlocked, this only checks the share.
     """
-    console = Console.of(context)
-    console.require_writable("unlock a key")
+    change.check_writable()
     for words in [read_share(path) for path in share or ["-"]]:
         request = KeyRequest(tenant=tenant, gate=Gate(who=who()), share=words)
-        found = console.controller.request(routes.KEY_LOCK, request, verb="unlock")
+        found = change.client.request(routes.KEY_LOCK, request, verb="unlock")
         print_notice("the share is valid")
     _report(found)
 
 
 @app.command()
-def lock(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "") -> None:
+@changes("lock a key", output=False)
+def lock(change: Change, tenant: Tenant) -> None:
     """Make the controller forget a split key.
 
     Checkpoints and snapshots are still written, but none can be restored.
     """
-    console = Console.of(context)
-    console.require_writable("lock a key")
-    gate = to_gate(consent(tenant, yes=yes, reason=reason))
-    _report(console.controller.request(routes.KEY_LOCK, KeyRequest(tenant=tenant, gate=gate), verb="lock"))
+    gate = change.confirm(tenant)
+    _report(change.client.request(routes.KEY_LOCK, KeyRequest(tenant=tenant, gate=gate), verb="lock"))
 
 
 @app.command()
+@changes("merge a key", output=False)
 def merge(
-    context: typer.Context,
+    change: Change,
     tenant: Tenant,
     shares_lost: Annotated[
         bool, typer.Option("--shares-lost", help="Leave locked keys as they are, and go on with a new one.")
     ] = False,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """End a split: store the unlocked key whole in the home again."""
-    console = Console.of(context)
-    console.require_writable("merge a key")
-    gate = to_gate(consent(tenant, yes=yes, reason=reason))
-    found = console.controller.request(
-        routes.KEY_SPLIT, KeyRequest(tenant=tenant, gate=gate, shares_lost=shares_lost), verb="merge"
-    )
+    request = KeyRequest(tenant=tenant, gate=change.confirm(tenant), shares_lost=shares_lost)
+    found = change.client.request(routes.KEY_SPLIT, request, verb="merge")
     _report(found)
     if found.split:
         print_notice(
@@ -149,9 +140,8 @@ def merge(
 
 
 @app.command()
-def replace_issuer(
-    context: typer.Context, passphrase_file: PassphraseFile = "", yes: Yes = False, reason: Reason = ""
-) -> None:
+@changes("replace the issuer", output=False)
+def replace_issuer(change: Change, passphrase_file: PassphraseFile = "") -> None:
     """Replace a stolen issuer key, and revoke every certificate.
 
     Needs the root key. Training goes on, unprotected until the nodes have joined again. Exits with 5 if a
@@ -160,18 +150,15 @@ def replace_issuer(
     from gridctl.config.files import load_fleet
     from gridctl.control.fleet.trust import stolen_issuer
 
-    console = Console.of(context)
-    console.require_local("replace the issuer")
-    console.require_writable("replace the issuer")
-    home, config = console.home, load_fleet(console.home)
-    check_can_confirm(yes=yes, reason=reason)
+    change.console.require_local("replace the issuer")
+    change.check_writable()
+    home, config = change.console.home, load_fleet(change.console.home)
+    change.begin()
     print_notice(
         f"This locks out {plural(len(config.node), 'node')} and all colleagues until they join again."
     )
-    confirmation = consent(config.fleet.name, yes=yes, reason=reason)
-    untold = stolen_issuer.replace(
-        home, root_key_prompt(passphrase_file), local_who(home), confirmation.reason
-    )
+    gate = change.confirm(config.fleet.name)
+    untold = stolen_issuer.replace(home, root_key_prompt(passphrase_file), local_who(home), gate.reason)
     print_notice("The issuer is replaced; all earlier certificates and tokens are void. Next:")
     if nodes := hostlist.compress(node.name for node in config.node):
         print_notice(

@@ -19,11 +19,9 @@ from gridctl.actions.maintenance import (
     propose,
     swap_doubt,
 )
-from gridctl.actions.verb import Verb
-from gridctl.cli.confirm import check_can_confirm, consent, who
-from gridctl.cli.context import Console, Reason, Yes, node_names, time_option, to_gate
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console, node_names, time_option
 from gridctl.cli.exits import Exit
-from gridctl.cli.follow import Detach
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import (
     Output,
@@ -33,9 +31,9 @@ from gridctl.cli.page import (
     listing,
     local_time,
     present,
-    print_preview,
     to_full_builtins,
 )
+from gridctl.cli.runner import Change, changes, command_for, proposes
 from gridctl.errors import UsageError
 from gridctl.model.display.units import duration
 from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms
@@ -115,10 +113,10 @@ def page(maintenance: Maintenance) -> Page:
     return Page(data=to_full_builtins(maintenance), columns=NODES, items=maintenance.entries, facts=facts)
 
 
-def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: bool) -> None:
+def follow(change: Change, maintenance: Maintenance) -> None:
     """Follow a maintenance until it ends or pauses, unless its window is not open. Raises `typer.Exit`."""
-    if detach or maintenance.start_unix_s > time.time():
-        present(page(maintenance), form)
+    if change.detach or maintenance.start_unix_s > time.time():
+        change.show(page(maintenance))
         print_notice(
             "A controller (`gridctl watch`) must be running during the window. To follow progress:"
             f" gridctl maintain show {maintenance.id} --watch"
@@ -131,13 +129,13 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
     reported = {(entry.node, entry.phase, entry.why) for entry in maintenance.entries}
     while maintenance.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
-        maintenance = maintain(console.controller, "show", id=maintenance.id)
+        maintenance = maintain(change.client, "show", id=maintenance.id)
         for update in sorted(
             {(entry.node, entry.phase, entry.why) for entry in maintenance.entries} - reported
         ):
             reported.add(update)
             print_notice(": ".join(update))
-    present(page(maintenance), form)
+    change.show(page(maintenance))
     if maintenance.state != "done":
         if any(entry.phase in ("waiting", "left", *OUT) for entry in maintenance.entries):
             verb = "resume" if maintenance.state == "paused" else "replan"
@@ -146,8 +144,9 @@ def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: 
 
 
 @app.command()
+@proposes
 def plan(
-    context: typer.Context,
+    change: Change,
     window: Window,
     nodes: Annotated[str, typer.Option(help="Select nodes with a Slurm hostlist: gpu[001-032].")] = "",
     work: Annotated[
@@ -163,7 +162,6 @@ def plan(
     soak: Soak = None,
     checkpoint_age: Age = None,
     deferred: Annotated[bool, typer.Option(help="Include the work that the watchdog has deferred.")] = True,
-    output: Output = Format.table,
 ) -> None:
     """Plan a maintenance; changes nothing.
 
@@ -172,12 +170,13 @@ def plan(
     node_names(nodes)
     _check_window(window)
     terms = Terms(nodes=nodes, window=window, work=work.value, deferred=deferred)
-    _propose(context, "", _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+    _propose(change, "", _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age))
 
 
 @app.command()
+@proposes
 def replan(
-    context: typer.Context,
+    change: Change,
     name: Id,
     window: Window = "",
     max_parallel: Parallel = None,
@@ -185,7 +184,6 @@ def replan(
     takes: Takes = None,
     soak: Soak = None,
     checkpoint_age: Age = None,
-    output: Output = Format.table,
 ) -> None:
     """Plan the remaining nodes again, on the same or new terms.
 
@@ -193,35 +191,22 @@ def replan(
     """
     if window:
         _check_window(window)
-    terms = maintain(Console.of(context).controller, "show", id=name).terms
+    terms = maintain(change.client, "show", id=name).terms
     terms = replace(terms, window=window or terms.window)
-    _propose(
-        context, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output
-    )
+    _propose(change, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age))
 
 
 @app.command()
-def apply(
-    context: typer.Context,
-    name: Id,
-    yes: Yes = False,
-    reason: Reason = "",
-    detach: Detach = False,
-    output: Output = Format.table,
-) -> None:
+@changes("apply a maintenance", detach=True)
+def apply(change: Change, name: Id) -> None:
     """Confirm and start a maintenance.
 
     One confirmation covers all its nodes. It pauses at the first node that fails, and stops when its window
     closes.
     """
-    console = Console.of(context)
-    console.require_writable("apply a maintenance")
-    check_can_confirm(yes=yes, reason=reason)
-    maintenance = maintain(console.controller, "show", id=name)
-    if not yes:
-        print_preview(page(maintenance))
-    confirmation = to_gate(consent(name, yes=yes, reason=reason), maintenance.digest)
-    follow(console, APPLY.call(console.controller, name, confirmation), output, detach=detach)
+    change.begin()
+    maintenance = maintain(change.client, "show", id=name)
+    follow(change, change.run(APPLY, name, change.confirm(name, page(maintenance), maintenance.digest)))
 
 
 @app.command("list")
@@ -238,38 +223,25 @@ def show(context: typer.Context, name: Id, output: Output = Format.table, watch:
 
 
 @app.command()
+@changes("change a maintenance", output=False)
 def done(
-    context: typer.Context,
+    change: Change,
     name: Id,
     node: Annotated[str, typer.Argument(help="Specify the node that you have worked on.")],
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Mark manual work on a node as done and start its test.
 
     After a replacement, the serial numbers must have changed.
     """
-    _send_action(context, DONE, node, reason, yes=yes, maintenance=name)
+    change.report(DONE, node, maintenance=name)
 
 
-def _add_action_command(verb: Verb[Maintenance], text: str) -> None:
-    @app.command(verb.name, help=text)
-    def command(context: typer.Context, name: Id, yes: Yes = False, reason: Reason = "") -> None:
-        _send_action(context, verb, name, reason, yes=yes)
-
-
-_add_action_command(PAUSE, "Pause a maintenance. Swaps and work in progress finish.")
-_add_action_command(RESUME, "Resume a paused maintenance.")
-_add_action_command(CANCEL, "Cancel a maintenance. Nodes whose work has not started return to service.")
-
-
-def _send_action(
-    context: typer.Context, verb: Verb[Maintenance], name: str, reason: str, *, yes: bool, **values: str
-) -> None:
-    console = Console.of(context)
-    console.require_writable("change a maintenance")
-    gate = to_gate(consent(name, yes=yes, reason=reason))
-    print_notice(verb.result(name, verb.call(console.controller, name, gate, **values)))
+for _verb, _text in (
+    (PAUSE, "Pause a maintenance. Swaps and work in progress finish."),
+    (RESUME, "Resume a paused maintenance."),
+    (CANCEL, "Cancel a maintenance. Nodes whose work has not started return to service."),
+):
+    app.command(_verb.name)(command_for(_verb, _text, "change a maintenance", name=Id))
 
 
 def _check_window(text: str) -> None:
@@ -281,12 +253,11 @@ def _check_window(text: str) -> None:
         raise UsageError(error.text) from None
 
 
-def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> None:
-    console = Console.of(context)
-    why = console.read_only_reason()
-    made = propose(console.controller, terms, old, who(), preview=bool(why))
-    present(page(made), form)
-    if doubt := swap_doubt(console.controller, made):
+def _propose(change: Change, old: str, terms: Terms) -> None:
+    why = change.console.read_only_reason()
+    made = propose(change.client, terms, old, who(), preview=bool(why))
+    change.show(page(made))
+    if doubt := swap_doubt(change.client, made):
         print_notice(doubt)
     if why:
         print_notice(f"Nothing has been done, and this plan cannot be applied: {why}.")

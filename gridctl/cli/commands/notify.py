@@ -5,11 +5,11 @@ from typing import Annotated
 import typer
 
 from gridctl.actions import notify
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.model.display.notices import NotifyStatus, format_matchers
 
@@ -66,12 +66,12 @@ def _status_page(found: NotifyStatus) -> Page:
 
 
 @app.command("test")
+@changes("send a notification", confirmed=False)
 def try_out(
-    context: typer.Context,
+    change: Change,
     receiver: Annotated[
         str, typer.Argument(help="Test only this receiver of notify.toml (default: all).")
     ] = "",
-    output: Output = Format.table,
 ) -> None:
     """Send a test incident to a receiver, then close it.
 
@@ -80,17 +80,17 @@ def try_out(
     """
     from gridctl.control.hosted.notify import send_test
 
-    console = Console.of(context)
-    console.require_writable("send a notification")
-    answers = send_test(console.home, receiver)
-    present(listing(answers, TEST_RESULTS, ""), output)
+    change.check_writable()
+    answers = send_test(change.console.home, receiver)
+    change.show(listing(answers, TEST_RESULTS, ""))
     if any(answer["answer"] != "ok" for answer in answers):
         raise typer.Exit(Exit.ERROR)
 
 
 @app.command()
+@changes("add a silence")
 def silence(
-    context: typer.Context,
+    change: Change,
     of: Annotated[
         list[str],
         typer.Argument(help="Match on LABEL=PATTERN, e.g. node='gpu[01-04]' or job='llm-*'. All must match."),
@@ -102,26 +102,18 @@ def silence(
             help="Set a duration (30m, 4h, 2d) or an end time. Example: 2026-12-24T18:00 (local time).",
         ),
     ],
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Silence notifications of matching incidents.
 
     Notifications that still apply when the silence ends are sent then. Labels: incident, kind, severity,
     node, rack, job, owner, tenant.
     """
-    console = Console.of(context)
-    console.require_writable("add a silence")
-    match = notify.parse_matchers(of)
-    until_unix_s = notify.parse_end_unix_s(until)
-    for warning in notify.unmatched(console.controller, match):
+    change.check_writable()
+    match, until_unix_s = notify.parse_matchers(of), notify.parse_end_unix_s(until)
+    for warning in notify.unmatched(change.client, match):
         print_notice(warning)
-    confirmation = consent(format_matchers(match), yes=yes, reason=reason)
-    found = notify.SILENCE.call(
-        console.controller, "", to_gate(confirmation), match=match, until=until_unix_s
-    )
-    present(listing([found], SILENCES, ""), output)
+    found = change.run(notify.SILENCE, format_matchers(match), match=match, until=until_unix_s)
+    change.show(listing([found], SILENCES, ""))
     print_notice(
         f"{found.id}: notifications for {format_matchers(match)} are silenced"
         f" until {local_time(until_unix_s)}"
@@ -129,16 +121,10 @@ def silence(
 
 
 @app.command()
+@changes("end a silence", output=False)
 def unsilence(
-    context: typer.Context,
+    change: Change,
     silence: Annotated[str, typer.Argument(help="Specify an ID from `gridctl notify status`.")],
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """End a silence early."""
-    console = Console.of(context)
-    console.require_writable("end a silence")
-    found = notify.UNSILENCE.call(
-        console.controller, silence, to_gate(consent(silence, yes=yes, reason=reason))
-    )
-    print_notice(f"{found.id}: notifications for {format_matchers(found.match)} resumed")
+    change.report(notify.UNSILENCE, silence)

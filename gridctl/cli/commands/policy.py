@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gridctl.actions import safety
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.errors import Refused
 from gridctl.model.recovery.rollout import RolloutStatus
@@ -82,26 +82,19 @@ def status(context: typer.Context, output: Output = Format.table) -> None:
 
 
 @app.command()
-def rearm(
-    context: typer.Context, yes: Yes = False, reason: Reason = "", output: Output = Format.table
-) -> None:
+@changes("policy rearm")
+def rearm(change: Change) -> None:
     """Arm automation again after a rollback criterion has tripped.
 
     Closes the incident, and counts from zero. Plans that wait already still need a confirmation.
     """
-    console = Console.of(context)
-    console.require_writable("policy rearm")
-    if not yes:
-        if (before := console.controller.request(routes.ROLLOUT)).state != "disarmed":
+    change.check_writable()
+    if not change.yes:
+        if (before := change.client.request(routes.ROLLOUT)).state != "disarmed":
             raise Refused("not-now", "`auto` has not disarmed itself: see `gridctl policy status`")
         print_notice(f"disarmed by {before.why}")
         print_notice(f"this arms `auto` for {before.scope}")
-    present(
-        _status_page(
-            safety.REARM.call(console.controller, "fleet", to_gate(consent("fleet", yes=yes, reason=reason)))
-        ),
-        output,
-    )
+    change.show(_status_page(change.run(safety.REARM, "fleet")))
 
 
 def _status_page(found: RolloutStatus) -> Page:

@@ -5,19 +5,17 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from gridctl.cli import complete, job_names
+from gridctl.actions.planning import PROOF
+from gridctl.actions.runs import APPLY
+from gridctl.cli import complete
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.commands.standby import PlanOnly
-from gridctl.cli.commands.swap import To, propose
-from gridctl.cli.confirm import consent, who
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.commands.swap import To
+from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.follow import follow
-from gridctl.cli.output import Format, print_notice
-from gridctl.cli.page import Output
+from gridctl.cli.output import print_notice
+from gridctl.cli.runner import Change, PlanOnly, changes
 from gridctl.model import fleet
 from gridctl.model.plans import Request
-from gridctl.model.runbooks import PROVE
 from gridctl.model.runs import Run
 
 _SOURCES = {
@@ -28,8 +26,9 @@ _SOURCES = {
 _WINDOW = "A kill between the optimizer's step and end_step needs a snapshot to be bit-identical."
 
 
+@changes("prove a job", dry_run=PlanOnly)
 def prove(
-    context: typer.Context,
+    change: Change,
     job: Job,
     node: Annotated[
         str,
@@ -40,10 +39,6 @@ def prove(
     ] = "",
     rank: Annotated[int | None, typer.Option(min=0, help="Take this rank (default: the first).")] = None,
     to: To = "",
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Prove that a job survives a swap and a kill, before it has to.
 
@@ -51,21 +46,19 @@ def prove(
     moves, and the spare is parked again. Exits with 7 unless both are proved; with --node, unless the steps
     agree.
     """
-    console = Console.of(context)
-    request = Request(runbook=PROVE, job=job, node=node, to=to, tests_node=bool(node), who=who())
-    request = replace(request, rank=-1 if rank is None else rank)
-    if dry_run:
-        propose(context, request, output, dry_run=True)
+    values = {"node": node, "to": to, "rank": -1 if rank is None else rank}
+    if change.dry_run:
+        change.propose(PROOF, job, **values)
         return
-    console.require_writable("prove a job")
-    request = replace(request, job=job_names.resolve(console, job, yes=yes))
-    confirmation = consent(request.job, yes=yes, reason=reason)
-    here = _ranks_on(console, request) if node and rank is None else []
+    change.check_writable()
+    request = change.request(PROOF, job, **values)
+    gate = change.confirm(request.job)
+    here = _ranks_on(change.console, request) if node and rank is None else []
     for number in here or [request.rank]:
-        plan = console.controller.plan(replace(request, rank=number))
+        plan = change.client.plan(replace(request, rank=number))
         for note in (*plan.notes, *(blocker.text for blocker in plan.blockers), *plan.unverified):
             print_notice(f"Note: {note}")
-        run = follow(console, console.controller.apply(plan.id, to_gate(confirmation, plan.digest)), output)
+        run = change.follow(change.run(APPLY, plan.id, replace(gate, digest=plan.digest)))
         text, is_proved = _answer(run, tests_node=bool(node))
         print_notice(text)
         if not is_proved:

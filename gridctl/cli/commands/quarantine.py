@@ -7,13 +7,11 @@ import typer
 from gridctl.actions.maintenance import QUARANTINE, RELEASE, RETURN, quarantine
 from gridctl.cli.commands.maintain import Soak, follow
 from gridctl.cli.commands.recover import Node
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
-from gridctl.cli.follow import Detach
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, age, listing, local_time, present
+from gridctl.cli.runner import Change, changes
 from gridctl.model.maintenance import Terms
-from gridctl.model.plans import Gate
 
 app = typer.Typer(no_args_is_help=True, help="Keep nodes out of service until they pass a test.")
 
@@ -40,49 +38,36 @@ def list_(context: typer.Context, output: Output = Format.table) -> None:
 
 
 @app.command()
-def add(
-    context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "", output: Output = Format.table
-) -> None:
+@changes("change a quarantine")
+def add(change: Change, node: Node) -> None:
     """Quarantine a node and open its ticket.
 
     Ranks on the node keep running; move them with `gridctl swap plan`.
     """
-    gate = _confirm(context, node, reason, yes=yes)
-    found = QUARANTINE.call(Console.of(context).controller, node, gate)
-    present(listing([case for case in found if case.node == node], CASES, ""), output)
+    change.show(listing([case for case in change.run(QUARANTINE, node) if case.node == node], CASES, ""))
 
 
 @app.command("return")
+@changes("change a quarantine", detach=True)
 def return_(
-    context: typer.Context,
+    change: Change,
     node: Node,
     replaced: Annotated[
         bool, typer.Option("--replaced", help="Expect new hardware; the serial numbers must have changed.")
     ] = False,
     soak: Soak = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    detach: Detach = False,
-    output: Output = Format.table,
 ) -> None:
     """Test a repaired node and return it to service if it passes.
 
     The same hardware gets a limited number of attempts.
     """
-    console = Console.of(context)
-    soak_s = Terms().soak_s if soak is None else soak
-    gate = _confirm(context, node, reason, yes=yes)
-    test = RETURN.call(console.controller, node, gate, replaced=replaced, soak_s=soak_s)
-    follow(console, test, output, detach=detach)
+    follow(
+        change, change.run(RETURN, node, replaced=replaced, soak_s=Terms().soak_s if soak is None else soak)
+    )
 
 
 @app.command()
-def release(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
+@changes("change a quarantine", output=False)
+def release(change: Change, node: Node) -> None:
     """End a quarantine without a test; the node stays cordoned."""
-    gate = _confirm(context, node, reason, yes=yes)
-    print_notice(RELEASE.result(node, RELEASE.call(Console.of(context).controller, node, gate)))
-
-
-def _confirm(context: typer.Context, node: str, reason: str, *, yes: bool) -> Gate:
-    Console.of(context).require_writable("change a quarantine")
-    return to_gate(consent(node, yes=yes, reason=reason))
+    change.report(RELEASE, node)

@@ -1,17 +1,16 @@
-"""`gridctl recover`: plan and apply the recovery of a job that lost a rank, hangs or has diverged."""
+"""`gridctl recover` and `gridctl grow`: recover a job that lost a rank, hangs or has diverged."""
 
 from enum import StrEnum
 from typing import Annotated
 
 import typer
 
+from gridctl.actions import planning
 from gridctl.cli import complete
 from gridctl.cli.commands import swap
-from gridctl.cli.commands.swap import AssumeDead, JobOption, To, propose
-from gridctl.cli.output import Format
-from gridctl.cli.page import Output
-from gridctl.model.plans import Request
-from gridctl.model.runbooks import RESTART, ROLLBACK
+from gridctl.cli.commands.swap import AssumeDead, JobOption, To, TransportOption
+from gridctl.cli.runner import Change, PlanOnly, add_missing_commands, changes, proposes
+from gridctl.model.plans import Plan
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -38,72 +37,56 @@ Shrink = Annotated[bool, typer.Option("--shrink", help="Use no spare; other rank
 
 
 @app.command()
-def rank(
-    context: typer.Context,
-    job: Job,
-    to: To = "",
-    source: From = None,
-    shrink: Shrink = False,
-    output: Output = Format.table,
-) -> None:
+@proposes
+def rank(change: Change, job: Job, to: To = "", source: From = None, shrink: Shrink = False) -> None:
     """Plan new processes for dead ranks.
 
     Their node is not cordoned, and a spare on it may take the rank. If no rank died and only connections
     broke, the ranks reconnect.
     """
-    propose(
-        context, Request(runbook="recover-rank", job=job, to=to, source=source or "", shrink=shrink), output
-    )
+    change.propose(planning.RECOVER, job, to=to, source=source or "", shrink=shrink)
 
 
 @app.command()
+@proposes
 def node(
-    context: typer.Context,
+    change: Change,
     node: Node,
     job: JobOption = "",
     to: To = "",
     source: From = None,
     shrink: Shrink = False,
     assume_dead: AssumeDead = False,
-    output: Output = Format.table,
 ) -> None:
     """Plan to move a node's dead ranks elsewhere and cordon it.
 
     With --assume-dead it is not cordoned, since its agent cannot be told: cordon it once it is back.
     """
-    request = Request(
-        runbook="recover-node",
-        node=node,
-        job=job,
-        to=to,
-        source=source or "",
-        shrink=shrink,
-        assume_dead=assume_dead,
+    change.propose(
+        planning.REPLACE, node, job=job, to=to, source=source or "", shrink=shrink, assume_dead=assume_dead
     )
-    propose(context, request, output)
 
 
 @app.command()
+@proposes
 def device(
-    context: typer.Context,
+    change: Change,
     node: Node,
     gpu: Annotated[int, typer.Argument(min=0, help="Evacuate this GPU, e.g. 1 for gpu:1.")],
     job: JobOption = "",
     to: To = "",
-    output: Output = Format.table,
 ) -> None:
     """Plan the evacuation of one GPU.
 
     The spare may be on another GPU of the same node, or on another node.
     """
-    propose(
-        context, Request(runbook="evacuate-device", node=node, devices=[f"gpu:{gpu}"], job=job, to=to), output
-    )
+    change.propose(planning.EVACUATE, node, devices=[f"gpu:{gpu}"], job=job, to=to)
 
 
 @app.command()
+@proposes
 def rollback(
-    context: typer.Context,
+    change: Change,
     job: Job,
     step: Annotated[
         int | None,
@@ -111,53 +94,73 @@ def rollback(
     ] = None,
     source: From = None,
     to: To = "",
-    output: Output = Format.table,
 ) -> None:
     """Plan a rollback of all ranks to a snapshot.
 
     The ranks keep their processes. Snapshots come from `gridctl replicate`.
     """
-    request = Request(
-        runbook=ROLLBACK, job=job, to=to, source=source or "", step=-1 if step is None else step
-    )
-    propose(context, request, output)
+    change.propose(planning.REWIND, job, to=to, source=source or "", step=-1 if step is None else step)
 
 
 @app.command()
+@proposes
 def restart(
-    context: typer.Context,
+    change: Change,
     job: Job,
     without: Annotated[
         str, typer.Option(help="Move the ranks off this node, and cordon it.", autocompletion=complete.nodes)
     ] = "",
     to: To = "",
     now: Annotated[bool, typer.Option("--now", help="Do not wait for the job's next checkpoint.")] = False,
-    output: Output = Format.table,
 ) -> None:
     """Plan to start all ranks of a job again, inside its allocation.
 
     The job must run under `gridagent exec --max-restarts N`. Spares replace nodes that are lost. The script
     resumes from its own checkpoint, or from gridctl's; the plan says how much work is lost.
     """
-    propose(context, Request(runbook=RESTART, job=job, node=without, to=to, at_once=now), output)
+    change.propose(planning.RESTART, job, node=without, to=to, at_once=now)
 
 
 @app.command()
+@proposes
 def fence(
-    context: typer.Context,
+    change: Change,
     node: Node,
     job: JobOption = "",
     rank: Annotated[
         int | None, typer.Option(min=0, help="Fence only this rank (default: all of the job on the node).")
     ] = None,
-    output: Output = Format.table,
 ) -> None:
     """Plan to fence a frozen process or an unreachable node.
 
     The job stops waiting for it. If the node responds, the process is killed; otherwise the other ranks
     break their connections. The job is then stalled.
     """
-    propose(context, Request(runbook="fence", node=node, job=job, rank=-1 if rank is None else rank), output)
+    change.propose(planning.FENCE, node, job=job, rank=-1 if rank is None else rank)
 
 
 app.command()(swap.apply)
+add_missing_commands(app, "recover", planning.VERBS)
+
+
+@changes("grow a job", dry_run=PlanOnly, detach=True)
+def grow(
+    change: Change,
+    job: Job,
+    rank: Annotated[
+        int | None, typer.Option(min=0, help="Bring back only this rank (default: one for each spare).")
+    ] = None,
+    to: To = "",
+    transport: TransportOption = None,
+) -> None:
+    """Give a shrunken job its lost ranks back, on spares.
+
+    Shows the plan, asks, and follows it to the end. No step is lost. If a spare fails before it trains, the
+    job continues as it was. With --yes, a plan that changes more than the order of summation is refused.
+    """
+    values = {"rank": -1 if rank is None else rank, "to": to, "transport": str(transport or "")}
+    change.plan_and_apply(planning.REGROW, job, _grow_objection, **values)
+
+
+def _grow_objection(plan: Plan) -> str:
+    return "more than the order of summation would differ" * plan.accepts_differences

@@ -50,7 +50,7 @@ TASKS = {
         "collect": ("collect:collect", "Collect evidence from a node."),
         "swap": ("swap:app", "Move a node's ranks to spares while the job runs."),
         "recover": ("recover:app", "Recover a job that lost a rank, hangs or diverged."),
-        "grow": ("grow:grow", "Give a shrunken job its lost ranks back, on spares."),
+        "grow": ("recover:grow", "Give a shrunken job its lost ranks back, on spares."),
         "prove": ("prove:prove", "Prove that a job survives a move, or test a node's GPUs."),
         "degrade": ("degrade:app", "Keep a slow or hot node in its job, with less load."),
         "reset": ("reset:app", "Reset an idle GPU or reboot an idle node."),

@@ -6,7 +6,6 @@ import re
 import signal
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,13 +14,15 @@ from msgspec.structs import replace
 
 from gridagent.common.script import is_python, script_args
 from gridagent.wire.rehearsal import ASSUMPTIONS, Program
+from gridctl.actions.nodes import REHEARSE, STOP
 from gridctl.cli import complete
-from gridctl.cli.confirm import check_can_confirm, consent, who
-from gridctl.cli.context import Console, DryRun, Reason, Yes, node_names, time_option, to_gate
-from gridctl.cli.dry_run import calls_page
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console, DryRun, node_names, time_option
 from gridctl.cli.exits import Exit
+from gridctl.cli.follow import calls_page
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, local_time, present, print_preview, to_full_builtins
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.errors import GridctlError, NoResponse, UsageError
 from gridctl.model.display.units import duration, rate, size
@@ -66,8 +67,9 @@ REHEARSALS = (
 )
 
 
+@changes("start or stop a rehearsal", dry_run=DryRun)
 def rehearse(
-    context: typer.Context,
+    change: Change,
     command: Annotated[
         list[str] | None,
         typer.Argument(metavar="[-- python SCRIPT ARGS]", help="Your own job, instead of the built-in one."),
@@ -106,9 +108,6 @@ def rehearse(
         ),
     ] = None,
     dry_run: DryRun = False,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Try a swap, a kill and a restore on idle hardware.
 
@@ -116,7 +115,7 @@ def rehearse(
     7 unless all losses and final states are known to be bit-identical, and with 6 if it was stopped.
     Ctrl-C stops it and cleans up.
     """
-    console, deadline_s = Console.of(context), DEADLINE_S if deadline is None else deadline
+    deadline_s = DEADLINE_S if deadline is None else deadline
     if [bool(nodes), local, bool(stop)].count(True) != 1:
         raise UsageError("give one of --nodes HOSTLIST, --local and --stop ID")
     if not 0 < deadline_s <= DEADLINE_S_MAX:
@@ -129,38 +128,18 @@ def rehearse(
         steps=steps,
         deadline_s=deadline_s,
     )
-    if not dry_run:
-        console.require_writable("start or stop a rehearsal")
-        check_can_confirm(yes=yes, reason=reason)
+    change.begin()
     if stop:
-        found = console.controller.get("rehearsal", stop, Rehearsal)
-        if not dry_run:
-            found = console.controller.request(
-                routes.REHEARSAL_STOP, to_gate(consent(stop, yes=yes, reason=reason)), stop
-            )
-        present(_page(found), output)
+        found = change.client.get("rehearsal", stop, Rehearsal)
+        change.show(_page(found if change.dry_run else change.run(STOP, stop)))
         return
-
-    def confirm(preview: Preview) -> Gate:
-        page = _page(preview.rehearsal)
-        if dry_run:
-            below = [calls_page(preview.calls)]
-            present(dataclasses.replace(page, data=to_full_builtins(preview), below=below), output)
-            raise typer.Exit
-        if yes:  # the report has them too, but only minutes later
-            for note in preview.rehearsal.notes:
-                print_notice(f"note: {note}")
-        else:
-            print_preview(page)
-        return to_gate(consent(CONFIRMATION, yes=yes, reason=reason))
-
     if local:
-        ended = _run_locally(request, confirm)
-        _record(console, ended)
+        ended = _run_locally(change, request)
+        _record(change.console, ended)
     else:
-        gate = confirm(console.controller.request(routes.REHEARSAL_PREVIEW, request))
-        ended = _run(console.controller, replace(request, gate=gate))
-    present(_page(ended), output)
+        gate = _confirm(change, change.client.request(routes.REHEARSAL_PREVIEW, request))
+        ended = _run(change.client, request, gate)
+    change.show(_page(ended))
     _write_report(ended, report)
     raise typer.Exit(_EXITS.get(ended.state, Exit.NOT_VERIFIED))
 
@@ -203,7 +182,20 @@ def _program(argv: list[str], env: list[str], *, auto: bool) -> Program:
     return Program(argv, os.getcwd() if argv else "/", dict(item.split("=", 1) for item in env), auto)
 
 
-def _run_locally(request: RehearsalRequest, confirm: Callable[[Preview], Gate]) -> Rehearsal:
+def _confirm(change: Change, preview: Preview) -> Gate:
+    page = _page(preview.rehearsal)
+    if change.dry_run:
+        change.show(
+            dataclasses.replace(page, data=to_full_builtins(preview), below=[calls_page(preview.calls)])
+        )
+        raise typer.Exit
+    if change.yes:  # the report has them too, but only minutes later
+        for note in preview.rehearsal.notes:
+            print_notice(f"note: {note}")
+    return change.confirm(CONFIRMATION, page)
+
+
+def _run_locally(change: Change, request: RehearsalRequest) -> Rehearsal:
     from gridctl.demo.assumptions import check_assumptions
     from gridctl.demo.rehearsal import divide, find_gpus, local_controller
     from gridctl.runbook.rehearsal import outline
@@ -212,13 +204,13 @@ def _run_locally(request: RehearsalRequest, confirm: Callable[[Preview], Gate]) 
     request = replace(request, nodes=list(nodes))
     if (words := script_args(request.program.argv)) and words[0] != "-m" and not os.path.exists(words[0]):
         raise UsageError(f"{words[0]} does not exist: give the script's path from this folder")
-    gate = confirm(Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
+    gate = _confirm(change, Preview(replace(outline(request, min(map(len, nodes.values()))), local=machine)))
     results: list[AssumptionResult] = []
     for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():
         print_notice(f"assumption {len(results) + 1} of {len(ASSUMPTIONS)} {result.line}")
         results.append(result)
     with local_controller(nodes, request.program) as client:
-        return replace(_run(client, replace(request, gate=gate)), local=machine).with_assumptions(results)
+        return replace(_run(client, request, gate), local=machine).with_assumptions(results)
 
 
 def _check_report(path: Path | None) -> None:
@@ -251,13 +243,13 @@ def _record(console: Console, rehearsal: Rehearsal) -> None:
         print_notice(f"the result is not journaled: {error}")
 
 
-def _run(client: "Client", request: RehearsalRequest) -> Rehearsal:
+def _run(client: "Client", request: RehearsalRequest, gate: Gate) -> Rehearsal:
     """Start a rehearsal and follow it to its end; stop it if this command is interrupted."""
     signals: list[int] = []
     # Not an exception, which could come between the start and the answer that has the id.
     before = {number: signal.signal(number, lambda got, _: signals.append(got)) for number in _STOP_SIGNALS}
     try:
-        rehearsal, shown = client.request(routes.REHEARSAL_START, request), set()
+        rehearsal, shown = REHEARSE.call(client, "", gate, request=request), set()
         while rehearsal.state == "running" and not signals:
             for position, trial in enumerate(rehearsal.trials, 1):
                 if trial.state == "running" and trial.name not in shown:
@@ -273,9 +265,7 @@ def _run(client: "Client", request: RehearsalRequest) -> Rehearsal:
         for number, handler in before.items():
             signal.signal(number, handler)
     if signals:
-        stopped = client.request(
-            routes.REHEARSAL_STOP, Gate(who=who(), reason="interrupted", yes=True), rehearsal.id
-        )
+        stopped = STOP.call(client, rehearsal.id, Gate(who=who(), reason="interrupted", yes=True))
         print_preview(_page(stopped))
         raise typer.Exit(Exit.INTERRUPTED)
     return rehearsal

@@ -4,13 +4,11 @@ from typing import Annotated
 
 import typer
 
+from gridctl.actions.planning import RESET
 from gridctl.cli import complete
-from gridctl.cli.commands.swap import plan_page, propose
-from gridctl.cli.context import Console, DryRun, Reason, Yes
-from gridctl.cli.follow import Detach, PlanId, confirm_and_apply
-from gridctl.cli.output import Format
-from gridctl.cli.page import Output
-from gridctl.model.plans import Request
+from gridctl.cli.commands.swap import IncidentOption, PlanId
+from gridctl.cli.context import DryRun
+from gridctl.cli.runner import Change, changes, proposes
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -19,22 +17,16 @@ app = typer.Typer(
 
 
 @app.command()
+@proposes
 def plan(
-    context: typer.Context,
+    change: Change,
     node: Annotated[str, typer.Argument(help="Specify the node.", autocompletion=complete.nodes)],
     gpu: Annotated[int | None, typer.Option(min=0, help="Reset this GPU, e.g. 1 for gpu:1.")] = None,
     reboot: Annotated[bool, typer.Option("--reboot", help="Reboot the node.")] = False,
     without_evidence: Annotated[
         str, typer.Option(metavar="WHY", help="Do not wait for evidence; record WHY in the journal.")
     ] = "",
-    incident: Annotated[
-        str,
-        typer.Option(
-            help="Attach the plan to this incident. Default: the node's open incident, or a new one.",
-            autocompletion=complete.incidents,
-        ),
-    ] = "",
-    output: Output = Format.table,
+    incident: IncidentOption = "",
 ) -> None:
     """Plan a GPU reset or a reboot; changes nothing.
 
@@ -45,32 +37,16 @@ def plan(
     """
     if reboot == (gpu is not None):
         raise typer.BadParameter("give either --gpu N or --reboot")
-    request = Request(
-        node=node,
-        devices=[] if gpu is None else [f"gpu:{gpu}"],
-        incident=incident,
-        runbook="reset",
-        waiver=without_evidence.strip(),
-    )
-    propose(context, request, output)
+    devices = [] if gpu is None else [f"gpu:{gpu}"]
+    change.propose(RESET, node, devices=devices, incident=incident, waiver=without_evidence.strip())
 
 
 @app.command()
-def apply(
-    context: typer.Context,
-    plan: PlanId,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    detach: Detach = False,
-    output: Output = Format.table,
-) -> None:
+@changes("apply a plan", dry_run=DryRun, detach=True)
+def apply(change: Change, plan: PlanId) -> None:
     """Apply a reset plan and follow it; cannot be undone.
 
     On a terminal, prompts for the node's name and a reason. The run continues after Ctrl-C. The node stays
     cordoned until `gridctl uncordon`.
     """
-    console = Console.of(context)
-    confirm_and_apply(
-        console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach
-    )
+    change.apply_stored(plan, resets=True)

@@ -7,12 +7,11 @@ import typer
 from gridctl.actions import runs as run_actions
 from gridctl.actions.verb import Verb
 from gridctl.cli import complete
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
-from gridctl.cli.dry_run import calls_page
-from gridctl.cli.follow import follow, run_page
+from gridctl.cli.context import Console, DryRun
+from gridctl.cli.follow import calls_page, follow, run_page
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, present, where_option
+from gridctl.cli.page import Output, Watch, age, fetch_and_present, listing, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.model.display.units import duration
 from gridctl.model.runs import Run
 
@@ -69,53 +68,30 @@ def attach(context: typer.Context, run: RunId, output: Output = Format.table) ->
 
 
 @app.command()
-def abort(
-    context: typer.Context,
-    run: RunId,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    output: Output = Format.table,
-) -> None:
+@changes("abort a run", dry_run=DryRun)
+def abort(change: Change, run: RunId) -> None:
     """Abort a run before it commits; the old ranks keep training."""
-    _act(context, run_actions.ABORT, run, yes, reason, dry_run, output)
+    _act(change, run_actions.ABORT, run)
 
 
 @app.command()
-def rollback(
-    context: typer.Context,
-    run: RunId,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    output: Output = Format.table,
-) -> None:
+@changes("rollback a run", dry_run=DryRun)
+def rollback(change: Change, run: RunId) -> None:
     """Undo a run's steps, newest first."""
-    _act(context, run_actions.ROLLBACK, run, yes, reason, dry_run, output)
+    _act(change, run_actions.ROLLBACK, run)
 
 
 @app.command()
-def resume(
-    context: typer.Context,
-    run: RunId,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: DryRun = False,
-    output: Output = Format.table,
-) -> None:
+@changes("resume a run", dry_run=DryRun)
+def resume(change: Change, run: RunId) -> None:
     """Resume a held or interrupted run at its current step."""
-    _act(context, run_actions.RESUME, run, yes, reason, dry_run, output)
+    _act(change, run_actions.RESUME, run)
 
 
-def _act(
-    context: typer.Context, verb: Verb[Run], run: str, yes: bool, reason: str, dry_run: bool, output: Format
-) -> None:
-    console = Console.of(context)
-    if not dry_run:
-        console.require_writable(f"{verb.name} a run")
-    found = console.controller.get("run", run, Run)
-    if dry_run:
-        present(calls_page(console.controller.dry_run_action(found.id, verb.name)), output)
-        return
-    agreed = consent(found.node, yes=yes, reason=reason)
-    follow(console, verb.call(console.controller, found.id, to_gate(agreed)), output)
+def _act(change: Change, verb: Verb[Run], run: str) -> None:
+    change.check_writable()
+    found = change.client.get("run", run, Run)
+    if change.dry_run:
+        change.show(calls_page(change.client.dry_run_action(found.id, verb.name)))
+    else:
+        change.follow(change.run(verb, found.id, change.confirm(found.node)))

@@ -8,10 +8,10 @@ import typer
 from msgspec.structs import asdict, replace
 
 from gridctl.actions import slurm
-from gridctl.cli.confirm import check_can_confirm, consent
-from gridctl.cli.context import Console, Reason, Yes, node_names, to_gate
+from gridctl.cli.context import Console, node_names
 from gridctl.cli.output import Column, Format, emit, escape, print_notice
 from gridctl.cli.page import Output, listing, local_time, present, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.cluster.slurm import SlurmRequest
@@ -22,6 +22,7 @@ app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or rese
 Nodes = Annotated[str, typer.Argument(help="Select nodes with a Slurm hostlist: gpu[001-032],login1.")]
 Incident = Annotated[str, typer.Option(metavar="ID", help="Attach the action to this incident.")]
 CheckOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would happen; change nothing.")]
+changes_slurm = changes("make changes in Slurm", dry_run=CheckOnly, output=False)
 _ON_NODES = ("drain", "resume", "reboot", "shrink", "down", "reserve")
 
 NODES = (
@@ -68,15 +69,9 @@ def _add_list_command(
 
 def _add_change_command(verb: str, text: str) -> None:
     @app.command(verb, help=text)
-    def command(
-        context: typer.Context,
-        nodes: Nodes,
-        incident: Incident = "",
-        yes: Yes = False,
-        reason: Reason = "",
-        dry_run: CheckOnly = False,
-    ) -> None:
-        change(context, verb, SlurmRequest(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
+    @changes_slurm
+    def command(change: Change, nodes: Nodes, incident: Incident = "") -> None:
+        send(change, verb, SlurmRequest(target=nodes, incident=incident))
 
 
 _add_list_command("nodes", routes.SLURM_NODES, NODES, "List Slurm's nodes and who drained them.")
@@ -91,23 +86,20 @@ _add_change_command("shrink", "Remove a vacated node from a running job. This ca
 
 
 @app.command()
+@changes_slurm
 def down(
-    context: typer.Context,
+    change: Change,
     node: Annotated[str, typer.Argument(help="Specify one node.")],
     end_job: Annotated[
         list[int] | None, typer.Option(metavar="ID", help="Allow this job to be killed.")
     ] = None,
     incident: Incident = "",
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: CheckOnly = False,
 ) -> None:
     """Set a node DOWN immediately.
 
     If that would kill a job that --end-job does not name, lists those jobs and drains the node instead.
     """
-    request = SlurmRequest(target=node, ends=end_job or [], incident=incident)
-    change(context, "down", request, reason, yes=yes, dry_run=dry_run)
+    send(change, "down", SlurmRequest(target=node, ends=end_job or [], incident=incident))
 
 
 def _minutes(text: str) -> int:
@@ -118,8 +110,9 @@ def _minutes(text: str) -> int:
 
 
 @app.command()
+@changes_slurm
 def reserve(
-    context: typer.Context,
+    change: Change,
     nodes: Nodes,
     minutes: Annotated[
         int, typer.Option(parser=_minutes, metavar="TIME", help="Reserve for this long: 90 (minutes), 1h30m.")
@@ -133,9 +126,6 @@ def reserve(
         ),
     ] = None,
     incident: Incident = "",
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: CheckOnly = False,
 ) -> None:
     """Reserve nodes for maintenance.
 
@@ -144,62 +134,43 @@ def reserve(
     request = SlurmRequest(
         target=nodes, incident=incident, minutes=minutes, start_unix_s=int(start.timestamp()) if start else 0
     )
-    change(context, "reserve", request, reason, yes=yes, dry_run=dry_run)
+    send(change, "reserve", request)
 
 
 @app.command()
+@changes_slurm
 def unreserve(
-    context: typer.Context,
+    change: Change,
     name: Annotated[str, typer.Argument(help="Specify a name from `gridctl slurm reservations`.")],
     incident: Incident = "",
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: CheckOnly = False,
 ) -> None:
     """End a reservation that gridctl created."""
-    change(
-        context, "unreserve", SlurmRequest(target=name, incident=incident), reason, yes=yes, dry_run=dry_run
-    )
+    send(change, "unreserve", SlurmRequest(target=name, incident=incident))
 
 
 @app.command()
+@changes_slurm
 def signal(
-    context: typer.Context,
+    change: Change,
     job: Annotated[str, typer.Argument(help="Specify the Slurm job ID.")],
     name: Annotated[str, typer.Argument(help="Send this signal: USR1, USR2, HUP, INT, TERM or CONT.")],
     incident: Incident = "",
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: CheckOnly = False,
 ) -> None:
     """Send a signal to all tasks of a job."""
-    change(
-        context,
-        "signal",
-        SlurmRequest(target=job, signal=name, incident=incident),
-        reason,
-        yes=yes,
-        dry_run=dry_run,
-    )
+    send(change, "signal", SlurmRequest(target=job, signal=name, incident=incident))
 
 
-def change(
-    context: typer.Context, verb: str, change_request: SlurmRequest, reason: str, *, yes: bool, dry_run: bool
-) -> None:
+def send(change: Change, verb: str, request: SlurmRequest) -> None:
     """Preview a change to Slurm, ask for confirmation and apply it."""
-    console = Console.of(context)
     action = slurm.BY_COMMAND[verb]
     if verb in _ON_NODES:
-        node_names(change_request.target or " ")
-    if not dry_run:
-        console.require_writable("make changes in Slurm")
-        check_can_confirm(yes=yes, reason=reason)
-        if not yes:
-            print_notice(action.call(console.controller, "", **asdict(change_request))[0])
-        change_request = replace(
-            change_request, gate=to_gate(consent(change_request.name, yes=yes, reason=reason))
-        )
-    text, fallback_note = action.call(console.controller, "", **asdict(change_request))
-    emit(f"{escape(text)}{' (dry run: nothing was changed)' * dry_run}\n")
+        node_names(request.target or " ")
+    change.begin()
+    if not change.dry_run:
+        if not change.yes:
+            print_notice(action.call(change.client, "", **asdict(request))[0])
+        request = replace(request, gate=change.confirm(request.name))
+    text, fallback_note = action.call(change.client, "", **asdict(request))
+    emit(f"{escape(text)}{' (dry run: nothing was changed)' * change.dry_run}\n")
     if fallback_note:
         print_notice(fallback_note)

@@ -5,17 +5,13 @@ from typing import Annotated
 import typer
 
 from gridctl.actions import planning
-from gridctl.actions.verb import Verb
-from gridctl.cli import job_names
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.commands.swap import To, TransportOption, plan_page, propose
-from gridctl.cli.confirm import check_can_confirm, who
-from gridctl.cli.context import Console, Reason, Yes
-from gridctl.cli.follow import confirm_and_apply
+from gridctl.cli.commands.swap import To, TransportOption
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Watch, fetch_and_present, listing
+from gridctl.cli.runner import Change, applies
 from gridctl.model.fleet import Spare
-from gridctl.model.plans import Gate, Request
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -32,39 +28,17 @@ STANDBYS = (
 )
 
 Rank = Annotated[int, typer.Argument(min=0, help="Specify the rank.")]
-PlanOnly = Annotated[bool, typer.Option("--dry-run", help="Show the plan and its cost; change nothing.")]
 
 
 @app.command()
-def add(
-    context: typer.Context,
-    job: Job,
-    rank: Rank,
-    to: To = "",
-    transport: TransportOption = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
-) -> None:
+@applies
+def add(change: Change, job: Job, rank: Rank, to: To = "", transport: TransportOption = None) -> None:
     """Make a parked spare the hot standby of a rank.
 
     It stays bit-identical to the rank at every step. Confirming also authorises the takeover: when the rank
     dies, a running controller acts without asking.
     """
-    way = transport.value if transport else ""
-    plan_and_apply(
-        context,
-        planning.STANDBY,
-        job,
-        reason,
-        output,
-        yes=yes,
-        dry_run=dry_run,
-        rank=rank,
-        to=to,
-        transport=way,
-    )
+    change.plan_and_apply(planning.STANDBY, job, rank=rank, to=to, transport=str(transport or ""))
 
 
 @app.command("list")
@@ -89,21 +63,15 @@ def list_(context: typer.Context, output: Output = Format.table, watch: Watch = 
 
 
 @app.command()
-def drop(
-    context: typer.Context,
-    job: Job,
-    rank: Rank,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
-) -> None:
+@applies
+def drop(change: Change, job: Job, rank: Rank) -> None:
     """Stop a rank's hot standby and park a spare in its place."""
-    plan_and_apply(context, planning.DROP, job, reason, output, yes=yes, dry_run=dry_run, rank=rank)
+    change.plan_and_apply(planning.DROP, job, rank=rank)
 
 
+@applies
 def replicate(
-    context: typer.Context,
+    change: Change,
     job: Job,
     every: Annotated[
         int,
@@ -116,43 +84,12 @@ def replicate(
         int, typer.Option(min=0, metavar="STEPS", help="Also write to the remote store this often.")
     ] = 0,
     keep: Annotated[int, typer.Option(min=2, help="Keep this many on disk and in the remote store.")] = 4,
-    yes: Yes = False,
-    reason: Reason = "",
-    dry_run: PlanOnly = False,
-    output: Output = Format.table,
 ) -> None:
     """Make each rank take snapshots that survive its node.
 
     Losing a rank that has no replica (FSDP2) then costs at most --every steps, and the job can be rolled
     back.
     """
-    cadence = {"every": every, "disk_every": disk_every, "remote_every": remote_every, "keep": keep}
-    plan_and_apply(context, planning.REPLICATE, job, reason, output, yes=yes, dry_run=dry_run, **cadence)
-
-
-def plan_and_apply(
-    context: typer.Context,
-    verb: Verb[Request],
-    name: str,
-    reason: str,
-    form: Format,
-    *,
-    yes: bool,
-    dry_run: bool,
-    **values: object,
-) -> None:
-    """Plan, confirm and run a runbook that moves no rank, in one command."""
-    console = Console.of(context)
-    if not dry_run:
-        console.require_writable("apply a plan")
-        check_can_confirm(yes=yes, reason=reason)
-    if "job" in context.params:  # else the name is a node's
-        name = job_names.resolve(console, name, yes=yes and not dry_run)
-    request = verb.call(console.controller, name, Gate(who=who()), **values)
-    if dry_run:
-        propose(context, request, form, dry_run=True)
-        return
-    plan = console.controller.plan(request)
-    confirm_and_apply(
-        console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False
+    change.plan_and_apply(
+        planning.REPLICATE, job, every=every, disk_every=disk_every, remote_every=remote_every, keep=keep
     )

@@ -9,10 +9,10 @@ import typer
 from gridctl.actions import safety
 from gridctl.actions.verb import Verb
 from gridctl.cli.commands.trust import ControllerUrl, change_trust
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, emit, print_notice
 from gridctl.cli.page import Output, listing, local_time, present
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.common import contexts
 from gridctl.errors import UsageError
@@ -45,8 +45,9 @@ class Role(StrEnum):
 
 
 @app.command()
+@changes("invite a colleague", output=False)
 def invite(
-    context: typer.Context,
+    change: Change,
     name: Annotated[str, typer.Argument(help="Name the colleague, as the audit will.")],
     role: Annotated[
         Role, typer.Option(help="Set the role: a viewer reads, an operator acts, an admin also invites.")
@@ -55,21 +56,18 @@ def invite(
         str | None, typer.Option(help="Limit them to this tenant's jobs and nodes.", metavar="NAME")
     ] = None,
     controller: ControllerUrl = "",
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Print a one-time token for `gridctl context add`.
 
     Whoever uses it first, within an hour, becomes this person: send it over a private channel.
     """
-    console = Console.of(context)
-    console.require_writable("invite a colleague")
+    change.check_writable()
     if tenant == "":  # an unset variable of a script must not grant the whole fleet
         raise UsageError("--tenant is empty: name one of `gridctl tenant list`, or omit the option")
     url = controller and contexts.check_url(controller)
-    gate = to_gate(consent(name, yes=yes, reason=reason))
+    gate = change.confirm(name)
     request = TrustRequest(name=name, role=role.value, tenant=tenant or "", url=url, gate=gate)
-    emit(change_trust(console, "invite", request).token + "\n")
+    emit(change_trust(change.console, "invite", request).token + "\n")
     print_notice(
         f"On {name}'s machine: gridctl context add NAME TOKEN. The token is valid once, for one hour."
     )
@@ -87,19 +85,20 @@ def approvals(context: typer.Context, output: Output = Format.table) -> None:
     present(listing(found, APPROVALS, "nothing waits for approval"), output)
 
 
-def approve(context: typer.Context, approval: ApprovalId, yes: Yes = False, reason: Reason = "") -> None:
+@changes("approve", output=False)
+def approve(change: Change, approval: ApprovalId) -> None:
     """Approve a colleague's action, as the second person."""
-    _answer(Console.of(context), approval, safety.APPROVE, yes, reason)
+    _answer(change, safety.APPROVE, approval)
 
 
-def deny(context: typer.Context, approval: ApprovalId, yes: Yes = False, reason: Reason = "") -> None:
+@changes("deny", output=False)
+def deny(change: Change, approval: ApprovalId) -> None:
     """Deny a colleague's action, or withdraw your own."""
-    _answer(Console.of(context), approval, safety.DENY, yes, reason)
+    _answer(change, safety.DENY, approval)
 
 
-def _answer(console: Console, name: str, verb: Verb[Approval], yes: bool, reason: str) -> None:
-    console.require_writable(verb.name)
-    for line in console.controller.get("approval", name, Approval).lines():
+def _answer(change: Change, verb: Verb[Approval], name: str) -> None:
+    change.check_writable()
+    for line in change.client.get("approval", name, Approval).lines():
         print_notice(line)
-    answered = verb.call(console.controller, name, to_gate(consent(name, yes=yes, reason=reason)))
-    print_notice(f"{name}: {answered.state}")
+    change.report(verb, name)

@@ -7,10 +7,10 @@ import typer
 from gridctl.actions.tenants import ADD, CHANGE, REMOVE, tenants
 from gridctl.actions.verb import Verb
 from gridctl.cli import complete
-from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, listing, present, to_full_builtins, where_option
+from gridctl.cli.runner import Change, changes
 from gridctl.errors import Refused
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.security.tenants import LISTS, TenantRow
@@ -61,8 +61,9 @@ def show(context: typer.Context, tenant: Name, output: Output = Format.table) ->
 
 
 @app.command()
+@changes("change a tenant")
 def add(
-    context: typer.Context,
+    change: Change,
     tenant: Name,
     users: Users = None,
     accounts: Accounts = None,
@@ -70,21 +71,19 @@ def add(
     nodes: Nodes = None,
     racks: Racks = None,
     restores_from: RestoresFrom = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Add a tenant.
 
     From the first one on, a job's tenant follows from who runs it. Separate several values with commas.
     """
     lists = _texts(users, accounts, namespaces, nodes, racks, restores_from)
-    _present(_call(context, ADD, tenant, reason, yes=yes, **lists), tenant, output)
+    _present(_call(change, ADD, tenant, **lists), tenant, change.output)
 
 
-@app.command()
-def change(
-    context: typer.Context,
+@app.command("change")
+@changes("change a tenant")
+def change_(
+    change: Change,
     tenant: Name,
     drop: Annotated[bool, typer.Option("--drop", help="Take away what is listed.")] = False,
     users: Users = None,
@@ -93,38 +92,31 @@ def change(
     nodes: Nodes = None,
     racks: Racks = None,
     restores_from: RestoresFrom = None,
-    yes: Yes = False,
-    reason: Reason = "",
-    output: Output = Format.table,
 ) -> None:
     """Give a tenant more users, nodes and so on, or drop some.
 
     This applies to running jobs too.
     """
     lists = _texts(users, accounts, namespaces, nodes, racks, restores_from)
-    _present(_call(context, CHANGE, tenant, reason, yes=yes, drop=drop, **lists), tenant, output)
+    _present(_call(change, CHANGE, tenant, drop=drop, **lists), tenant, change.output)
 
 
 @app.command()
-def remove(context: typer.Context, tenant: Name, yes: Yes = False, reason: Reason = "") -> None:
+@changes("change a tenant", output=False)
+def remove(change: Change, tenant: Name) -> None:
     """Remove a tenant; its nodes become shared.
 
     Its keys and checkpoints are kept.
     """
-    print_notice(REMOVE.result(tenant, _call(context, REMOVE, tenant, reason, yes=yes)))
+    print_notice(REMOVE.result(tenant, _call(change, REMOVE, tenant)))
 
 
 def _texts(*options: list[str] | None) -> dict[str, str]:
     return {kind: ",".join(words) for kind, words in zip(LISTS, options, strict=True) if words}
 
 
-def _call(
-    context: typer.Context, verb: Verb[list[TenantRow]], name: str, reason: str, *, yes: bool, **values: Any
-) -> list[TenantRow]:
-    console = Console.of(context)
-    console.require_writable("change a tenant")
-    gate = to_gate(consent(name, yes=yes, reason=reason))
-    _warn(rows := verb.call(console.controller, name, gate, **values))
+def _call(change: Change, verb: Verb[list[TenantRow]], name: str, **values: Any) -> list[TenantRow]:
+    _warn(rows := change.run(verb, name, **values))
     return rows
 
 

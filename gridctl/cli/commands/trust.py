@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridctl.cli import complete
-from gridctl.cli.confirm import consent, who
-from gridctl.cli.context import Console, Reason, Yes, seconds, to_gate
+from gridctl.cli.confirm import who
+from gridctl.cli.context import Console, seconds
 from gridctl.cli.output import Column, Format, emit, print_notice
-from gridctl.cli.page import Output, Page, local_time, present
+from gridctl.cli.page import Output, Page, local_time
+from gridctl.cli.runner import Change, changes
 from gridctl.client import routes
 from gridctl.errors import GridctlError, UsageError
 from gridctl.home import Home
@@ -66,8 +67,9 @@ def change_trust(console: Console, verb: str, request: TrustRequest) -> TrustCha
     return admissions.change(console.home, verb, replace(request, gate=gate))
 
 
+@changes("create a fleet", confirmed=False, output=False)
 def init(
-    context: typer.Context,
+    change: Change,
     fleet: Annotated[str, typer.Argument(help="Name the fleet; the name is in every certificate.")] = "fleet",
     renew_issuer: Annotated[
         bool, typer.Option("--renew-issuer", help="Replace the fleet's issuer before its 90 days expire.")
@@ -84,10 +86,9 @@ def init(
     """
     from gridctl.control.fleet.trust import admissions
 
-    console = Console.of(context)
-    console.require_local("create a fleet or renew its issuer")
-    console.require_writable("create a fleet")
-    home = console.home
+    change.console.require_local("create a fleet or renew its issuer")
+    change.check_writable()
+    home = change.console.home
     if listen:
         _check_listen(listen, renew_issuer=renew_issuer)
     get_passphrase = root_key_prompt(passphrase_file)
@@ -133,8 +134,9 @@ def _check_listen(listen: str, *, renew_issuer: bool) -> None:
     raise UsageError(f"--listen {listen!a}: expected the HOST:PORT at which nodes reach this machine")
 
 
+@changes("enrol a node", confirmed=False)
 def enroll(
-    context: typer.Context,
+    change: Change,
     node: Annotated[
         str, typer.Argument(help="Name a node, or a hostlist such as 'gpu-[001-256]'.", show_default=False)
     ] = "",
@@ -157,19 +159,19 @@ def enroll(
 
     A single node is added to fleet.toml now; the nodes of a list are added as they join.
     """
-    console, ttl_s = Console.of(context), seconds(ttl)
+    ttl_s = seconds(ttl)
     if not (node or slurm):
         raise UsageError("name a node or a hostlist such as 'gpu-[001-256]', or use --slurm")
-    console.require_writable("enrol a node")
+    change.check_writable()
     request = TrustRequest(name=node, address=address, rack=rack, url=controller, slurm=slurm, ttl_s=ttl_s)
-    made = change_trust(console, "enroll", request)
+    made = change_trust(change.console, "enroll", request)
     if made.notice:
         print_notice(made.notice)
     found = {"node": made.nodes or node, "url": made.url, "token": made.token}
-    if output is Format.table:
+    if change.output is Format.table:
         emit(found["token"] + "\n")
     else:
-        present(Page(data=found, columns=ENROLLED, items=[found]), output)
+        change.show(Page(data=found, columns=ENROLLED, items=[found]))
     where = plural(hostlist.count(made.nodes), "node") if made.nodes else node
     print_notice(
         f"On {where}: gridagent join TOKEN, then gridagent serve. The token is valid once"
@@ -179,8 +181,9 @@ def enroll(
         print_notice(f"To withdraw it: `gridctl revoke {made.token_name}`.")
 
 
+@changes("issue a certificate", output=False)
 def grant(
-    context: typer.Context,
+    change: Change,
     name: Annotated[str, typer.Argument(help="Issue the certificate in this colleague's name.")],
     folder: Annotated[
         Path, typer.Argument(help="Create this directory, for the colleague to use as trust/.")
@@ -196,8 +199,6 @@ def grant(
             help="Set the validity, from 7 to 90 days: 30 (days), 2w.",
         ),
     ] = 30.0,
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Give a colleague a certificate and their own key.
 
@@ -206,44 +207,44 @@ def grant(
     """
     from gridctl.control.fleet.trust import admissions
 
-    console = Console.of(context)
-    console.require_local("grant a folder (see `gridctl team invite`)")
-    console.require_writable("issue a certificate")
+    change.console.require_local("grant a folder (see `gridctl team invite`)")
+    change.check_writable()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise GridctlError(f"{folder} already exists; specify a new directory")
-    confirmation = consent(name, yes=yes, reason=reason)
+    gate = change.confirm(name)
     with admissions.trust_errors():
         from gridctl.trust import Authority, own_identity
         from gridctl.trust.authority import check_person
 
         check_person(name)
-        authority = Authority(console.home.trust)
-        own = own_identity(console.home.trust)
+        authority = Authority(change.console.home.trust)
+        own = own_identity(change.console.home.trust)
         if (own.role, own.name) == (role, name):
             raise GridctlError(
                 f"{role}/{name} is your own identity, so revoking it would revoke yours too; use another name"
             )
         serial = authority.write_identity(folder, role.value, name, days=days)
         admissions.record(
-            console.home,
+            change.console.home,
             "grant",
             f"{role}/{name}",
-            local_who(console.home),
-            confirmation.reason,
+            local_who(change.console.home),
+            gate.reason,
             [serial],
         )
         end = local_time(own_identity(folder).not_after_unix_s)
     print_notice(
         f"{folder}: {role} {name}, valid until {end}. Install it as the colleague's ~/.config/gridctl/trust,"
-        f" next to a copy of {console.home.fleet_file}, then delete it here."
+        f" next to a copy of {change.console.home.fleet_file}, then delete it here."
         " For Prometheus, see docs/deploy/systemd.md."
         f" To revoke it: `gridctl revoke {role}/{name}`."
     )
     emit(f"{serial}\n")
 
 
+@changes("revoke a certificate", output=False)
 def revoke(
-    context: typer.Context,
+    change: Change,
     target: Annotated[
         str,
         typer.Argument(
@@ -254,20 +255,14 @@ def revoke(
     cause: Annotated[
         str, typer.Option(help="Set the RFC 5280 reason code, e.g. keyCompromise.")
     ] = "unspecified",
-    yes: Yes = False,
-    reason: Reason = "",
 ) -> None:
     """Revoke a node's or person's certificates and unused tokens."""
-    console = Console.of(context)
-    console.require_writable("revoke a certificate")
-    confirmation = consent(target, yes=yes, reason=reason)
-    done = change_trust(console, "revoke", TrustRequest(name=target, cause=cause, gate=to_gate(confirmation)))
+    gate = change.confirm(target)
+    done = change_trust(change.console, "revoke", TrustRequest(name=target, cause=cause, gate=gate))
     if target.startswith("token/"):
         print_notice(f"{target} is withdrawn; the nodes that joined with it stay enrolled")
         return
-    print_notice(
-        f"{plural(len(done.serials), 'certificate')} newly revoked by {done.who}: {confirmation.reason}"
-    )
+    print_notice(f"{plural(len(done.serials), 'certificate')} newly revoked by {done.who}: {gate.reason}")
     emit("".join(f"{serial}\n" for serial in done.serials))
 
 

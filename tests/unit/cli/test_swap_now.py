@@ -8,6 +8,7 @@ from typer.testing import CliRunner
 
 from gridctl.cli.commands import swap
 from gridctl.cli.context import Console
+from gridctl.cli.runner import Change
 from gridctl.errors import Refused
 from gridctl.model.display.units import amount
 from gridctl.model.plans import Blocker
@@ -23,9 +24,10 @@ def test_yes_refuses_a_plan_that_is_not_bit_identical(monkeypatch: pytest.Monkey
             bit_identical=False,
             blockers=[Blocker(code="driver-differs", text="another driver", fatal=False)],
         )
-    console = SimpleNamespace(controller=SimpleNamespace(plan=lambda _: plan), require_writable=str)
+    client = SimpleNamespace(plan=lambda _: plan, apply=lambda name, _: applied.append(name))
+    console = SimpleNamespace(controller=client, require_writable=str)
     monkeypatch.setattr(Console, "of", lambda _: console)
-    monkeypatch.setattr(swap, "confirm_and_apply", lambda _, name, *__, **___: applied.append(name))
+    monkeypatch.setattr(Change, "follow", lambda *_: None)
     result = CliRunner().invoke(swap.app, ["n2", "--yes", "--reason", "test"])
     assert isinstance(result.exception, Refused) == differs
     assert applied == ([] if differs else [plan.id])

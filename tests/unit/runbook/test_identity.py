@@ -8,8 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import Blocker
-from gridctl.cli.commands.swap import plan_page
-from gridctl.cli.follow import run_page
+from gridctl.cli.follow import plan_page, run_page
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Run

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gridagent.wire import Blocker
 from gridctl.assess.costs import Situation, compare, priors
-from gridctl.cli.commands.swap import plan_page
+from gridctl.cli.follow import plan_page
 from gridctl.cli.page import print_preview
 from gridctl.model.display.plan_text import evidence, verdict
 from gridctl.model.plans import Request
