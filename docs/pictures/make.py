@@ -15,6 +15,7 @@ from pathlib import Path
 from textual.pilot import Pilot
 from textual.widgets import Static
 
+from gridctl.actions.catalog import PLACES
 from gridctl.client.api import Client
 from gridctl.control import ensure
 from gridctl.control.hosted import config
@@ -30,7 +31,6 @@ from gridctl.tui.app import ConsoleApp
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
-from gridctl.tui.views.registry import PLACES
 
 Size = tuple[int, int]
 SIZE, SMALL = (120, 34), (80, 24)

@@ -1,43 +1,16 @@
-"""Every action. To add a topic, list its module here."""
+"""Every action. `catalog.py` lists their modules."""
 
+from importlib import import_module
 from shlex import split
 from typing import Any
 
-from gridctl.actions import (
-    attestation,
-    cadence,
-    checkpoints,
-    fabric,
-    fixing,
-    incidents,
-    maintenance,
-    nodes,
-    notify,
-    planning,
-    runs,
-    safety,
-    slurm,
-    tenants,
-)
+from gridctl.actions.catalog import TOPICS
 from gridctl.actions.verb import Verb
 from gridctl.errors import UsageError
 
 #: In menu order.
-VERBS: tuple[Verb[Any], ...] = (
-    *fixing.VERBS,
-    *planning.VERBS,
-    *nodes.VERBS,
-    *maintenance.VERBS,
-    *runs.VERBS,
-    *incidents.VERBS,
-    *cadence.VERBS,
-    *checkpoints.VERBS,
-    *attestation.VERBS,
-    *fabric.VERBS,
-    *slurm.VERBS,
-    *notify.VERBS,
-    *tenants.VERBS,
-    *safety.VERBS,
+VERBS: tuple[Verb[Any], ...] = tuple(
+    verb for topic in TOPICS for verb in import_module(f"gridctl.actions.{topic}").VERBS
 )
 
 

@@ -11,8 +11,8 @@ import typer
 from typer.core import TyperGroup
 
 import gridctl
+from gridctl.actions.catalog import FIRST, TASKS
 from gridctl.cli import pager
-from gridctl.cli.commands.registry import FIRST, TASKS
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
 from gridctl.cli.numbers import bounded
@@ -21,7 +21,7 @@ from gridctl.common import contexts
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 
-_COMMANDS = {name: location for commands in TASKS.values() for name, (location, _) in commands.items()}
+_COMMANDS = {name: entry for commands in TASKS.values() for name, entry in commands.items()}
 #: These show the home's problems themselves, do not use the home, or must not be delayed.
 _WITHOUT_WARNINGS = ("doctor", "config", "tui", "demo", "help", "version", "freeze")
 #: These must work when the current context is broken.
@@ -48,9 +48,16 @@ class _Commands(Mapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._loaded:
-            module, _, member = _COMMANDS[name].partition(":")
-            file = import_module(f"gridctl.cli.commands.{module}")
-            found = getattr(file, member)
+            source, summary = _COMMANDS[name]
+            module, _, member = source.partition(":")
+            if module.startswith("actions."):
+                from gridctl.cli.runner import command_for
+
+                file = import_module(f"gridctl.{module}")
+                found: Any = command_for(getattr(file, member), summary)
+            else:
+                file = import_module(f"gridctl.cli.commands.{module}")
+                found = getattr(file, member)
             wrapper = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
             if isinstance(found, typer.Typer):
                 wrapper.add_typer(found, name=name)
@@ -90,10 +97,9 @@ class _Root(TyperGroup):
 
 
 def _write_commands(formatter: Any, title: str, names: Iterable[str]) -> None:
-    summaries = {name: summary for commands in TASKS.values() for name, (_, summary) in commands.items()}
-    width = max(map(len, summaries))
+    width = max(map(len, _COMMANDS))
     with formatter.section(title):
-        formatter.write_dl([(name.ljust(width), summaries[name]) for name in names])
+        formatter.write_dl([(name.ljust(width), _COMMANDS[name][1]) for name in names])
 
 
 root = typer.Typer(

@@ -5,10 +5,9 @@ import shlex
 import sys
 from collections.abc import Callable
 
-from gridctl.cli.commands.registry import TASKS
+from gridctl.actions.catalog import PLACES, TASKS
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import emit, print_notice
-from gridctl.tui.views.registry import PLACES
 
 _HELP = """\
 nodes FILTER lists the matching nodes; a leading colon, as in the console, is optional

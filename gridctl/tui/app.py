@@ -17,6 +17,7 @@ from textual.screen import ModalScreen
 from textual.theme import Theme
 
 from gridagent.common.plural import plural
+from gridctl.actions.catalog import HOME, PLACES
 from gridctl.errors import UsageError
 from gridctl.model.display.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
@@ -42,7 +43,6 @@ from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.detail import Page, PageView
 from gridctl.tui.views.help import HelpView
 from gridctl.tui.views.loading import Views, view_class
-from gridctl.tui.views.registry import HOME, PLACES
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen

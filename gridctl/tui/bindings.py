@@ -6,8 +6,8 @@ from dataclasses import replace
 from textual.binding import Binding
 from textual.screen import Screen
 
+from gridctl.actions.catalog import PLACES
 from gridctl.tui.settings.keys import UNBOUND, YIELDING, key_word
-from gridctl.tui.views.registry import PLACES
 
 _KEYS = (
     *(

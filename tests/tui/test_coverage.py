@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 import typer
 
+from gridctl.actions.catalog import PLACES, SHELL_ONLY, SHOWN_BY
 from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET, Answers, Param, Verb
 from gridctl.cli.app import root
 from gridctl.errors import UsageError
-from gridctl.tui.actions.index import EXACT, SHELL_ONLY, SHOWN_BY, entries, find
-from gridctl.tui.views.registry import PLACES
+from gridctl.tui.actions.index import EXACT, entries, find
 
 ROOT = typer.main.get_command(root)
 SAMPLES = ("it's $x", "3", "0.5", "5m", "4+2", "node=n[1-2] job=a*", "2027-01-09T02:00+01:00")

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from textual.events import Key
 from textual.pilot import Pilot
 
+from gridctl.actions.catalog import PLACES
 from gridctl.model.display.live import Live
 from gridctl.tui.app import known_keys
 from gridctl.tui.bindings import BINDINGS
@@ -16,7 +17,6 @@ from gridctl.tui.frame.footer import Status, footer_lines
 from gridctl.tui.frame.header import Item, header_lines
 from gridctl.tui.frame.tabs import tabs
 from gridctl.tui.settings.keys import YIELDING
-from gridctl.tui.views.registry import PLACES
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, ConsoleHarness, play
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from textual.pilot import Pilot
 
+from gridctl.actions.catalog import HOME
 from gridctl.errors import ConfigError
 from gridctl.tui.app import known_keys
 from gridctl.tui.settings.keys import RESERVED, keymap
 from gridctl.tui.views.base import View
-from gridctl.tui.views.registry import HOME
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 

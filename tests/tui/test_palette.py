@@ -3,12 +3,12 @@
 import pytest
 from textual.screen import ModalScreen
 
+from gridctl.actions.catalog import PLACES, SYNONYMS
 from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET
 from gridctl.tui.actions.commands import Commands
-from gridctl.tui.actions.index import SYNONYMS, entries, find
+from gridctl.tui.actions.index import entries, find
 from gridctl.tui.views.base import Subject
-from gridctl.tui.views.registry import PLACES
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 ENTRIES = list(entries())

@@ -91,7 +91,6 @@ def test_a_command_imports_no_other_command() -> None:
         "output",
         "page",
         "pager",
-        "registry",
     }
 
 

@@ -1,1 +1,1 @@
-"""The commands, one module per group; registry.py lists them."""
+"""The commands, one module per group; `gridctl/actions/catalog.py` lists them."""

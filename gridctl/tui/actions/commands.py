@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 
 from gridagent.common.toml_file import did_you_mean
+from gridctl.actions.catalog import LISTED_IN, NAMES_OF, PLACES
 from gridctl.actions.registry import VERBS, find
 from gridctl.actions.verb import FLEET
 from gridctl.errors import UsageError
@@ -13,50 +14,12 @@ from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.views.base import Subject, View
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.lists import ListView
-from gridctl.tui.views.registry import PLACES
 
 _ABOUT = tuple(name for name, place in PLACES.items() if place.about)
 #: Lists whose argument is a filter: `:nodes risk>60`.
 _FILTERED = ("nodes", "jobs", "incidents", "spares", "runs", "policy", "log")
 #: Action name -> the kinds of subject that it applies to.
 _SUBJECT_KINDS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
-#: Other commands -> the kind of name that they take, unless that is the command's own.
-_NAMES_OF = {
-    "runbook": "run",
-    "sort": "list",
-    "columns": "list",
-    "report": "incident",
-    "replay": "incident",
-    "checkpoints": "job",
-    "logs": "job",
-    "gpu": "node",
-    "xid": "node",
-    "planner": "node",
-    "window": "maintenance",
-}
-#: Kind of subject -> the view in which one is selected.
-_LISTED_IN = {
-    "node": "nodes",
-    "job": "jobs",
-    "incident": "incidents",
-    "run": "runs",
-    "rack": "overview",
-    "plan": "incidents",
-    "reset": "nodes",
-    "maintenance": "maintenance",
-    "rehearsal": "rehearsals",
-    "checkpoint": "checkpoints",
-    "tpm": "attestation",
-    "network": "fabric",
-    "Slurm node": "slurm",
-    "Slurm job": "queue",
-    "reservation": "reservations",
-    "pool node": "pool",
-    "silence": "silences",
-    "receiver": "receivers",
-    "tenant": "tenants",
-    "approval": "approvals",
-}
 #: Actions that only a view below such a list offers -> how to get there.
 _STEPS_TO = {
     ("apply", "plan"): "make a plan, such as an incident's (a), and review it",
@@ -124,7 +87,7 @@ class Commands:
             "theme": self._app.themes,
             "list": (column.key for column in view.shown) if isinstance(view, ListView) else (),
         }
-        kinds = [_NAMES_OF[verb]] if verb in _NAMES_OF else _SUBJECT_KINDS.get(verb, [verb])
+        kinds = [NAMES_OF[verb]] if verb in NAMES_OF else _SUBJECT_KINDS.get(verb, [verb])
         return chain.from_iterable(known.get(kind, ()) for kind in kinds)
 
     def run(self, text: str) -> None:
@@ -168,19 +131,19 @@ class Commands:
             self._flow.begin(verb, subjects)
             return
         first = _STEPS_TO.get((word, verb.on), f"select the {verb.on}")
-        view = "maintenance" if "window" in verb.views else _LISTED_IN[verb.on]
+        view = "maintenance" if "window" in verb.views else LISTED_IN[verb.on]
         refused = next(filter(None, (verb.unless(self._app.picture, one.name) for one in subjects)), "")
         self._lead(view, f"{word}: {first}, then press a {verb.key}" + f" ({refused})" * bool(refused))
 
     def _open_selected(self, view: str) -> None:
         """Open a view about the selection if that fits; else go where one is selected."""
-        kind = _NAMES_OF.get(view, view)
+        kind = NAMES_OF.get(view, view)
         if view == "xid":
             self._lead("nodes", "xid: open a node (Enter), then one of its Xids; or type :xid NODE/GPU/XID")
         elif subjects := self._selected(kind):
             self._app.go(view, subjects[0].name + "/0" * (view == "gpu"))
         else:
-            self._lead(_LISTED_IN[kind], f"{view}: select the {kind}, then type :{view}; or :{view} NAME")
+            self._lead(LISTED_IN[kind], f"{view}: select the {kind}, then type :{view}; or :{view} NAME")
 
     def _command_line(self, text: str) -> None:
         """Go to the equivalent of a command of the command line, or say why there is none."""

@@ -7,11 +7,11 @@ from typing import cast
 from textual.command import DiscoveryHit, Hit, Hits, Provider
 from textual.content import Content
 
+from gridctl.actions.catalog import PLACES
 from gridctl.common.visible import visible
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.index import Entry, entries, find
 from gridctl.tui.views.fleet_colours import MODES
-from gridctl.tui.views.registry import PLACES
 
 _HITS_MAX = 50
 

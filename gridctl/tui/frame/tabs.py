@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator, Mapping
 from textual import events
 from textual.content import Content
 
+from gridctl.actions.catalog import PLACES
 from gridctl.tui.frame.bar import KEY_STYLE, Bar
 from gridctl.tui.settings.keys import key_word
-from gridctl.tui.views.registry import PLACES
 
 #: Shorter labels, in the order in which they are resorted to. With all of them, the tabs fit 80 columns.
 _BRIEF = {"maintenance": "maint", "overview": "home", "history": "hist", "incidents": "inc", "policy": "pol"}

@@ -1,1 +1,1 @@
-"""The console's views, a file each; `registry.py` lists them."""
+"""The console's views, a file each; `gridctl/actions/catalog.py` lists them."""

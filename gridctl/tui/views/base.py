@@ -96,7 +96,7 @@ class Host(Protocol):
 class View(Vertical):
     """A view, which fills the console between header and footer. `name` is the command that opens it.
 
-    Subclasses are listed in `registry.py`. Each shows data from `picture` and, if it needs more, from `ask`.
+    Subclasses are listed in `actions/catalog.py`. Each shows data from `picture`, and gets more with `ask`.
     Text from the fleet must reach the screen only through `visible` or a `Table`.
     """
 

@@ -6,11 +6,11 @@ from itertools import zip_longest
 from textual.binding import ActiveBinding
 from textual.content import Content
 
+from gridctl.actions.catalog import PLACES
 from gridctl.common.visible import visible
 from gridctl.tui.settings.keys import UNBOUND, key_word
 from gridctl.tui.views.base import View
 from gridctl.tui.views.detail import Heading, PageView
-from gridctl.tui.views.registry import PLACES
 from gridctl.tui.widgets.text import fitted, hanging
 
 _LEGEND = """\

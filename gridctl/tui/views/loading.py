@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 
+from gridctl.actions.catalog import PLACES
 from gridctl.tui.views.base import View
-from gridctl.tui.views.registry import PLACES
 
 
 def view_class(name: str) -> type[View]:

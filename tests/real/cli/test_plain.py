@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from gridctl.actions.catalog import PLACES
 from gridctl.cli.exits import Exit
 from gridctl.cli.plain import commands
-from gridctl.tui.views.registry import PLACES
 from support.fleets.command_line import OnTerminal, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet
 

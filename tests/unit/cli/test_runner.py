@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from gridctl.actions import planning
 from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET, READ_ONLY, Answers, Param
+from gridctl.cli import app as tree
 from gridctl.cli import commands, runner
 from gridctl.cli.app import root
 from gridctl.cli.context import Console
@@ -104,3 +105,10 @@ def test_a_new_runbooks_action_brings_its_command(invoke):
     assert plan.digest in invoke(app, f"{line} --dry-run", client, read_only=True).stdout
     assert [(request.runbook, request.node, request.rank) for request in requests] == [("fence", "n2", 1)]
     assert isinstance(invoke(app, f"{line} -y -r why", client, read_only=True).exception, Refused)
+
+
+def test_a_line_in_the_catalog_gives_an_action_a_command(monkeypatch):
+    monkeypatch.setitem(tree._COMMANDS, "fence-off", ("actions.nodes:CORDON", "Fence a node off."))
+    command = tree._Commands()["fence-off"]
+    assert command.help == "Fence a node off."
+    assert [parameter.name for parameter in command.params] == ["subject", "yes", "reason"]
