@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from importlib import import_module
 from typing import Annotated, Any, NoReturn
@@ -15,10 +15,9 @@ from gridctl.actions.catalog import FIRST, TASKS
 from gridctl.cli import pager
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
-from gridctl.cli.numbers import bounded
 from gridctl.cli.output import on_terminal, open_streams, print_notice
 from gridctl.common import contexts
-from gridctl.errors import GridctlError, Refused
+from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
 
 _COMMANDS = {name: entry for commands in TASKS.values() for name, entry in commands.items()}
@@ -38,6 +37,27 @@ _SUGGESTIONS = {
     "console": "tui",
     "repair": "fix",
 }
+
+
+NUMBER_MAX = 10**15
+_ANY_SIZE = ("seed",)
+
+
+def bounded(command: Any) -> Any:
+    """Make a command and its subcommands refuse absurd numbers, which would overflow in an agent or a job."""
+    for parameter in command.params:
+        if parameter.name not in _ANY_SIZE and parameter.type.name.startswith(("int", "float")):
+            parameter.callback = partial(_check_number, parameter.callback)
+    for subcommand in getattr(command, "commands", {}).values():
+        bounded(subcommand)
+    return command
+
+
+def _check_number(then: Callable[..., Any] | None, context: Any, parameter: Any, value: Any) -> Any:
+    for number in value if isinstance(value, tuple | list) else (value,):
+        if isinstance(number, int | float) and not abs(number) <= NUMBER_MAX:  # a range lets NaN pass
+            raise typer.BadParameter(f"it must be a number of at most {NUMBER_MAX:.0e}")
+    return then(context, parameter, value) if then else value
 
 
 class _Commands(Mapping[str, Any]):
@@ -160,9 +180,46 @@ def _root(
     elif context.invoked_subcommand not in _WITHOUT_WARNINGS and not (
         context.meta.get("help") or home.context
     ):
-        from gridctl.cli import config_warnings
+        context.call_on_close(_warn_of_config(context.obj.home, shown))
 
-        context.call_on_close(config_warnings.warn(context.obj.home, shown))
+
+SHOWN_MAX = 5
+
+
+def _warn_of_config(home: Home, shown: set[str]) -> Callable[[], None]:
+    """Print the warnings about the home's files that are not in `shown`, and add them to it.
+
+    Returns a function to call when the command ends. It reports the unusable files that the command itself
+    has not complained of.
+    """
+    if not os.path.isdir(home.config) or _checked(home):
+        return lambda: None
+    from gridctl.control.config_check import config_problems
+
+    problems = config_problems(home)
+    new = [text for text in problems.warnings if text not in shown]
+    shown.update(new)
+    for text in new[:SHOWN_MAX]:
+        print_notice(f"gridctl: warning: {text}")
+    if len(new) > SHOWN_MAX:
+        print_notice(f"gridctl: warning: and {len(new) - SHOWN_MAX} more; `gridctl doctor` lists them")
+
+    def at_end() -> None:
+        failure = sys.exception()
+        for text in problems.errors:
+            if text not in shown and not (isinstance(failure, ConfigError) and text in str(failure)):
+                print_notice(f"gridctl: warning: {text} (the file is not in force until this is fixed)")
+            shown.add(text)
+
+    return at_end
+
+
+def _checked(home: Home) -> bool:
+    """Return whether the controller has found these files in order; a large fleet.toml is slow to parse."""
+    try:
+        return home.checked_file.read_bytes() == home.config_stamp().encode()
+    except OSError:
+        return False
 
 
 def _run_without_command(context: typer.Context) -> None:

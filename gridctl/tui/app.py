@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar
 
 from textual import events
@@ -22,9 +23,8 @@ from gridctl.errors import UsageError
 from gridctl.model.display.live import Live, Picture
 from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
-from gridctl.tui.actions.local import LOCAL
 from gridctl.tui.actions.palette import PaletteProvider
-from gridctl.tui.bindings import ACTIONS, BINDINGS, REPLAY_HINTS, hints, taken_by_view
+from gridctl.tui.bindings import ACTIONS, BINDINGS, LOCAL, REPLAY_HINTS, hints, taken_by_view
 from gridctl.tui.data.feed import in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
@@ -34,15 +34,12 @@ from gridctl.tui.live import NO_REPLAY, LiveApp
 from gridctl.tui.settings.keys import bindings, key_word
 from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
-from gridctl.tui.terminal.clipboard import copy
-from gridctl.tui.terminal.monochrome import AsciiFilter, Colourless
-from gridctl.tui.terminal.mouse import toggle_mouse
+from gridctl.tui.terminal.features import AsciiFilter, Colourless, copy, toggle_mouse
 from gridctl.tui.typeahead import edits_text, handle_key_now
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.detail import Page, PageView
 from gridctl.tui.views.help import HelpView
-from gridctl.tui.views.loading import Views, view_class
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen
@@ -53,6 +50,34 @@ if TYPE_CHECKING:
     from gridctl.client.api import Client
 
 _CRUMB_CELLS = 24
+
+
+def view_class(name: str) -> type[View]:
+    """Import a view's class. Raises `KeyError` for an unknown name."""
+    module, _, class_name = PLACES[name].source.partition(":")
+    kind: type[View] = getattr(import_module(f"{__package__}.{module}"), class_name)
+    return kind
+
+
+class Views(Mapping[str, View]):
+    """All views by name. Looking one up creates it."""
+
+    def __init__(self) -> None:
+        self._created: dict[str, View] = {}
+
+    def __getitem__(self, name: str) -> View:
+        if name not in self._created:
+            self._created[name] = view_class(name)()
+        return self._created[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in PLACES
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(PLACES)
+
+    def __len__(self) -> int:
+        return len(PLACES)
 
 
 class ConsoleApp(LiveApp, inherit_bindings=False):

@@ -12,7 +12,7 @@ from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET, Answers, Param, Verb
 from gridctl.cli.app import root
 from gridctl.errors import UsageError
-from gridctl.tui.actions.index import EXACT, entries, find
+from gridctl.tui.actions.palette import EXACT, entries, find
 
 ROOT = typer.main.get_command(root)
 SAMPLES = ("it's $x", "3", "0.5", "5m", "4+2", "node=n[1-2] job=a*", "2027-01-09T02:00+01:00")

@@ -13,7 +13,7 @@ from textual.widgets import Input
 from gridctl.actions.catalog import HOME
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.settings.preferences import ListLayout, SavedLayouts
-from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
+from gridctl.tui.terminal.features import BYTES_MAX, truncate
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 
 #: Used by tmux, screen and terminals: a default binding on these would never reach the console.

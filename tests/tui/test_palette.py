@@ -7,7 +7,7 @@ from gridctl.actions.catalog import PLACES, SYNONYMS
 from gridctl.actions.registry import VERBS
 from gridctl.actions.verb import FLEET
 from gridctl.tui.actions.commands import Commands
-from gridctl.tui.actions.index import entries, find
+from gridctl.tui.actions.palette import entries, find
 from gridctl.tui.views.base import Subject
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
 

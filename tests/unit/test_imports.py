@@ -87,7 +87,6 @@ def test_a_command_imports_no_other_command() -> None:
         "confirm",
         "context",
         "exits",
-        "numbers",
         "output",
         "page",
         "pager",

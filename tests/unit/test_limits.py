@@ -29,7 +29,7 @@ ROWS = {
     "TOML file": "gridagent.common.toml_text FILE_BYTES_MAX LINES_MAX ITEMS_MAX DEPTH_MAX WORD_CHARS_MAX",
     "Hostlist": "gridctl.model.cluster.hostlist NAMES_MAX NAME_CHARS_MAX TEXT_CHARS_MAX",
     "Hostlists of one reply": "gridctl.model.cluster.hostlist MENTIONS_MAX",
-    "Number": "gridctl.cli.numbers NUMBER_MAX",
+    "Number": "gridctl.cli.app NUMBER_MAX",
     "Filter": "gridctl.model.filter.parser TEXT_MAX DEPTH_MAX gridctl.model.filter.terms REGEX_MAX",
     "SQL": "gridctl.history.query.nesting DEPTH_MAX gridctl.history.query.reader MEMORY_MAX",
     "A query from": "gridctl.control.hosted.calls QUERY_S"

@@ -9,7 +9,6 @@ import typer
 
 from gridagent.common.plural import plural
 from gridctl.cli import complete
-from gridctl.cli.commands.incident_actions import Id
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, as_json, emit, print_notice
 from gridctl.cli.page import Output, Page, present, to_full_builtins
@@ -22,6 +21,10 @@ if TYPE_CHECKING:
 Other = Annotated[
     str,
     typer.Argument(metavar="OTHER", help="Compare with this incident.", autocompletion=complete.incidents),
+]
+
+Id = Annotated[
+    str, typer.Argument(metavar="ID", help="Specify the incident.", autocompletion=complete.incidents)
 ]
 
 

@@ -1,17 +1,24 @@
 """`gridctl rehearse` and `gridctl rehearsals`: try handovers on idle hardware, and list the results."""
 
 import dataclasses
+import getpass
+import json
 import os
+import platform
 import re
 import signal
 import socket
 import time
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 from msgspec.structs import replace
 
+import gridctl
+from gridagent.common.redact import redacted
 from gridagent.common.script import is_python, script_args
 from gridagent.wire.rehearsal import ASSUMPTIONS, Program
 from gridctl.actions.nodes import REHEARSE, STOP
@@ -218,14 +225,39 @@ def _check_report(path: Path | None) -> None:
         raise UsageError(f"--report {path}: name a new file in a folder that you can write to")
 
 
-def _write_report(rehearsal: Rehearsal, path: Path | None) -> None:
-    from gridctl.cli.rehearsal_report import write_report
+_PERSONAL = ("who", "reason", "local", "script")
+#: The folders of a path, and an IPv4 address that is no part of a version.
+_FOLDERS = re.compile(r"(?<![\w.])(?:/[^\s/:'\"]+)+/")
+_ADDRESS = re.compile(r"(?<![\w.+-])(?:[0-9]{1,3}\.){3}[0-9]{1,3}(?![\w.])")
 
+
+def report_of(rehearsal: Rehearsal) -> dict[str, Any]:
+    """Return the rehearsal with its nodes numbered, and what else could tell the site apart left out."""
+    names = {name: f"node{number}" for number, name in enumerate(rehearsal.nodes, 1)}
+    names |= {rehearsal.local: "HOST", rehearsal.who: "USER", getpass.getuser(): "USER"}
+    words = "|".join(map(re.escape, sorted(filter(None, names), key=len, reverse=True)))
+    named = re.compile(rf"(?<![\w-])(?:{words})(?![\w-])")
+
+    def clean(value: Any) -> Any:
+        if isinstance(value, str):
+            text = _ADDRESS.sub("ADDRESS", _FOLDERS.sub(".../", value))
+            return named.sub(lambda found: names[found[0]], text)
+        if isinstance(value, dict):
+            return {key: clean(item) for key, item in value.items()}
+        return [clean(item) for item in value] if isinstance(value, list) else value
+
+    fields = {key: value for key, value in msgspec.to_builtins(rehearsal).items() if key not in _PERSONAL}
+    versions = {"gridctl": gridctl.__version__, "python": platform.python_version()}
+    return {**versions, "system": platform.platform(), **clean(redacted(fields))}
+
+
+def _write_report(rehearsal: Rehearsal, path: Path | None) -> None:
     if not (path or rehearsal.assumptions or any(one.gpu_model for one in rehearsal.combinations)):
         return
     path = path or Path(f"{rehearsal.id}.json")
     try:
-        write_report(rehearsal, path)
+        with open(path, "x", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
+            print(json.dumps(report_of(rehearsal), indent=2), file=file)
     except OSError as error:
         print_notice(f"cannot write the report to {path}: {error.strerror}. `-o json` prints it, unredacted")
     else:

@@ -3,12 +3,16 @@
 import gc
 import os
 import select
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import closing
 from itertools import chain, islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -16,15 +20,17 @@ import typer
 from gridctl.cli.confirm import who
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.output import on_terminal, print_notice
-from gridctl.cli.recordings import open_player
 from gridctl.client.spawn import Connector
-from gridctl.errors import UsageError
+from gridctl.errors import ConfigError, UsageError
+from gridctl.home import Home
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
     from gridctl.demo.simulation import Simulation
     from gridctl.model.display.live import Live
     from gridctl.model.policy import Policy
+    from gridctl.replay.player import SeekableReplay
+    from gridctl.tui.data.replay import Player
 
 _PR_SET_PDEATHSIG = 1
 #: Allocations between garbage collections. Python's default of 700 causes a dozen collections per repaint;
@@ -222,3 +228,46 @@ def _show(
     )
     app.run(mouse=mouse)
     return app.return_code or 0
+
+
+def open_player(home: Home, what: str) -> "Player":
+    """Return a player for a file or an incident ID. Raises `GridctlError`."""
+    from gridctl.tui.data.replay import Player
+
+    path = Path(os.path.expanduser(what))  # unlike Path.expanduser, leaves an unknown ~user unchanged
+    try:
+        if path.exists() or not what.startswith("i-"):
+            return Player(_story(home, path), path.name)
+        return _incident_player(home, what)
+    except OSError as error:
+        raise ConfigError(f"{error.filename or path}: {error.strerror or error}") from None
+
+
+def _incident_player(home: Home, incident: str) -> "Player":
+    """Play an incident from a temporary file, kept until playback ends because rewinding rereads it."""
+    from gridctl.control.hosted.reports import write_recording
+    from gridctl.ports.recording.reader import Recording
+    from gridctl.replay.player import is_telemetry
+    from gridctl.tui.data.replay import Player
+
+    folder = Path(tempfile.mkdtemp(prefix="gridctl-"))
+    try:
+        _, lacking = write_recording(home, incident, folder / "incident.jsonl")
+        with closing(Recording(folder / "incident.jsonl")) as recording:
+            if not any(map(is_telemetry, recording.records())):
+                raise ConfigError(f"nothing to replay: no telemetry of {incident} is stored; see its report")
+        story = _story(home, folder / "incident.jsonl")
+    except BaseException:
+        shutil.rmtree(folder)
+        raise
+    gaps = [gap for gap in lacking if gap.endswith("stored for that period")]
+    note = gaps[0] if gaps else ""
+    return Player(story, incident, note=note, done=lambda: shutil.rmtree(folder, ignore_errors=True))
+
+
+def _story(home: Home, path: Path) -> "SeekableReplay":
+    from gridctl.config.files import detect_policy
+    from gridctl.control.hosted import config
+    from gridctl.replay.player import SeekableReplay
+
+    return SeekableReplay(path, detect_policy(config.policy(home)))

@@ -8,7 +8,7 @@ from gridctl.actions.catalog import LISTED_IN, NAMES_OF, PLACES
 from gridctl.actions.registry import VERBS, find
 from gridctl.actions.verb import FLEET
 from gridctl.errors import UsageError
-from gridctl.tui.actions import index
+from gridctl.tui.actions import palette
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.views.base import Subject, View
@@ -147,7 +147,7 @@ class Commands:
 
     def _command_line(self, text: str) -> None:
         """Go to the equivalent of a command of the command line, or say why there is none."""
-        entry = next((entry for entry in index.entries() if text in entry.also), None)
+        entry = next((entry for entry in palette.entries() if text in entry.also), None)
         if entry is None:
             raise UsageError(f"gridctl {text[:40]!r}: run it in a shell, or search for it with ctrl+p")
         if entry.command.startswith("gridctl "):
@@ -182,6 +182,8 @@ class Commands:
         return self._app.current_view
 
 
-def _called(text: str) -> index.Entry | None:
+def _called(text: str) -> palette.Entry | None:
     """Return the view or action that goes by this other name."""
-    return next((entry for score, entry in index.find(text, index.entries()) if score >= index.EXACT), None)
+    return next(
+        (entry for score, entry in palette.find(text, palette.entries()) if score >= palette.EXACT), None
+    )

@@ -5,7 +5,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from shlex import join
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import VerticalScroll
+from textual.screen import ModalScreen
+from textual.widgets import Static
 
 from gridagent.common import duration
 from gridagent.common.plural import plural
@@ -14,16 +20,15 @@ from gridctl.actions.nodes import COLLECT, REHEARSE, preview_rehearsal
 from gridctl.actions.planning import SWAP
 from gridctl.actions.registry import VERBS, words
 from gridctl.actions.verb import BLAST, BULK_MAX, DISRUPTIVE, FLEET, READ_ONLY, Answers, Verb
+from gridctl.common.visible import visible
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.cluster import hostlist
 from gridctl.model.recovery.fixes import Fix
 from gridctl.model.recovery.rehearsals import CONFIRMATION, NODES_MIN, Rehearsal
 from gridctl.model.security.team import Approval, ApprovalRequest
-from gridctl.tui.actions.arm import MINUTES, Arming
 from gridctl.tui.actions.confirm import Confirm, Field, Question
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.menu import Menu
-from gridctl.tui.actions.report import Report
 from gridctl.tui.actions.subjects import describe, resolve
 from gridctl.tui.views.base import Subject, View
 
@@ -33,6 +38,60 @@ if TYPE_CHECKING:
 _SHOWN_MAX = 6
 #: What an incident's menu offers for its node. The small letters are the incident's own.
 _REMEDIES: tuple[Verb[Any], ...] = (replace(SWAP, key="S"), replace(COLLECT, key="C"))
+
+
+MINUTES = 10
+MINUTES_MAX = 60
+
+
+class Arming:
+    """The arming timer. `clock` returns seconds; `why_not`, why this console may never act, or ""."""
+
+    def __init__(self, clock: Callable[[], float], why_not: Callable[[], str]) -> None:
+        self._clock, self._why_not = clock, why_not
+        self._until_s = float("-inf")
+
+    def arm(self, minutes: int = MINUTES) -> None:
+        """Arm the console. Raises `Refused` if it may not act, `UsageError` for an invalid duration."""
+        if not 1 <= minutes <= MINUTES_MAX:
+            raise UsageError(f"cannot arm for {minutes} minutes: choose 1 to {MINUTES_MAX}")
+        if why := self._why_not():
+            raise Refused("read-only", why)
+        self._until_s = self._clock() + 60.0 * minutes
+
+    def disarm(self) -> None:
+        """Make the console read-only again."""
+        self._until_s = float("-inf")
+
+    @property
+    def left_s(self) -> float:
+        """Return the seconds until the arming expires; 0 if read-only."""
+        return max(0.0, self._until_s - self._clock())
+
+
+class ResultDialog(ModalScreen[None]):
+    """Shows an action's result of several lines. It stays until Esc: it may appear while somebody types."""
+
+    CSS = """
+    ResultDialog { align: center middle; }
+    ResultDialog > VerticalScroll { width: 96%; max-width: 110; height: auto; max-height: 90%;
+                              background: $surface; border: round $accent; padding: 0 1; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "close", "Back", priority=True)]
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.text = "\n".join(map(visible, text.split("\n")))
+
+    def compose(self) -> ComposeResult:
+        with VerticalScroll() as frame:
+            frame.border_subtitle = "Esc: back"
+            yield Static(self.text, markup=False)
+
+    def action_close(self) -> None:
+        """Dismiss the dialog once, however often the key was pressed."""
+        if self.is_active:
+            self.dismiss()
 
 
 class ActionFlow:
@@ -358,7 +417,7 @@ class ActionFlow:
         self._from_view("reload")
         self._app.say(headline)
         if more:
-            self._app.push_screen(Report(result))
+            self._app.push_screen(ResultDialog(result))
 
     def _run_when_approved(self, verb: Verb[Any], wanted: Sequence[tuple[str, Answers]]) -> None:
         from gridctl.client import approvals

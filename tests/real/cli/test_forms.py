@@ -12,8 +12,8 @@ import typer
 import yaml
 
 from gridctl.cli.app import root
+from gridctl.cli.commands.about import kinds
 from gridctl.cli.output import Format
-from gridctl.cli.output_schema import kinds
 from gridctl.cli.page import to_full_builtins
 from gridctl.home import Home
 from support.fleets.command_line import data

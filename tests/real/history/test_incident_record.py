@@ -12,8 +12,8 @@ import pytest
 
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
+from gridctl.cli.commands.tui import open_player
 from gridctl.cli.exits import Exit
-from gridctl.cli.recordings import open_player
 from gridctl.history import History
 from gridctl.history.report.derive import report
 from gridctl.history.report.excerpt import excerpt

@@ -17,7 +17,7 @@ from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
 from gridagent.journal import Journal, segments
-from gridctl.cli.recordings import open_player
+from gridctl.cli.commands.tui import open_player
 from gridctl.home import Home
 from support.console.asked_world import painted
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from gridctl.actions import maintenance, notify
-from gridctl.cli.recordings import open_player
+from gridctl.cli.commands.tui import open_player
 from gridctl.demo.simulation import Simulation, world
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.maintenance import Terms

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from gridctl.cli.rehearsal_report import report_of
+from gridctl.cli.commands.rehearse import report_of
 from gridctl.demo.assumptions import run_ranks
 from gridctl.model.recovery.rehearsals import AssumptionResult, Combination, Rehearsal, TrialResult
 

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from gridagent.journal import Journal
 from gridctl.cli.commands.finops import app
 from gridctl.cli.context import Console
-from gridctl.cli.sections import render
+from gridctl.cli.scenario import render
 from gridctl.control.hosted import finops
 from gridctl.control.hosted.caller import Caller
 from gridctl.finops.figure import flat_rows

@@ -10,7 +10,7 @@ import pytest
 
 from gridctl.assess.cadence import Conditions, advise, daly_s
 from gridctl.cli.progress import progress
-from gridctl.cli.sections import render
+from gridctl.cli.scenario import render
 from gridctl.errors import UsageError
 from gridctl.finops.figure import MEASURED, exact
 from gridctl.finops.inputs import common, spares, spend
