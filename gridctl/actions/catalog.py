@@ -205,7 +205,7 @@ _PLACES = (
 PLACES = {place.name: place for place in _PLACES}
 HOME = _PLACES[0].name
 
-#: The console's commands that are no actions -> the kind of name that they take, unless that is the command's own.
+#: A view or other command of the console -> the kind of name that it takes, unless that is its own name.
 NAMES_OF = {
     "runbook": "run",
     "sort": "list",

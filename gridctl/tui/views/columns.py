@@ -93,7 +93,14 @@ NODES: tuple[Column[NodeRow], ...] = (
 )
 JOBS: tuple[Column[JobRow], ...] = (
     Column("name", "NAME", lambda j: j.name, column_width=16, share=1, pinned=True),
-    Column("state", "STATE", lambda j: j.state, column_width=10, tone=lambda j: tone(j.state)),
+    Column(
+        "state",
+        "STATE",
+        lambda j: j.state,
+        column_width=10,
+        tone=lambda j: tone(j.state),
+        renamed=(("stalled", "standing"),),
+    ),
     Column("ranks", "RANKS", lambda j: j.ranks, column_width=5, right=True),
     Column("world_size", "WORLD", lambda j: j.world_size, column_width=5, right=True),
     Column("epoch", "GEN", lambda j: j.epoch, column_width=5, right=True),

@@ -28,6 +28,7 @@ class Search(Generic[T]):
     ) -> None:
         self._columns, self._key, self._steady = columns, key, steady
         self._figures = [(at, column) for at, column in enumerate(columns) if column.figure]
+        self._renamed = [(column, *words) for column in columns for words in column.renamed]
         self._text_cache: dict[str, tuple[T, list[str], str]] = {}
         self._as_of: object = None
         self._ahead: Iterator[T] = iter(())
@@ -37,7 +38,7 @@ class Search(Generic[T]):
         matches = where.matches
         if where.reads_text:
             return lambda row: matches({}, self._text(row), 0.0)
-        compared = [(column.key, column.value) for column in self._columns if column.key in where.columns]
+        compared = [(c.key, _compared_value(c)) for c in self._columns if c.key in where.columns]
         if len(compared) == 1 and not is_timestamp(compared[0][0]):
             return _column_predicate(where, *compared[0])
         return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
@@ -63,8 +64,16 @@ class Search(Generic[T]):
             if len(self._text_cache) >= _TEXT_CACHE_MAX:
                 self._text_cache.clear()  # most entries are for rows that are gone
             texts = [column.text(column.value(row)) for column in self._columns]
-        cached = self._text_cache[key] = (row, texts, " ".join(texts))
+        former = [old for column, new, old in self._renamed if column.value(row) == new]
+        cached = self._text_cache[key] = (row, texts, " ".join(texts + former))
         return cached[2]
+
+
+def _compared_value(column: Column[T]) -> Callable[[T], object]:
+    """Return what a comparison sees. It takes both spellings of a value as a list, and matches either."""
+    if not (both := {words[0]: words for words in column.renamed}):
+        return column.value
+    return lambda row: both.get(value := column.value(row), value)
 
 
 def _column_predicate(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:

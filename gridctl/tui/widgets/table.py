@@ -49,6 +49,8 @@ class Column(Generic[T]):
     pinned: bool = False  #: stays when the columns scroll sideways
     figure: bool = False  #: shows one of the row's `Figures`, which change every second
     tone: Callable[[T], str] | None = None  #: one of `TONES`
+    #: (value, its former spelling): a filter matches either, because people keep their filters
+    renamed: tuple[tuple[str, str], ...] = ()
 
 
 class Table(Sheet, Generic[T], inherit_bindings=False):

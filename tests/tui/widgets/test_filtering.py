@@ -2,12 +2,13 @@
 
 from operator import attrgetter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.model.display.live import NodeRow, steady
+from gridctl.model.display.live import JobRow, NodeRow, steady
 from gridctl.model.filter.parser import parse
-from gridctl.tui.views.columns import NODES
+from gridctl.tui.views.columns import JOBS, NODES
 from gridctl.tui.widgets.filtering import Search
 
 FIGURES = st.lists(st.sampled_from([None, 7, 77]), max_size=2)
@@ -30,3 +31,22 @@ def test_cached_text_matches_formatting_every_row_again(rows: list[tuple[NodeRow
         if ahead:
             search.read_ahead([row], object())
         assert fits(row) == any("77" in column.text(column.value(row)) for column in NODES)
+
+
+@pytest.mark.parametrize("word", ["stalled", "standing"])
+@pytest.mark.parametrize(
+    ("text", "wanted"),
+    [
+        *(
+            (text, "a")
+            for text in ("state={}", 'state="{}"', "state~=^{}$", "state={} & ranks>0", "{}", "~{}")
+        ),
+        *((text, "b") for text in ("state!={}", "state!~{}", "!(state={})", "!{}")),
+    ],
+)
+def test_a_stalled_job_is_found_by_its_former_state_too(word, text, wanted):
+    fields = {"world_size": 2, "ranks": 2, "epoch": 0, "step": 1, "nodes": []}
+    jobs = [JobRow(name="a", state="stalled", **fields), JobRow(name="b", state="training", **fields)]
+    where = parse(text.format(word), [column.key for column in JOBS])
+    fits = Search(JOBS, attrgetter("name"), id).test(where, float)
+    assert [job.name for job in jobs if fits(job)] == [wanted]
