@@ -176,6 +176,18 @@ class Change:
         return follow(self.console, run, self.output, detach=self.detach, brief=brief)
 
 
+def _parameter(name: str, kind: Any, default: Any = inspect.Parameter.empty) -> inspect.Parameter:
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kind)
+
+
+def _with_signature(function: Any, *parameters: inspect.Parameter) -> Command:
+    """Make typer see these parameters; it reads both the signature and the annotations."""
+    function.__signature__ = inspect.Signature([one.replace(kind=one.KEYWORD_ONLY) for one in parameters])
+    function.__annotations__ = {one.name: one.annotation for one in parameters}
+    command: Command = function
+    return command
+
+
 def changes(
     what: str, *, confirmed: bool = True, dry_run: Any = None, detach: bool = False, output: bool = True
 ) -> Callable[[Command], Command]:
@@ -271,15 +283,3 @@ def _from_param(param: Param) -> inspect.Parameter:
 def _texts(given: Mapping[str, str | bool]) -> dict[str, str]:
     """Return the values of a command line as they would be entered in the console."""
     return {name: text if isinstance(text, str) else ("no", "yes")[text] for name, text in given.items()}
-
-
-def _parameter(name: str, kind: Any, default: Any = inspect.Parameter.empty) -> inspect.Parameter:
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kind)
-
-
-def _with_signature(function: Any, *parameters: inspect.Parameter) -> Command:
-    """Make typer see these parameters; it reads both the signature and the annotations."""
-    function.__signature__ = inspect.Signature([one.replace(kind=one.KEYWORD_ONLY) for one in parameters])
-    function.__annotations__ = {one.name: one.annotation for one in parameters}
-    command: Command = function
-    return command

@@ -55,7 +55,7 @@ _CRUMB_CELLS = 24
 def view_class(name: str) -> type[View]:
     """Import a view's class. Raises `KeyError` for an unknown name."""
     module, _, class_name = PLACES[name].source.partition(":")
-    kind: type[View] = getattr(import_module(f"{__package__}.{module}"), class_name)
+    kind: type[View] = getattr(import_module(f"gridctl.tui.views.{module}"), class_name)
     return kind
 
 
