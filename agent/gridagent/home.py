@@ -26,17 +26,17 @@ GPU_NAMES = ("{uuid}", "{pci}", "{index}")
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of agent.toml. Only `node` and `listen` are required."""
 
-    node: str
+    node: str  #: the node's name in the fleet
     listen: str  #: "host:port" of this node's own address; port 0 lets the kernel choose
     addresses: list[str] = []  #: its IP addresses on further networks, in the same order on every node
-    rack: str = ""
-    nvlink_domain: str = ""
-    cooling_zone: str = ""
-    serial: str = ""  #: "": read from the firmware's tables
-    gpus: Annotated[int, usable(0, 1024)] = 0  #: like the model and the driver, found out if it is not set
-    gpu_model: str = ""
-    driver: str = ""
-    #: Telemetry, e.g. "kmsg", "ethernet?interval=5". None: whatever the node has.
+    rack: str = ""  #: its rack, for placement, caps and shared causes
+    nvlink_domain: str = ""  #: its NVLink domain, for the same
+    cooling_zone: str = ""  #: the name of a [[zone]] in fleet.toml
+    serial: str = ""  #: the chassis's serial number; "": read from the firmware's tables
+    gpus: Annotated[int, usable(0, 1024)] = 0  #: how many GPUs it should have; 0: found out
+    gpu_model: str = ""  #: their model; "": found out
+    driver: str = ""  #: their driver's version; "": found out
+    #: Telemetry, e.g. "auto", "kmsg", "ethernet?interval=5". Unset: whatever the node has.
     sources: list[str] | None = None
     env_allow: list[str] = []  #: further patterns of environment variables that a launch spec keeps
     reset_gpu: list[str] = []  #: the command that resets a GPU, e.g. ["nvidia-smi", "-r", "-i", "{uuid}"]

@@ -28,20 +28,20 @@ _NO = (False, "", "false", "no", "off", "0")
 class FleetNode(msgspec.Struct, frozen=True, kw_only=True):
     """A `[[node]]` of fleet.toml."""
 
-    name: str
-    url: str
-    rack: str = ""
+    name: str  #: as in the node's agent.toml and certificate
+    url: str  #: its agent's https://HOST:PORT
+    rack: str = ""  #: for tenants, and until its agent reports one
 
 
 class _Fleet(msgspec.Struct, frozen=True, kw_only=True):
-    name: str
-    read_only: bool = False
+    name: str  #: the fleet's name
+    read_only: bool = False  #: change nothing, and notify nobody
 
 
 class Fleet(msgspec.Struct, frozen=True, kw_only=True):
     """fleet.toml"""
 
-    fleet: _Fleet
+    fleet: _Fleet  #: the fleet as a whole
     node: list[FleetNode] = []
     switch: list[Switch] = []
     zone: list[Zone] = []

@@ -36,8 +36,8 @@ def allowed_schemes(kind: Kind) -> tuple[str, ...]:
 class Receiver(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[receiver]]`. `url` and `secret` may be "env:NAME" or "file:PATH", to be stored only there."""
 
-    name: str
-    kind: Kind
+    name: str  #: by which routes refer to it
+    kind: Kind  #: the kind of service
     url: str  #: Alertmanager: its root; mail: smtp://HOST:PORT (STARTTLS where offered) or smtps://
     secret: str = ""  #: PagerDuty's routing key, a bearer token, a webhook signing key or a mail password
     user: str = ""  #: mail: the login name
@@ -60,16 +60,17 @@ class Receiver(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 class Level(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[route.escalate]]`: who is notified if nobody has acknowledged within `after_s`."""
 
+    #: how long to wait for an acknowledgement
     after_s: Annotated[float, msgspec.Meta(gt=0), usable(0, 30 * _DAY_S)]
-    receivers: _Words
+    receivers: _Words  #: names of receivers
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[route]]`. An incident takes the first route that matches."""
 
-    name: str
-    receivers: _Words = []  #: empty: nobody is notified of matching incidents
-    severity_min: str = "warning"
+    name: str  #: the route's name
+    receivers: _Words = []  #: names of receivers; empty: nobody is notified of matching incidents
+    severity_min: str = "warning"  #: the lowest that matches: info, warning, critical or fatal
     match: dict[str, _Patterns] = {}  #: label -> names, hostlists and patterns (* and ?)
     #: Incidents that agree in these labels are reported together.
     group_by: _Words = msgspec.field(default_factory=lambda: ["incident"])
@@ -115,8 +116,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 class Owner(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An `[[owner]]`: the owner of jobs whose names match `job`. The first match wins."""
 
-    job: _Patterns
-    owner: str
+    job: _Patterns  #: names or patterns
+    owner: str  #: their value of the label `owner`
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

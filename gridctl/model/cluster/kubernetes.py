@@ -15,13 +15,14 @@ _LABEL = re.compile(r"([a-z0-9][-a-z0-9.]{0,252}/)?[A-Za-z0-9]([-\w.]{0,61}[A-Za
 class KubernetesAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """`[kubernetes]` of fleet.toml. Nodes have the same names in Kubernetes as in gridctl."""
 
-    kubeconfig: str = ""  #: "": the service account of the controller's pod
-    context: str = ""  #: "": the kubeconfig's current one
+    kubeconfig: str = ""  #: path of a kubeconfig; "": the service account of the controller's pod
+    context: str = ""  #: the kubeconfig's context to use; "": its current one
     namespaces: list[str] = []  #: where training runs; empty: anywhere
     agent_account: str = ""  #: NAMESPACE/NAME of the service account whose pods may enrol their nodes
-    rack_label: str = ""  #: "": the well-known labels
-    switch_labels: list[str] = []  #: from the leaf upwards; empty: the well-known labels
-    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0
+    rack_label: str = ""  #: the node label that names the rack; "": the well-known labels
+    #: node labels of switches, from the leaf upwards; empty: the well-known ones
+    switch_labels: list[str] = []
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0  #: for each call
 
     def __post_init__(self) -> None:
         for name in self.namespaces:

@@ -19,7 +19,7 @@ class SlurmAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     rest: str = ""  #: URL of slurmrestd; "": use only the commands
     token_file: str = ""  #: holds the JWT and is read for each call; "": `scontrol token` makes one
     spare_job: str = ""  #: the sbatch script that parks spares on one node
-    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0  #: for each call
 
 
 class SlurmNode(msgspec.Struct, frozen=True, kw_only=True):

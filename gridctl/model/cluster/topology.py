@@ -13,9 +13,9 @@ Positive = Annotated[float, msgspec.Meta(gt=0, lt=1e12)]
 class Switch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[switch]]` of fleet.toml: a leaf switch."""
 
-    name: str
-    nodes: Annotated[str, OR_LIST] = ""  #: a Slurm hostlist; "": from Slurm's topology.conf
-    uplink_gbps: Positive | None = None  #: None: the sum of its nodes' links
+    name: str  #: the switch's name
+    nodes: Annotated[str, OR_LIST] = ""  #: a hostlist of its nodes; "": from Slurm's topology.conf
+    uplink_gbps: Positive | None = None  #: its uplinks together; unset: the sum of its nodes' links
 
     def __post_init__(self) -> None:
         try:
@@ -27,7 +27,7 @@ class Switch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class Zone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[zone]]` of fleet.toml; nodes name theirs in agent.toml."""
 
-    name: str
+    name: str  #: the cooling zone's name
     capacity_w: Positive  #: the heat that its cooling can remove
 
 

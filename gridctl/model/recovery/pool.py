@@ -16,7 +16,7 @@ NO_SLOTS = 'no slots: the pool needs auto = "unattended", and a rank or spare th
 class PoolPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How `auto = "unattended"` refills the pool of spares, `[pool]`."""
 
-    enabled: bool = True
+    enabled: bool = True  #: false stops refilling and testing, and forgets all slots
     exclude: str = ""  #: a hostlist of nodes that it leaves alone
     #: the load on a node with GPUs that has come back
     test_s: Annotated[float, Meta(ge=0, le=86_400)] = 180.0

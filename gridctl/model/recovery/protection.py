@@ -49,8 +49,8 @@ class Protect(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """`[[protect]]` of policy.toml: defaults for the jobs for which no operator has set anything."""
 
     jobs: Annotated[str, OR_LIST] = "*"  #: names or patterns
-    snapshots: bool | int | str = ""  #: see `parse_interval`; "": as `auto` has it
-    checkpoints: bool | int | str = ""
+    snapshots: bool | int | str = ""  #: a number of steps, a time, "advised" or "off"; "": as `auto` has it
+    checkpoints: bool | int | str = ""  #: the same, for checkpoints
     #: how long a job may train without some of its protection before an incident opens
     grace_s: Annotated[float, msgspec.Meta(gt=0, le=30 * 86400)] = 120.0
 

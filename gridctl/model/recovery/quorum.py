@@ -24,7 +24,7 @@ class QuorumPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     replace: bool = True  #: a spare replaces a dead one without a person, regardless of `auto`
     job_hour: Annotated[int, Meta(ge=0, le=1000)] = 4  #: such tries per job and hour
     silent_s: _Wait = 60.0  #: one whose node does not answer counts as dead after this long
-    notify_after_s: _Wait = 600.0
+    notify_after_s: _Wait = 600.0  #: how long a replica may be out before somebody is notified
 
 
 class Quorum(msgspec.Struct, frozen=True, kw_only=True):

@@ -33,11 +33,11 @@ CAUSES = (
 class MinVersions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The oldest versions that count as patched; empty: any."""
 
-    driver: str = ""
-    bios: str = ""
-    vbios: str = ""
-    kernel: str = ""
-    tpm: str = ""
+    driver: str = ""  #: of the GPU's driver
+    bios: str = ""  #: of the node's firmware
+    vbios: str = ""  #: of the GPU's firmware
+    kernel: str = ""  #: of Linux
+    tpm: str = ""  #: of the TPM's firmware
 
     def __post_init__(self) -> None:
         for name, version in msgspec.structs.asdict(self).items():
@@ -50,7 +50,7 @@ class MinVersions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 class Reference(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One good boot of a class of nodes, `[[attestation.reference]]`."""
 
-    name: str
+    name: str  #: the reference's name
     nodes: Annotated[str, OR_LIST] = "*"  #: names or patterns; never what a node says about itself
     pcrs: dict[int, str]  #: SHA-256 values, in hexadecimal
     min_versions: MinVersions = MinVersions()  #: in addition to those for all nodes
@@ -92,11 +92,12 @@ def check_pcrs(pcrs: list[int]) -> None:
 class AttestationPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """`[attestation]` of policy.toml."""
 
-    mode: Literal["off", "warn", "require"] = "off"  #: read `Policy.attestation_mode` instead
+    #: "warn" reports nodes that are not attested; "require" gives them no ranks, snapshots or keys
+    mode: Literal["off", "warn", "require"] = "off"
     #: The TPM makers' CAs: a file or folder, relative to policy.toml, or the PEM text itself.
     endorsement_ca: str = "trust/endorsement.pem"
     pcrs: list[int] = msgspec.field(default_factory=lambda: list(range(8)))  #: what a baseline records
-    timeout_s: Annotated[float, Meta(gt=0, le=120)] = 15.0
+    timeout_s: Annotated[float, Meta(gt=0, le=120)] = 15.0  #: for one attestation
     interval_s: Annotated[float, Meta(ge=1, le=86_400)] = 600.0  #: between routine quotes of a node
     min_versions: MinVersions = MinVersions()
     reference: list[Reference] = []

@@ -25,12 +25,12 @@ _WORD = re.compile(r"[^\s,*?]([^,*?]{0,251}[^\s,*?])?")
 class Tenant(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A `[[tenant]]` of tenants.toml."""
 
-    name: str
-    users: Annotated[list[str], OR_COMMAS] = []  #: names or uids
-    accounts: Annotated[list[str], OR_COMMAS] = []  #: Slurm's
-    namespaces: Annotated[list[str], OR_COMMAS] = []  #: Kubernetes's
-    nodes: Annotated[str, OR_LIST] = ""  #: a hostlist
-    racks: Annotated[list[str], OR_COMMAS] = []
+    name: str  #: the tenant's name
+    users: Annotated[list[str], OR_COMMAS] = []  #: its Unix users: names or uids
+    accounts: Annotated[list[str], OR_COMMAS] = []  #: its Slurm accounts
+    namespaces: Annotated[list[str], OR_COMMAS] = []  #: its Kubernetes namespaces
+    nodes: Annotated[str, OR_LIST] = ""  #: a hostlist of its nodes
+    racks: Annotated[list[str], OR_COMMAS] = []  #: racks whose nodes are its own
     restores_from: Annotated[list[str], OR_COMMAS] = []  #: tenants whose checkpoints its jobs may load
 
     def __post_init__(self) -> None:

@@ -13,31 +13,31 @@ MONO = "mono"
 
 
 class _Colours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    primary: str
-    secondary: str
-    background: str
-    surface: str
-    panel: str
-    foreground: str
-    warning: str
-    error: str
-    success: str
-    accent: str
+    primary: str  #: the main colour
+    secondary: str  #: a second one
+    background: str  #: of the screen
+    surface: str  #: the background of widgets
+    panel: str  #: the background of bars and headings
+    foreground: str  #: of text
+    warning: str  #: of warnings
+    error: str  #: of errors
+    success: str  #: of what succeeded
+    accent: str  #: of highlights
 
 
 class _States(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    good: str
-    warn: str
-    bad: str
-    blind: str
-    dim: str
-    heat: list[str]  #: eight, from calm to worst
+    good: str  #: healthy
+    warn: str  #: suspect
+    bad: str  #: faulty
+    blind: str  #: unmonitored
+    dim: str  #: unimportant
+    heat: list[str]  #: eight colours of the heat map, from calm to worst
 
 
 class _File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    dark: bool
-    colours: _Colours
-    states: _States
+    dark: bool  #: whether it is for a dark terminal
+    colours: _Colours  #: the colours of Textual's theme, such as "#6ea8fe"
+    states: _States  #: the colours of states
 
 
 def themes(own: Path) -> dict[str, Theme]:

@@ -95,6 +95,7 @@ def test_every_refusal_has_an_exit_code_that_fits() -> None:
         "unknown-checkpoint",
         "unknown-tenant",
         "unknown-maintenance",
+        *(f"unknown-{what}" for what in ("name", "rank", "receiver", "rehearsal", "silence", "op")),
     }
     assert {code for code, end in codes.items() if end is Exit.UNKNOWN} == {
         "node-unreachable",
