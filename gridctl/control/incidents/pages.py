@@ -23,59 +23,98 @@ def subjects_to_notify(
     history: NoticeHistory,
 ) -> dict[str, Subject]:
     """Return the subjects for `schedule.due`. `incidents`: all that are open or in a thread, by id."""
-    subjects = {name: subject_of(incident) for name, incident in incidents.items()}
-    routes = {
-        name: route.name
-        for name, subject in subjects.items()
-        if (route := config.route_for(subject.labels)) is not None
-    }
-    handled = {name for name, subject in subjects.items() if HANDLED in subject.labels}
-    begun = {(notice.route, name) for notice in history.begun.values() for name in notice.incidents}
-    # A notice that it was handled does not count once it pages.
-    told = {name for route, name in history.known | begun if route.endswith(NOTICES) == (name in handled)}
-    audible = {
-        name
-        for name in routes
-        if not subjects[name].closed and not history.silenced(subjects[name].labels, now_unix_s)
-    }
-    chosen = dict(subjects)
-    for name, incident in incidents.items():
-        cause = incidents.get(incident.part_of)
-        shared = cause is not None and cause.state == "open" and name in cause.members
-        follows = incident.like in audible and routes[incident.like] == routes.get(name)
-        waits = follows and now_unix_s < incident.page_unix_s and name not in told
-        has_speakers = incident.members and not (incident.reopened_by or name in told)
-        if shared or waits or has_speakers:
-            del chosen[name]
+    pages = _Pages(now_unix_s, incidents, subject_of, config, history)
     for cause in incidents.values():
-        if cause.state != "open":
-            continue
-        members = [name for name in cause.members if name in subjects and incidents[name].part_of == cause.id]
-        speakers = [name for name in members if name in told]
-        reached = {routes[name] for name in speakers if name in routes}
+        if cause.state == "open":
+            pages.add_shared_cause(cause)
+    for death in incidents.values():
+        if death.kind == JOB_DIED and death.state == "open" and death.part_of in incidents:
+            pages.attach_to_fault(death)
+    return pages.chosen
+
+
+class _Pages:
+    """`chosen` begins with the incidents that are notified by themselves. All collections are by incident."""
+
+    def __init__(
+        self,
+        now_unix_s: float,
+        incidents: Mapping[str, Incident],
+        subject_of: Callable[[Incident], Subject],
+        config: Config,
+        history: NoticeHistory,
+    ) -> None:
+        self._now_unix_s, self._incidents, self._config = now_unix_s, incidents, config
+        self._subjects = subjects = {name: subject_of(incident) for name, incident in incidents.items()}
+        self._routes = {n: route.name for n, s in subjects.items() if (route := config.route_for(s.labels))}
+        self._silenced = {n for n in self._routes if history.silenced(subjects[n].labels, now_unix_s)}
+        self._notifiable = {name for name in self._routes if not subjects[name].closed} - self._silenced
+        self._handled = {name for name, subject in subjects.items() if HANDLED in subject.labels}
+        self._notified = _notified(history, self._handled)
+        self.chosen = {name: subjects[name] for name in incidents if not self._is_covered(incidents[name])}
+
+    def _is_covered(self, incident: Incident) -> bool:
+        """Return whether it is notified through another incident, at least for now."""
+        cause = self._incidents.get(incident.part_of)
+        if cause and cause.state == "open" and incident.id in cause.members:
+            return True
+        if incident.id in self._notified:
+            return False
+        if incident.members and not incident.reopened_by:  # a shared cause: its members represent it
+            return True
+        # It may yet turn out to share a cause with a like incident on its route.
+        return (
+            incident.like in self._notifiable
+            and self._routes[incident.like] == self._routes.get(incident.id)
+            and self._now_unix_s < incident.page_unix_s
+        )
+
+    def add_shared_cause(self, cause: Incident) -> None:
+        """Let members represent it: those already notified, and the first on each route not yet reached."""
+        members = [
+            n for n in cause.members if n in self._incidents and self._incidents[n].part_of == cause.id
+        ]
+        representatives = [name for name in members if name in self._notified]
+        reached = {self._routes.get(name) for name in representatives}
         for name in members:
-            if name in audible and routes[name] not in reached:
-                reached.add(routes[name])
-                speakers.append(name)
-        chosen |= {name: _speaking_for(cause, subjects[name], config) for name in speakers}
-    for name, death in incidents.items():
-        if death.kind != JOB_DIED or death.state != "open" or not (fault := incidents.get(death.part_of)):
-            continue
-        cause = incidents.get(fault.part_of)
-        kin = [other for other in (fault.id, *(cause.members if cause else ())) if other in routes]
-        kin = [other for other in kin if other not in handled]
-        kin = [other for other in kin if config.limit_of(subjects[other].labels) in ("", death.tenant)]
-        heard = [other for other in kin if not history.silenced(subjects[other].labels, now_unix_s)]
-        unsent = [other for other in heard if other in audible and not subjects[other].acked_by]
-        carriers = [other for other in heard if other in told] or [o for o in unsent if o in chosen] or unsent
-        if not carriers:
-            continue
-        carrier = next((other for other in carriers if routes[other] == routes.get(name)), carriers[0])
-        subject = chosen.get(carrier, subjects[carrier])
-        chosen[carrier] = replace(subject, news={**subject.news, name: subjects[name].why}, closed=False)
-        if name not in told and _receivers(config, subjects[name]) <= _receivers(config, subject):
-            chosen.pop(name, None)
-    return chosen
+            if name in self._notifiable and self._routes[name] not in reached:
+                reached.add(self._routes[name])
+                representatives.append(name)
+        for name in representatives:
+            self.chosen[name] = _representing(cause, self._subjects[name], self._config)
+
+    def attach_to_fault(self, death: Incident) -> None:
+        """Report a death as news of its fault. It also pages by itself, unless that reaches its receivers."""
+        if not (threads := self._threads_for(death)):
+            return
+        name = next((n for n in threads if self._routes[n] == self._routes.get(death.id)), threads[0])
+        fault, own = self.chosen.get(name, self._subjects[name]), self._subjects[death.id]
+        self.chosen[name] = replace(fault, news={**fault.news, death.id: own.why}, closed=False)
+        is_reached = _receivers(self._config, own) <= _receivers(self._config, fault)
+        if is_reached and death.id not in self._notified:
+            self.chosen.pop(death.id, None)
+
+    def _threads_for(self, death: Incident) -> list[str]:
+        """Return where it can be reported: its fault or one of that cause, at best one already notified."""
+        fault = self._incidents[death.part_of]
+        cause = self._incidents.get(fault.part_of)
+        faults = [n for n in (fault.id, *(cause.members if cause else ())) if self._may_report(n, death)]
+        if notified := [name for name in faults if name in self._notified]:
+            return notified
+        unsent = [name for name in faults if name in self._notifiable and not self._subjects[name].acked_by]
+        return [name for name in unsent if name in self.chosen] or unsent
+
+    def _may_report(self, fault: str, death: Incident) -> bool:
+        """Return whether the fault pages somebody who may know of the dead job."""
+        if fault not in self._routes or fault in self._handled or fault in self._silenced:
+            return False
+        return self._config.limit_of(self._subjects[fault].labels) in ("", death.tenant)
+
+
+def _notified(history: NoticeHistory, handled: set[str]) -> set[str]:
+    """Return the incidents in a thread. A notice that one was handled does not count once it pages."""
+    begun = {(notice.route, name) for notice in history.begun.values() for name in notice.incidents}
+    return {name for route, name in history.known | begun if route.endswith(NOTICES) == (name in handled)}
 
 
 def _receivers(config: Config, subject: Subject) -> set[str]:
@@ -83,7 +122,7 @@ def _receivers(config: Config, subject: Subject) -> set[str]:
     return set(route.receivers if route else ())
 
 
-def _speaking_for(cause: Incident, member: Subject, config: Config) -> Subject:
+def _representing(cause: Incident, member: Subject, config: Config) -> Subject:
     """Return a member's subject with the state of the whole cause. It keeps its id: receivers know it."""
     if config.limit_of(member.labels):
         cause = replace(cause, title=member.title)

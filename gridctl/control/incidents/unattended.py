@@ -58,56 +58,71 @@ def judge_now(fleet: FleetState, incident: Incident, now_unix_s: float) -> Judge
     return found
 
 
+class _Symptoms:
+    """What an incident's findings say is wrong."""
+
+    def __init__(self, incident: Incident) -> None:
+        findings = [
+            f for f in incident.findings if f.get("type") == "finding" and f.get("severity") != "info"
+        ]
+        self.kinds = {incident.kind, *(str(found.get("kind")) for found in findings)}
+        self.of_job = bool(self.kinds & _OF_JOB)
+        self.is_lost = bool(self.kinds & _OF_LOST_NODE) and incident.kind not in _OF_JOB
+        explained = _OF_JOB | _OF_LOST_NODE
+        self.is_hardware = not self.kinds <= explained  # or a drain: only leaving the node cures it
+        self.node_faults = [
+            f.get("kind") for f in findings if f.get("fault") == "node" and f.get("kind") not in explained
+        ]
+
+
 def judge(
     incident: Incident, handling: Handling, jobs: Collection[str], now_unix_s: float, *, is_out: bool
 ) -> Judgement:
     """Judge an incident of armed `jobs`. `is_out`: its node is out of service. Pure."""
-    symptom_unix_s = handling.symptom_unix_s.get(incident.id, 0.0)
-    findings = [f for f in incident.findings if f.get("type") == "finding" and f.get("severity") != "info"]
-    kinds = {incident.kind, *(str(found.get("kind")) for found in findings)}
-    is_lost = bool(kinds & _OF_LOST_NODE) and incident.kind not in _OF_JOB
-    is_hardware = not kinds <= _OF_JOB | _OF_LOST_NODE  # or a drain: only leaving the node cures it
-    from_unix_s = symptom_unix_s - _SILENCE_LAG_S * (is_lost and not is_hardware)
-    courses = [
-        course
-        for course in _courses(incident, handling, jobs if kinds & _OF_JOB else ())
-        if _is_about(course, incident, from_unix_s)
-    ]
+    symptoms = _Symptoms(incident)
+    courses = _since_last_symptom(incident, symptoms, handling, jobs)
     tried_unix_s = max((course.tried_unix_s for course in courses), default=0.0)
     for left in (handling.gave_up.get(incident.id), handling.asked.get(incident.id)):
         if left and left.t_unix_s >= tried_unix_s:
             return _left(left)
-    moves = incident.kind == NODE_DRAINED or incident.decision.get("decision") == "swap_now"
-    if incident.reopened_by or incident.members or kinds & {JOB_DIED, ladder.SCRIPT_FAILED}:
+    if _is_for_people(incident, symptoms) or any(course.person for course in courses):
         return Judgement()
-    if (is_hardware and not moves) or any(course.person for course in courses):
-        return Judgement()
-    if is_hardware or is_lost:  # another node's recovery does nothing about this one
-        courses = [
-            course
-            for course in courses
-            if course.incident == incident.id
-            or (incident.node in course.nodes and (is_hardware or course.is_loss))
-        ]
-    latest = list({course.job: course for course in courses}.values())
+    latest = list(
+        {course.job: course for course in courses if _can_cure(course, incident, symptoms)}.values()
+    )
     refused = handling.refused.get(incident.id)
-    if found := _by_courses(latest, refused, now_unix_s):
+    if found := _by_courses(latest, refused, now_unix_s) or _by_result(incident, symptoms, latest, is_out):
         return found
-    # The end of a recovery closes its incident, and with it a fault of the node that was found meanwhile.
-    faulty = [
-        f for f in findings if f.get("fault") == "node" and f.get("kind") not in _OF_JOB | _OF_LOST_NODE
-    ]
-    if faulty and latest and latest[-1].by_ladder and not is_out:
-        why = f"{incident.node} is still in service after {faulty[-1].get('kind')}"
-        return Judgement(PERSON, why, latest[-1].headway_unix_s)
-    if latest and _is_cured(incident, latest, is_hardware=is_hardware, is_lost=is_lost, is_out=is_out):
-        return Judgement(HANDLED, describe(latest[-1]))
     if incident.state == "closed" or not (jobs or latest):
         return Judgement()
     # The ladder may still take up what a swap was refused for.
-    if refused and refused.t_unix_s >= tried_unix_s and is_hardware and not kinds & _OF_JOB:
+    if refused and refused.t_unix_s >= tried_unix_s and symptoms.is_hardware and not symptoms.of_job:
         return _left(refused)
     return _while_waiting(incident, handling, jobs, refused, now_unix_s)
+
+
+def _is_for_people(incident: Incident, symptoms: _Symptoms) -> bool:
+    """Return whether gridctl never handles such an incident."""
+    if incident.reopened_by or incident.members or symptoms.kinds & {JOB_DIED, ladder.SCRIPT_FAILED}:
+        return True
+    moves = incident.kind == NODE_DRAINED or incident.decision.get("decision") == "swap_now"
+    return symptoms.is_hardware and not moves
+
+
+def _since_last_symptom(
+    incident: Incident, symptoms: _Symptoms, handling: Handling, jobs: Collection[str]
+) -> list[Course]:
+    lag_s = _SILENCE_LAG_S if symptoms.is_lost and not symptoms.is_hardware else 0.0
+    from_unix_s = handling.symptom_unix_s.get(incident.id, 0.0) - lag_s
+    courses = _courses(incident, handling, jobs if symptoms.of_job else ())
+    return [course for course in courses if _is_about(course, incident, from_unix_s)]
+
+
+def _can_cure(course: Course, incident: Incident, symptoms: _Symptoms) -> bool:
+    """Return False for another node's recovery, which does nothing about a faulty or lost one."""
+    if course.incident == incident.id or not (symptoms.is_hardware or symptoms.is_lost):
+        return True
+    return incident.node in course.nodes and (symptoms.is_hardware or course.is_loss)
 
 
 def _is_about(course: Course, incident: Incident, from_unix_s: float) -> bool:
@@ -131,16 +146,24 @@ def _by_courses(latest: list[Course], refused: Left | None, now_unix_s: float) -
     return next((Judgement(HANDLED, describe(c)) for c in latest if c.outcome == RUNNING), None)
 
 
-def _is_cured(
-    incident: Incident, ended: list[Course], *, is_hardware: bool, is_lost: bool, is_out: bool
-) -> bool:
-    if incident.state == "closed":
-        return True
-    if incident.kind in (*STALLS, NODE_DRAINED):  # these close by themselves once they are over
-        return False
-    if is_hardware and not is_out:  # restarted in place
-        return False
-    return not (is_hardware or is_lost) or all(course.outcome == RECOVERED for course in ended)
+def _by_result(
+    incident: Incident, symptoms: _Symptoms, ended: list[Course], is_out: bool
+) -> Judgement | None:
+    """Judge by the courses that have ended well; None if there are none, or more is to be done."""
+    if not ended:
+        return None
+    # The end of a recovery closes its incident, and with it a fault of the node that was found meanwhile.
+    if symptoms.node_faults and ended[-1].by_ladder and not is_out:
+        why = f"{incident.node} is still in service after {symptoms.node_faults[-1]}"
+        return Judgement(PERSON, why, ended[-1].headway_unix_s)
+    if incident.state != "closed":
+        if incident.kind in (*STALLS, NODE_DRAINED):  # these close by themselves once they are over
+            return None
+        if symptoms.is_hardware and not is_out:  # restarted in place
+            return None
+        if (symptoms.is_hardware or symptoms.is_lost) and any(c.outcome != RECOVERED for c in ended):
+            return None
+    return Judgement(HANDLED, describe(ended[-1]))
 
 
 def _while_waiting(
