@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridagent.common.plural import plural
 from gridagent.identity import Peer
 from gridagent.journal import JournalError
@@ -14,10 +16,13 @@ from gridctl.backup.status import Summary
 from gridctl.config.files import load_fleet, load_policy
 from gridctl.errors import ConfigError
 from gridctl.home import Home
+from gridctl.journal.maintenance import quarantine_record
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import ACTIVE
+from gridctl.model.records import Audit, FreezeAudit, MaintenanceAudit, RelayAudit
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.runbook.engine.progress import ended_record
 from gridctl.trust import Authority, IdentityError, TrustError, client_context, peer_of, revocations
 
 _NODES_AT_ONCE = 128
@@ -42,9 +47,9 @@ def catch_up(home: Home, backup: Summary, who: str) -> list[str]:
         state = JournalState(home, who)
     with contextlib.closing(state):
         why = time.strftime("restored from a backup of %F %R UTC", time.gmtime(backup.t_unix_s))
-        state.append("audit", {"what": "backup-restore", "who": who, "text": f"{why}: {backup.path}"})
+        state.write(Audit(what="backup-restore", who=who, text=f"{why}: {backup.path}"))
         notes += _end_work(state, statuses, who, why)
-        state.append("audit", {"what": "freeze", "scope": "fleet", "who": who, "reason": why})
+        state.write(FreezeAudit(what="freeze", scope="fleet", who=who, reason=why))
     with contextlib.suppress(ConfigError):
         if store := load_policy(home).history.store:
             notes.append(
@@ -64,21 +69,19 @@ def _end_work(state: JournalState, statuses: Mapping[str, NodeStatus], who: str,
     """End all that a controller would take up again: it has probably been done since."""
     text = f"its outcome is unknown, because the home was {why}"
     for run in [state.run(name) for name in state.unfinished_runs()]:
-        about = {"incident": run.incident, "run": run.id, "plan": run.plan, "node": run.node, "job": run.job}
-        state.append("run", {**about, "state": "failed", "code": "outcome-unknown", "text": text, "who": who})
+        state.write(replace(ended_record(run, "failed", "outcome-unknown", text), who=who))
         yield f"run {run.id} was in progress and will not be resumed: check {run.node or run.job}"
     for name in [m.id for m in state.maintenance.maintenances.values() if m.state in ACTIVE]:
-        about = {"what": "maintenance", "id": name, "who": who}
-        state.append("audit", {**about, "state": "ended", "why": text, "text": f"{name}: {text}"})
+        audit = MaintenanceAudit(what="maintenance", id=name, who=who, state="ended", why=text)
+        state.write(replace(audit, text=f"{name}: {text}"))
         yield f"maintenance {name} was ended: plan what is left of it again"
     for node, case in list(state.maintenance.cases.items()):
         if node in statuses and not (statuses[node].quarantined or statuses[node].cordon_owner):
-            about = {"what": "quarantine", "node": node, "incident": case.incidents[0], "who": who}
             released = f"{node} is back in service, so its quarantine was ended"
-            state.append("audit", {**about, "state": "released", "text": released, "case": None})
+            state.write(quarantine_record(case, "released", released, who))
             yield released
     for scope in [scope for scope, nodes in state.missed.items() if nodes]:  # an old thaw must not be sent
-        state.append("audit", {"what": "relayed", "scope": scope, "missed": [], "refused": []})
+        state.write(RelayAudit(what="relayed", scope=scope, missed=[], refused=[]))
     if incidents := state.incidents.open():
         yield f"{plural(len(incidents), 'incident')} open at the time may be over: see `gridctl incidents`"
     if state.damage:

@@ -26,6 +26,7 @@ from gridctl.history.storage.base import Store
 from gridctl.history.storage.compact import HistoryPaths
 from gridctl.history.storage.locate import store_at
 from gridctl.home import Home
+from gridctl.model.records import Audit
 from gridctl.trust import Authority, people, write_file
 from gridctl.trust.action_log import TrustAction, note
 
@@ -90,7 +91,7 @@ def enable(home: Home, wanted: Invitation, audit: dict[str, str]) -> int:
         cluster.database.run("COMMIT", deadline_s=BATCH_S)
         SharedFiles(home).sync(cluster)
         text = f"the journal moved to {cluster.database.where}"
-        journal.append("audit", holder, {"what": "ha-enable", "text": text, **audit})
+        journal.append("audit", holder, Audit(what="ha-enable", text=text, rest=audit).stored())
         _register(home, cluster, wanted.settings)
         return journal.last_seq
 
@@ -168,7 +169,7 @@ def _leave(home: Home, audit: dict[str, str]) -> int:
     (ha_folder(home) / "ha.toml").unlink()
     shutil.rmtree(ha_folder(home))
     with Journal(home.journal) as journal:
-        return journal.append("audit", holder_name(home), {"what": "ha-disable", **audit}).seq
+        return journal.append("audit", holder_name(home), Audit(what="ha-disable", rest=audit).stored()).seq
 
 
 def _own_store(home: Home) -> Store:

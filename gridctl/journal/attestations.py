@@ -3,14 +3,27 @@
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridctl.model.plans import Gate
+from gridctl.model.records import (
+    BOUND,
+    CHANGED,
+    FORGOTTEN,
+    JUDGED,
+    NEXT_SPARE,
+    AttestationAudit,
+    Audit,
+    given,
+)
 from gridctl.model.runs import Run
-from gridctl.model.security.attestation import REFUSAL, Binding
+from gridctl.model.security.attestation import REFUSAL, Attestation, Binding
 
-BOUND, FORGOTTEN, CHANGED = "tpm-bound", "tpm-forgotten", "attestation-changed"
-#: The verdict for one transfer, and what followed a run's refusal.
-JUDGED, NEXT_SPARE = "attestation", "next-spare"
+
+def verdict_record(what: str, verdict: Attestation) -> AttestationAudit:
+    """Return the audit record of a verdict."""
+    audit = AttestationAudit(what=what, node=verdict.node, state=verdict.state, code=verdict.cause)
+    return replace(audit, text=verdict.text, changed_pcrs=verdict.changed_pcrs, sha256=verdict.quote_sha256)
 
 
 class AttestationRecords:
@@ -28,19 +41,21 @@ class AttestationRecords:
         if run.code != REFUSAL:
             return run
         if sequel := self._sequels.get(run.id):
-            return msgspec.structs.replace(run, next_run=sequel[0], text=f"{run.text}. Next: {sequel[1]}")
-        return msgspec.structs.replace(run, replanning=run.id in self.confirmations)
+            return replace(run, next_run=sequel[0], text=f"{run.text}. Next: {sequel[1]}")
+        return replace(run, replanning=run.id in self.confirmations)
 
-    def take(self, audit: dict[str, Any]) -> None:
-        if (what := audit.get("what")) == BOUND:
-            self.bindings[audit["node"]] = msgspec.convert(audit["binding"], Binding)
-        elif what == FORGOTTEN:
-            self.bindings.pop(audit["node"], None)
-        elif what == JUDGED and audit["code"] and audit.get("run"):
-            self.failed.setdefault(audit["run"], set()).add(audit["node"])
-        elif what == NEXT_SPARE:
-            self._sequels[audit["run"]] = audit["id"], audit["text"]
-            if audit["id"]:
-                self.failed.setdefault(audit["id"], set()).update(self.failed.get(audit["run"], ()))
-        elif what == CHANGED:
-            self.verdicts[audit["node"]] = [audit["code"], audit["reference"], audit["changed_pcrs"]]
+    def take(self, audit: Audit) -> None:
+        if audit.what == NEXT_SPARE:
+            self._sequels[given(audit.run)] = given(audit.id), given(audit.text)
+            if audit.id:
+                self.failed.setdefault(audit.id, set()).update(self.failed.get(given(audit.run), ()))
+        if not isinstance(audit, AttestationAudit):
+            return
+        if audit.what == BOUND:
+            self.bindings[audit.node] = msgspec.convert(audit.binding, Binding)
+        elif audit.what == FORGOTTEN:
+            self.bindings.pop(audit.node, None)
+        elif audit.what == JUDGED and given(audit.code) and audit.run:
+            self.failed.setdefault(audit.run, set()).add(audit.node)
+        elif audit.what == CHANGED:
+            self.verdicts[audit.node] = [given(audit.code), given(audit.reference), given(audit.changed_pcrs)]

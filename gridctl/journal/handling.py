@@ -1,20 +1,29 @@
 """Fold the journal into what gridctl did about faults: recoveries, automatic swaps and refusals. Pure."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
-from gridctl.model.cluster.drains import DRAIN_WAIT
 from gridctl.model.display.digest import ENDED, FAILED_AGAIN, GAVE_UP, RECOVERED, RUNNING, Entry
+from gridctl.model.records import (
+    Audit,
+    Detection,
+    DrainWaitAudit,
+    GateRecord,
+    Note,
+    PlanRecord,
+    RecordData,
+    StepRecord,
+    given,
+)
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 from gridctl.model.runbooks import RESTART, traits_of
 from gridctl.model.runs import ENDS, Incident
 
 _POLICY = "policy"
 _TOGETHER_S = 1.0
-_Data = Mapping[str, Any]
 
 
 class Course(Entry, kw_only=True):
@@ -81,52 +90,51 @@ class Handling:
         """Return the incidents whose recovery has not ended."""
         return {course.incident for course in self._recovering.values()}
 
-    def take(self, kind: str, data: _Data, t_unix_s: float, incident: Incident) -> None:
+    def take(self, record: RecordData, t_unix_s: float, incident: Incident) -> None:
         """Fold in one record of `incident`."""
-        name, text = incident.id, str(data.get("text", ""))
+        name, text = incident.id, str(record.text or "")
         self.symptom_unix_s.setdefault(name, t_unix_s)
-        if kind in ("finding", "decision"):
-            if data.get("type") in ("finding", "decision") and data.get("severity") != "info":
+        if isinstance(record, Detection):
+            if record.type in ("finding", "decision") and record.severity != "info":
                 self.symptom_unix_s[name] = t_unix_s
             # The ladder's finding comes just before its note, or just after.
             left = self.gave_up.get(name)
-            if left and data.get("type") == "finding" and t_unix_s - left.t_unix_s < _TOGETHER_S:
-                self.gave_up[name] = left._replace(lines=data.get("why", ()))
-        elif kind == "plan":
-            self._take_plan(data)
-        elif kind == "gate":
-            self._take_gate(data, t_unix_s, incident)
-        elif kind == "note" and "ladder" in data:
-            self._take_ladder(data, t_unix_s, incident)
-        elif text.startswith("operator needed") or (data.get("what"), data.get("state")) == (
-            DRAIN_WAIT,
-            "expired",
+            if left and record.type == "finding" and t_unix_s - left.t_unix_s < _TOGETHER_S:
+                self.gave_up[name] = left._replace(lines=getattr(record, "why", ()))
+        elif isinstance(record, PlanRecord):
+            self._take_plan(record)
+        elif isinstance(record, GateRecord):
+            self._take_gate(record, t_unix_s, incident)
+        elif isinstance(record, Note) and record.ladder is not None:
+            self._take_ladder(record, t_unix_s, incident)
+        elif text.startswith("operator needed") or (
+            isinstance(record, DrainWaitAudit) and record.state == "expired"
         ):
             self.asked[name] = Left(t_unix_s, text)
-        elif data.get("run") in self._runs:
-            self._take_progress(kind, data, t_unix_s)
-        elif kind == "note" and "code" in data:
+        elif record.run is not None and record.run in self._runs:
+            self._take_progress(record, record.run, t_unix_s)
+        elif isinstance(record, Note) and record.code is not None:
             self.refused[name] = Left(t_unix_s, text)
 
-    def _take_plan(self, data: _Data) -> None:
-        plan = data["plan"]
+    def _take_plan(self, record: PlanRecord) -> None:
+        plan = record.plan
         runbook, lost = plan.get("runbook", ""), plan.get("cost", {}).get("steps_lost")
         if runbook == RESTART or traits_of(runbook).cutover:
             self._plans[plan["id"]] = _Plan(
                 runbook,
                 plan["job"],
                 plan["node"],
-                data.get("tenant", ""),
+                record.tenant or "",
                 plan.get("standing", False),
                 (lost or None) if runbook == RESTART else lost,  # a restart's plan has 0 for unknown
                 {move.get("origin", "") for move in plan.get("moves", ())},
                 plan.get("assume_dead", False),
             )
 
-    def _take_gate(self, data: _Data, t_unix_s: float, incident: Incident) -> None:
-        if (plan := self._plans.pop(data.get("plan", ""), None)) is None:
+    def _take_gate(self, record: GateRecord, t_unix_s: float, incident: Incident) -> None:
+        if (plan := self._plans.pop(record.plan, None)) is None:
             return
-        person = "" if data["who"] == _POLICY else data["who"]
+        person = "" if record.who == _POLICY else given(record.who)
         course = self._recovering.get(plan.job) or self._given_up(incident.id, plan.job)
         if course is None:
             if person and not plan.standing:
@@ -142,23 +150,22 @@ class Handling:
         course.advance(t_unix_s, plan.runbook)
         course.is_loss |= plan.assume_dead
         self._add_nodes(course, plan.origins)
-        self._runs[data["run"]] = course, plan
+        self._runs[record.run] = course, plan
 
     def _given_up(self, incident: str, job: str) -> Course | None:
         """Return the incident's fault if it is still to be recovered from."""
         last = next((c for c in reversed(self.by_incident.get(incident, ())) if c.job == job), None)
         return last if last and last.outcome == GAVE_UP and not last.is_swap else None
 
-    def _take_progress(self, kind: str, data: _Data, t_unix_s: float) -> None:
-        run, state, text = data["run"], data.get("state", ""), str(data.get("text", ""))
+    def _take_progress(self, record: RecordData, run: str, t_unix_s: float) -> None:
+        kind, state, text = record.KIND, record.state, str(record.text or "")
         course, plan = self._runs[run]
-        if kind == "audit" and data.get("who", _POLICY) != _POLICY:
-            course.person = data["who"]
-        elif kind == "step" and course.outcome == RUNNING:
-            course.advance(t_unix_s, plan.runbook, data["step"], state)
-            pauses_ms = [v["cut_ms"] for v in data.get("values", ()) if isinstance(v, dict) and "cut_ms" in v]
-            if course.is_swap and pauses_ms:
-                course.stalled_s = max(pauses_ms) / 1000
+        if isinstance(record, Audit) and record.who is not None and record.who != _POLICY:
+            course.person = record.who
+        elif isinstance(record, StepRecord) and course.outcome == RUNNING:
+            course.advance(t_unix_s, plan.runbook, record.step, record.state)
+            if course.is_swap and record.pause_s is not None:
+                course.stalled_s = record.pause_s
         elif kind == "run" and state in ENDS:
             del self._runs[run]
             if state == "done":
@@ -177,8 +184,11 @@ class Handling:
         elif kind == "note" and " was interrupted" in text:
             self.asked[course.incident] = Left(t_unix_s, text)
 
-    def _take_ladder(self, data: _Data, t_unix_s: float, incident: Incident) -> None:
-        event, job = msgspec.convert(data["ladder"], LadderEvent), data.get("job", incident.job)
+    def _take_ladder(self, record: Note, t_unix_s: float, incident: Incident) -> None:
+        event, job = (
+            msgspec.convert(record.ladder, LadderEvent),
+            incident.job if record.job is None else record.job,
+        )
         course = self._recovering.get(job)
         if event.event != "trouble":
             course = course or next(reversed(self.by_incident.get(incident.id, ())), None)
@@ -187,14 +197,14 @@ class Handling:
             course = None
         if course is None:
             tenant = incident.tenant if incident.job == job else ""
-            course = self._begin(incident, job, data.get("node", ""), tenant, t_unix_s)
+            course = self._begin(incident, job, record.node or "", tenant, t_unix_s)
         if event.trouble and not course.by_ladder:
             course.t_unix_s, course.what = event.trouble.since_unix_s, event.trouble.text
             course.trouble = event.trouble
             self._judge_last_restart(job, event.trouble)
         course.by_ladder = True
         course.is_loss |= bool(event.trouble and event.trouble.kind == "lost")
-        self._add_nodes(course, {data.get("node", "")})
+        self._add_nodes(course, {record.node or ""})
         if event.rung and event.event in ("tried", RECOVERED):
             course.rung = event.rung
         if event.event in (RECOVERED, GAVE_UP, ENDED):
@@ -202,7 +212,7 @@ class Handling:
             self._end(course, event.event, t_unix_s)
             if event.event == GAVE_UP:
                 lines = incident.findings[-1].get("why", ()) if incident.findings else ()
-                self.gave_up[incident.id] = Left(t_unix_s, str(data.get("text", "")), lines)
+                self.gave_up[incident.id] = Left(t_unix_s, str(record.text or ""), lines)
         elif event.event != "refused":
             course.outcome, course.tried_unix_s, self._recovering[job] = RUNNING, t_unix_s, course
             course.advance(t_unix_s, event.event, event.rung)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.journal import Record
@@ -17,6 +18,24 @@ from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
+from gridctl.model.records import (
+    Audit,
+    DecisionRecord,
+    Detection,
+    EvidenceAudit,
+    FindingRecord,
+    GateRecord,
+    IncidentRecord,
+    LeaseRecord,
+    NoticeRecord,
+    PhaseNote,
+    PlanRecord,
+    RecordData,
+    RunRecord,
+    StepRecord,
+    given,
+    parse,
+)
 from gridctl.model.runs import Incident, TimelineEntry
 
 #: Timeline wording of an operator's action, by the audit record's `what`.
@@ -94,35 +113,33 @@ class Incidents:
 
     def take(self, record: Record) -> None:
         """Fold in one record. Records without an incident are ignored."""
-        data = record.data
-        name = data.get("incident")
-        if not name:
+        if not (name := record.data.get("incident")):
             return
+        data = parse(record.kind, record.data)
         if (incident := self.get(name)) is None:
-            if record.kind != "incident":
+            if not isinstance(data, IncidentRecord):
                 return
-            incident = self._put(_opened(name, record))
+            incident = self._put(_opened(name, data, record.t_unix_s))
             self._names.append(name)
             self._journaled_unix_s.append(record.t_unix_s)
-        changes = _changes(incident, record)
+        changes = _changes(incident, data, record)
         moment = TimelineEntry(
-            t_unix_s=data.get("t_unix_s", record.t_unix_s),
+            t_unix_s=data.happened_unix_s(record.t_unix_s),
             kind=record.kind,
-            what=describe_record(record),
+            what=_describe(data) or record.kind,
             seq=record.seq,
         )
         timeline = sorted([*incident.timeline, moment], key=lambda moment: (moment.t_unix_s, moment.seq))
-        now = self._put(msgspec.structs.replace(incident, timeline=timeline, **changes))
-        self.handling.take(record.kind, data, record.t_unix_s, now)
+        now = self._put(replace(incident, timeline=timeline, **changes))
+        self.handling.take(data, record.t_unix_s, now)
         self._merged(name, incident.merged_into, now.merged_into)
-        if record.kind == "incident" and (member := self.get(data.get("member", ""))):
-            joined = msgspec.structs.replace(moment, what=f"part of {name}, a shared cause: {now.title}")
-            now = self._put(
-                msgspec.structs.replace(member, part_of=name, timeline=[*member.timeline, joined])
-            )
+        joins = data.member if isinstance(data, IncidentRecord) else None
+        if member := self.get(joins or ""):
+            joined = replace(moment, what=f"part of {name}, a shared cause: {now.title}")
+            now = self._put(replace(member, part_of=name, timeline=[*member.timeline, joined]))
         cause = self.get(now.part_of)
-        if cause and now.acked_by and not cause.acked_by and (data.get("what") == "ack" or "member" in data):
-            self._put(msgspec.structs.replace(cause, acked_by=now.acked_by))  # the page named the member
+        if cause and now.acked_by and not cause.acked_by and (record.data.get("what") == "ack" or joins):
+            self._put(replace(cause, acked_by=now.acked_by))  # the page named the member
         if abs(record.t_unix_s - self._packed_unix_s) > _DAY_S:
             self._pack(record.t_unix_s)
 
@@ -144,7 +161,13 @@ class Incidents:
         for other, belongs in ((before, False), (now, True)):
             if before != now and (parent := self.get(other)):
                 parts = [part for part in parent.merged if part != name] + [name] * belongs
-                self._put(msgspec.structs.replace(parent, merged=parts))
+                self._put(replace(parent, merged=parts))
+
+
+def incident_record(incident: Incident, state: str) -> IncidentRecord:
+    """Return a record that puts an incident into this state, and otherwise repeats it."""
+    record = IncidentRecord(incident=incident.id, state=state, kind=incident.kind, title=incident.title)
+    return replace(record, node=incident.node, job=incident.job)
 
 
 def _most_pressing(incidents: list[Incident]) -> Incident | None:
@@ -156,136 +179,132 @@ def _closed_long_ago(incident: Incident, now_unix_s: float) -> bool:
     return incident.state == "closed" and now_unix_s - incident.closed_unix_s >= _DAY_S
 
 
-def _opened(name: str, record: Record) -> Incident:
-    data = record.data
+def _opened(name: str, data: IncidentRecord, t_unix_s: float) -> Incident:
     return Incident(
         id=name,
-        kind=data["kind"],
+        kind=data.kind,
         state="open",
-        title=data["title"],
-        node=data["node"],
-        job=data.get("job", ""),
-        opened_unix_s=data.get("t_unix_s", record.t_unix_s),
-        tenant=data.get("tenant", ""),
-        like=data.get("like", ""),
-        page_unix_s=data.get("page_unix_s", 0.0),
+        title=data.title,
+        node=given(data.node),
+        job=data.job or "",
+        opened_unix_s=data.happened_unix_s(t_unix_s),
+        tenant=data.tenant or "",
+        like=data.like or "",
+        page_unix_s=data.page_unix_s or 0.0,
     )
 
 
-def _changes(incident: Incident, record: Record) -> dict[str, Any]:
-    data = record.data
-    if record.kind == "incident":
-        return _state(incident, record) | _membership(incident, data)
-    if record.kind == "finding":
-        return {"findings": [*incident.findings, data]}
-    if record.kind == "decision" and data.get("type") == "decision":
-        return {"decision": data}
-    if record.kind == "decision" and data.get("type") == "choice":
-        return {"choice": data}
-    if record.kind == "plan":
-        return {"plans": [*incident.plans, data["plan"]["id"]], "job": incident.job or data["plan"]["job"]}
-    if record.kind == "audit" and data.get("what") == "evidence":
-        others = [found for found in incident.evidence if found["id"] != data["id"]]
-        return {"evidence": [*others, {**data, "t_unix_s": record.t_unix_s}]}
-    if record.kind == "audit":
-        return _operator_changes(incident, record)
-    if record.kind == "run" and data["run"] not in incident.runs:
-        return {"runs": [*incident.runs, data["run"]]}
+def _changes(incident: Incident, data: RecordData, record: Record) -> dict[str, Any]:
+    match data:
+        case IncidentRecord():
+            return _state(incident, data, record.t_unix_s) | _membership(incident, data)
+        case FindingRecord():
+            return {"findings": [*incident.findings, record.data]}
+        case DecisionRecord(type="decision" | "choice"):
+            return {data.type: record.data}
+        case PlanRecord():
+            return {"plans": [*incident.plans, data.plan["id"]], "job": incident.job or data.plan["job"]}
+        case EvidenceAudit():
+            others = [found for found in incident.evidence if found["id"] != data.id]
+            return {"evidence": [*others, {**record.data, "t_unix_s": record.t_unix_s}]}
+        case Audit(what=_):
+            return _operator_changes(incident, data, record.t_unix_s)
+        case RunRecord() if data.run not in incident.runs:
+            return {"runs": [*incident.runs, data.run]}
     return {}
 
 
-def _membership(cause: Incident, data: dict[str, Any]) -> dict[str, Any]:
-    if "member" not in data or data["member"] in cause.members:
+def _membership(cause: Incident, data: IncidentRecord) -> dict[str, Any]:
+    if data.member is None or data.member in cause.members:
         return {}
-    nodes = sorted({*cause.nodes, data["member_node"]} - {""})
-    return {"members": [*cause.members, data["member"]], "nodes": nodes}
+    nodes = sorted({*cause.nodes, given(data.member_node)} - {""})
+    return {"members": [*cause.members, data.member], "nodes": nodes}
 
 
-def _state(incident: Incident, record: Record) -> dict[str, Any]:
+def _state(incident: Incident, data: IncidentRecord, t_unix_s: float) -> dict[str, Any]:
     """Return the changes for a state record. Closing again keeps the first time; reopening clears the ack."""
-    data = record.data
-    if data["state"] == "closed":
-        fields: dict[str, Any] = {name: data[name] for name in ("verdict", "merged_into") if name in data}
-        since_unix_s = incident.closed_unix_s or record.t_unix_s
+    if data.state == "closed":
+        given = {"verdict": data.verdict, "merged_into": data.merged_into}
+        fields = {name: value for name, value in given.items() if value is not None}
+        since_unix_s = incident.closed_unix_s or t_unix_s
         return {"state": "closed", "closed_unix_s": since_unix_s, "reopened_by": "", **fields}
-    by = data.get("who", "")
-    fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": by}
-    reset_fields = fresh if incident.state == "closed" or "unhandled" in data else {}
+    fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": data.who or ""}
     return {
         "state": "open",
         "closed_unix_s": 0.0,
-        "kind": data["kind"],
-        "node": incident.node or data.get("node", ""),
-        "title": data["title"],
-        "part_of": data.get("follows", incident.part_of),
-        **reset_fields,
+        "kind": data.kind,
+        "node": incident.node or data.node or "",
+        "title": data.title,
+        "part_of": incident.part_of if data.follows is None else data.follows,
+        **(fresh if incident.state == "closed" or data.unhandled is not None else {}),
     }
 
 
-def _operator_changes(incident: Incident, record: Record) -> dict[str, Any]:
-    data = record.data
-    fields = {name: data.get(name, "") for name in ("who", "reason", "value")}
-    match data.get("what"):
+def _operator_changes(incident: Incident, audit: Audit, t_unix_s: float) -> dict[str, Any]:
+    if audit.what not in ACTION_TEXTS:
+        return {}
+    entry = {
+        "t_unix_s": t_unix_s,
+        "who": audit.who or "",
+        "reason": audit.reason or "",
+        "value": audit.value or "",
+    }
+    match audit.what:
         case "ack":
-            return {"acked_by": data["who"]}
+            return {"acked_by": given(audit.who)}
         case "assign":
-            return {"assigned_to": data["value"]}
+            return {"assigned_to": given(audit.value)}
         case "note":
-            return {"notes": [*incident.notes, {"t_unix_s": record.t_unix_s, **fields}]}
-        case "link":
-            return {"links": [*incident.links, {"t_unix_s": record.t_unix_s, **fields}]}
-    return {}
+            return {"notes": [*incident.notes, entry]}
+    return {"links": [*incident.links, entry]}
 
 
 def describe_record(record: Record) -> str:
     """Return a record's line for the timeline; its kind if it has no text."""
-    data = record.data
-    if text := _describe_operator_action(record.kind, data):
-        return text
-    match record.kind:
-        case "incident" if "member" not in data:
-            return f"incident {data['state']}: {data.get('unhandled') or data['title']}"
-        case "finding":
-            return _with_reasons(f"{data['type']} {data['kind']} on {data['device']}", data)
-        case "decision" if data["type"] == "choice":
-            action = data["action"]
-            # What a stalled job needs is in `Incident.fix`; this only tells whether `auto` may act.
-            label = "assessed as" if data.get("stalled") else "recommended action"
-            return _with_reasons("no action needed" if action == "none" else f"{label} {action}", data)
-        case "decision":
-            what = data.get("decision") or data["type"]
-            return _with_reasons(f"{what} ({data['kind']})", data)
-        case "plan":
-            return _describe_plan(data["plan"])
-        case "gate":
-            how = "--yes" if data.get("yes") else f"typed {data.get('typed') or 'its name'}"
-            return f"{data['who']} confirmed plan {data['plan']} ({how}): {data['reason']}"
-        case "run" | "step":
-            what = f"run {data['run']}" if record.kind == "run" else f"step {data['step']}"
-            return f"{what}: {data['state']}" + (f" ({data['text']})" if data.get("text") else "")
-        case "notice":
-            return f"{data['receiver']} ({data['event']}, {data['state']}): {data['text']}"
-        case "lease":
-            return f"lease with fence {data['fence']} from {plural(len(data['granted']), 'agent')}"
-        case "note" if "phase" in data:
-            who = "spare" if data["rank"] == -1 else f"rank {data['rank']}"
-            return f"{data['phase']}: {who} on {data['node']}"
-    return str(data.get("text", "")) or record.kind
+    return _describe(parse(record.kind, record.data)) or record.kind
 
 
-def _describe_operator_action(kind: str, data: dict[str, Any]) -> str:
-    """Describe an operator's action on an incident; return "" for any other record."""
-    if kind == "audit" and data.get("what") in ACTION_TEXTS:
-        what = f"{ACTION_TEXTS[data['what']]} {data['value']}".rstrip()
-    elif kind != "incident" or "who" not in data:
-        return ""
-    elif into := data.get("merged_into"):
-        what = f"merged it into {into}"
-    elif data["state"] == "closed":
-        what = f"closed it as {data['verdict'].replace('_', ' ')}"
-    else:
-        what = "reopened it"
-    return f"{data['who']} {what}: {data['reason']}"
+def _describe(data: RecordData) -> str:
+    if action := _operator_action(data):
+        return f"{given(data.who)} {action}: {given(data.reason)}"
+    match data:
+        case IncidentRecord(member=None):
+            return f"incident {data.state}: {data.unhandled or data.title}"
+        case Detection():
+            return _describe_detection(data)
+        case PlanRecord():
+            return _describe_plan(data.plan)
+        case GateRecord():
+            how = "--yes" if data.yes else f"typed {data.typed or 'its name'}"
+            return f"{given(data.who)} confirmed plan {data.plan} ({how}): {given(data.reason)}"
+        case RunRecord() | StepRecord():
+            what = f"run {data.run}" if isinstance(data, RunRecord) else f"step {data.step}"
+            return f"{what}: {data.state}" + (f" ({data.text})" if data.text else "")
+        case NoticeRecord():
+            return f"{data.receiver} ({data.event}, {given(data.state)}): {given(data.text)}"
+        case LeaseRecord():
+            return f"lease with fence {data.fence} from {plural(len(data.granted), 'agent')}"
+        case PhaseNote():
+            return (
+                f"{data.phase}: {'spare' if data.rank == -1 else f'rank {data.rank}'} on {given(data.node)}"
+            )
+    return str(data.text or "")
+
+
+def _operator_action(data: RecordData) -> str:
+    """Return what an operator did to an incident; "" for any other record."""
+    match data:
+        case Audit(what=what) if what in ACTION_TEXTS:
+            return f"{ACTION_TEXTS[what]} {given(data.value)}".rstrip()
+        case IncidentRecord() if data.who is not None:
+            if data.merged_into:
+                return f"merged it into {data.merged_into}"
+            return (
+                f"closed it as {given(data.verdict).replace('_', ' ')}"
+                if data.state == "closed"
+                else "reopened it"
+            )
+    return ""
 
 
 def _describe_plan(plan: dict[str, Any]) -> str:
@@ -297,8 +316,16 @@ def _describe_plan(plan: dict[str, Any]) -> str:
     return f"plan {plan['id']}: {moves or plan.get('runbook', '')}"
 
 
-def _with_reasons(what: str, data: dict[str, Any]) -> str:
-    """Append the first reason; for a stalled or dead job all of them (its wait, what to do, and caveats)."""
-    why = data.get("why") or []
-    reasons = why if data.get("action") == RECOVER or data.get("kind") == JOB_DIED else why[:1]
+def _describe_detection(data: Detection) -> str:
+    """Add the first reason; for a stalled or dead job all of them (its wait, what to do, and caveats)."""
+    if isinstance(data, FindingRecord):
+        what = f"{data.type} {data.kind} on {given(data.device)}"
+    elif data.type == "choice":
+        # What a stalled job needs is in `Incident.fix`; this only tells whether `auto` may act.
+        label = "assessed as" if data.stalled else "recommended action"
+        what = "no action needed" if data.action == "none" else f"{label} {given(data.action)}"
+    else:
+        what = f"{data.decision or data.type} ({data.kind})"
+    why = getattr(data, "why", None) or []
+    reasons = why if data.action == RECOVER or getattr(data, "kind", "") == JOB_DIED else why[:1]
     return f"{what}: {'. '.join(reasons)}" if reasons else what

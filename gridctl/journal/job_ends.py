@@ -1,10 +1,8 @@
 """What the journal knows about the ends of jobs."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from gridctl.detect.job.dead_jobs import FOLLOWS_S, ORDER_S, Ending
 from gridctl.model.cluster.scheduler import JOB_END
+from gridctl.model.records import Audit, RecordData, given
 
 #: A home that replaces a lost one still reports the deaths of this long before its first record.
 RECENT_S = 86400.0
@@ -20,19 +18,18 @@ class JobEnds:
         self._orders: dict[tuple[str, str], tuple[float, str]] = {}
         self._wanted: dict[str, tuple[float, str]] = {}  #: job -> when its scheduler last ended it, and how
 
-    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+    def take(self, record: RecordData, t_unix_s: float) -> None:
         """Apply one journal record."""
         self._began_unix_s = self._began_unix_s or t_unix_s
-        if ended := data.get("job_end"):
-            self._last[data["job"]] = (ended["session"], ended["ended_unix_s"])
-        elif kind == "audit" and data.get("what") == JOB_END and data.get("state") == "wanted":
-            self._wanted[data["job"]] = (t_unix_s, data["reason"])
-        elif kind == "audit" and data.get("what") in ("slurm-signal", "slurm-down"):
-            key = (data["what"], str(data.get("id")))
-            if data.get("state") == "begun":
-                self._orders[key] = (t_unix_s, str(data.get("who")))
-            elif data.get("state") == "failed":
-                self._orders.pop(key, None)
+        match record:
+            case RecordData(job_end=ended) if ended:
+                self._last[given(record.job)] = (ended["session"], ended["ended_unix_s"])
+            case Audit(what=what, state="wanted") if what == JOB_END:
+                self._wanted[given(record.job)] = (t_unix_s, given(record.reason))
+            case Audit(what="slurm-signal" | "slurm-down", state="begun"):
+                self._orders[record.what, str(record.id)] = (t_unix_s, str(record.who))
+            case Audit(what="slurm-signal" | "slurm-down", state="failed"):
+                self._orders.pop((record.what, str(record.id)), None)
 
     def is_known(self, ending: Ending) -> bool:
         """Return whether the end of this run, or of a later one, is in the journal."""

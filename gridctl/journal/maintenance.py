@@ -1,19 +1,19 @@
-"""Fold the journal's audit records into maintenances and quarantines.
-
-what = maintenance  {"id", "state", "text"}; planned: "maintenance"; confirmed: "gate"; running: "adopted"
-what = visit        {"id", "node", "state", "visit"}
-what = quarantine   {"node", "state": entered|attempt|overdue|released, "case": None once released}
-what = pool         {"node", "state", "text"}; on, off: of the fleet; test: "test"; where they change: "slots"
-"""
-
-from typing import Any
+"""Fold the journal's audit records into maintenances and quarantines."""
 
 import msgspec
 from msgspec.structs import replace
 
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry, QuarantineCase
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit, MaintenanceAudit, NodePhaseAudit, PoolAudit, QuarantineAudit
 from gridctl.model.recovery.pool import Slot
+
+
+def quarantine_record(case: QuarantineCase, state: str, text: str, who: str) -> QuarantineAudit:
+    """Return the audit record of a quarantine's new state."""
+    stored = None if state == "released" else msgspec.to_builtins(case)
+    record = QuarantineAudit(what="quarantine", node=case.node, state=state, text=text, who=who, case=stored)
+    return replace(record, incident=case.incidents[0])
 
 
 class MaintenanceRecords:
@@ -27,35 +27,32 @@ class MaintenanceRecords:
         self.pool_slots: dict[str, list[Slot]] = {}  #: by node
         self.pool_tests: dict[str, tuple[float, str]] = {}  #: by node: when its last test began, and its id
 
-    def take(self, data: dict[str, Any], t_unix_s: float) -> None:
+    def take(self, audit: Audit, t_unix_s: float) -> None:
         """Fold in one audit record."""
-        match data.get("what"):
-            case "maintenance" if "maintenance" in data:
-                self.maintenances[data["id"]] = msgspec.convert(data["maintenance"], Maintenance)
-            case "maintenance":
-                current = self.maintenances[data["id"]]
-                gate = current.gate or msgspec.convert(data.get("gate"), Gate | None)
-                entries = [
-                    *msgspec.convert(data.get("adopted", []), list[MaintenanceEntry]),
-                    *current.entries,
-                ]
+        match audit:
+            case MaintenanceAudit() if audit.maintenance is not None:
+                self.maintenances[audit.id] = msgspec.convert(audit.maintenance, Maintenance)
+            case MaintenanceAudit():
+                current = self.maintenances[audit.id]
+                gate = current.gate or msgspec.convert(audit.gate, Gate | None)
+                entries = [*msgspec.convert(audit.adopted or [], list[MaintenanceEntry]), *current.entries]
                 self.maintenances[current.id] = replace(
-                    current, state=data["state"], why=data["why"], gate=gate, entries=entries
+                    current, state=audit.state, why=audit.why, gate=gate, entries=entries
                 )
-            case "visit":
-                entries = self.maintenances[data["id"]].entries
-                at = [entry.node for entry in entries].index(data["node"])
-                now = msgspec.convert(data["visit"], MaintenanceEntry)
+            case NodePhaseAudit():
+                entries = self.maintenances[audit.id].entries
+                at = [entry.node for entry in entries].index(audit.node)
+                now = msgspec.convert(audit.visit, MaintenanceEntry)
                 entries[at] = replace(now, entered=[*entries[at].entered, (now.phase, now.at_unix_s)])
-            case "quarantine" if data["case"]:
-                self.cases[data["node"]] = msgspec.convert(data["case"], QuarantineCase)
-            case "quarantine":
-                del self.cases[data["node"]]
-                self.released_unix_s[data["node"]] = t_unix_s
-            case "pool" if data["state"] in ("on", "off"):
-                self.pool_since_unix_s = t_unix_s if data["state"] == "on" else 0.0
+            case QuarantineAudit() if audit.case:
+                self.cases[audit.node] = msgspec.convert(audit.case, QuarantineCase)
+            case QuarantineAudit():
+                del self.cases[audit.node]
+                self.released_unix_s[audit.node] = t_unix_s
+            case PoolAudit() if audit.state in ("on", "off"):
+                self.pool_since_unix_s = t_unix_s if audit.state == "on" else 0.0
                 self.pool_slots.clear()  # nobody has followed who uses the GPUs meanwhile
-            case "pool" if "slots" in data:
-                self.pool_slots[data["node"]] = msgspec.convert(data["slots"], list[Slot])
-            case "pool" if "test" in data:
-                self.pool_tests[data["node"]] = t_unix_s, data["test"]
+            case PoolAudit() if audit.slots is not None:
+                self.pool_slots[audit.node] = msgspec.convert(audit.slots, list[Slot])
+            case PoolAudit() if audit.test is not None:
+                self.pool_tests[audit.node] = t_unix_s, audit.test

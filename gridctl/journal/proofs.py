@@ -9,6 +9,7 @@ from gridagent.wire.proof import IDENTICAL, NOT_CHECKED
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Plan
+from gridctl.model.records import Note, given
 from gridctl.model.recovery.proofs import VERDICTS, Proved, RankProof
 from gridctl.model.runs import Run
 from gridctl.runbook.engine.progress import Progress
@@ -70,11 +71,11 @@ class ProofRecords:
             if proof.verdict == IDENTICAL and saved and saved.step <= proof.first_step + proof.steps:
                 self._good[where] = saved
 
-    def take_note(self, note: dict[str, Any]) -> None:
+    def take_note(self, note: Note) -> None:
         """Fold in a note, which may be a suspicion's conclusion."""
-        if note.get("concludes") and (suspicion := self.suspicions.pop(note["run"], None)):
-            self._conclusions[note["run"]] = note["text"]
-            if not note.get("accused") and self._newest[suspicion.job] is suspicion.proof:
+        if note.concludes and note.run and (suspicion := self.suspicions.pop(note.run, None)):
+            self._conclusions[note.run] = given(note.text)
+            if not note.accused and self._newest[suspicion.job] is suspicion.proof:
                 self._newest[suspicion.job] = replace(suspicion.proof, outvoted="")
 
     def with_conclusion(self, run: Run) -> Run:

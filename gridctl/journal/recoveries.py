@@ -1,12 +1,11 @@
 """Fold the ladder's notes: which jobs it is recovering, what it has tried, and what failed before. Pure."""
 
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 import msgspec
 
+from gridctl.model.records import Note, given
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 
 _EARLIER_MAX = 32
@@ -33,22 +32,22 @@ class Recoveries:
         self.restarted_unix_s: dict[str, float] = {}  #: job -> when its ranks were last started again
         self._troubles: dict[str, deque[Trouble]] = {}
 
-    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
-        """Fold in one record."""
-        if kind != "note" or "ladder" not in data:
+    def take(self, note: Note, t_unix_s: float) -> None:
+        """Fold in one note."""
+        if note.ladder is None:
             return
-        job, event = data["job"], msgspec.convert(data["ladder"], LadderEvent)
+        job, event = given(note.job), msgspec.convert(note.ladder, LadderEvent)
         if event.trouble:
             known = self._troubles.setdefault(job, deque(maxlen=_EARLIER_MAX))
             earlier = [found for found in known if found.launch == event.trouble.launch]
-            self.open[job] = Recovery(data["incident"], event.trouble, t_unix_s, earlier)
+            self.open[job] = Recovery(given(note.incident), event.trouble, t_unix_s, earlier)
             known.append(event.trouble)
         elif (recovery := self.open.get(job)) is None:
             return
         elif event.event == "tried":
             recovery.tried.append((event.rung, event.run))
         elif event.event == "refused":
-            recovery.refused[event.rung] = data["text"]
+            recovery.refused[event.rung] = given(note.text)
         elif event.event == "gave-up":
             recovery.gave_up = True
         else:

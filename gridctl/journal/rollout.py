@@ -12,6 +12,17 @@ from msgspec.structs import replace
 from gridctl.assess.rollout import criteria, scope, why_not_covered, why_tripped
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
+from gridctl.model.records import (
+    Audit,
+    FindingRecord,
+    GateRecord,
+    Note,
+    RecordData,
+    RolloutAudit,
+    RunRecord,
+    StepRecord,
+    given,
+)
 from gridctl.model.recovery.rollout import RolloutStatus, Swap
 
 #: A loss spike that is found this soon after a cutover counts against the swap.
@@ -78,48 +89,42 @@ class RolloutRecords:
             swaps=swaps,
         )
 
-    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+    def take(self, record: RecordData, t_unix_s: float) -> None:
         """Fold in one record."""
         self._judged = None
-        if kind == "audit":
-            self._take_audit(data)
-        elif kind == "note" and "unarmed_plan" in data:
-            self._waiting.add(data["unarmed_plan"])
-        elif kind == "gate" and self.settings and data.get("who") == self._policy_who:
-            plan = self._plans[data["plan"]]
-            if plan.moves_job and needs_auto(plan):
-                self._runs[data["run"]] = plan
-        elif kind in ("run", "step") and data["run"] in self._runs:
-            self._take_progress(kind, data, t_unix_s)
-        elif kind == "finding" and data.get("kind") == "loss_spike" and data.get("job") in self._cutovers:
-            run, cutover_unix_s = self._cutovers[data["job"]]
-            if data.get("t_unix_s", t_unix_s) - cutover_unix_s <= SPIKE_WITHIN_S:
-                self._count(run, "bad_loss", "; ".join(data["why"]))
-
-    def _take_audit(self, data: Mapping[str, Any]) -> None:
-        match data.get("what"):
-            case "rollout":
-                self.settings = data["text"] if data["stage"] else ""
-            case "disarm":
-                self.incident, self._why = data["incident"], data["text"]
-            case "rearm":
+        match record:
+            case RolloutAudit():
+                self.settings = given(record.text) if record.stage else ""
+            case Audit(what="disarm"):
+                self.incident, self._why = given(record.incident), given(record.text)
+            case Audit(what="rearm"):
                 self.incident, self._why, self._swaps = "", "", {}
+            case Note(unarmed_plan=str(waiting)):
+                self._waiting.add(waiting)
+            case GateRecord(who=self._policy_who) if self.settings:
+                plan = self._plans[record.plan]
+                if plan.moves_job and needs_auto(plan):
+                    self._runs[record.run] = plan
+            case RunRecord() | StepRecord() if record.run in self._runs:
+                self._take_progress(record, t_unix_s)
+            case FindingRecord(kind="loss_spike", job=str(job)) if job in self._cutovers:
+                run, cutover_unix_s = self._cutovers[job]
+                if record.happened_unix_s(t_unix_s) - cutover_unix_s <= SPIKE_WITHIN_S:
+                    self._count(run, "bad_loss", "; ".join(record.why))
 
-    def _take_progress(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
-        run, state, code = data["run"], data["state"], data.get("code", "")
+    def _take_progress(self, record: RunRecord | StepRecord, t_unix_s: float) -> None:
+        run, state, code = record.run, record.state, record.code
         plan = self._runs[run]
         if state in ("failed", "held") and code != "frozen":  # a freeze is a person's decision
-            field = "bad_loss" if code == "out-of-band" else "failure"
-            self._count(run, field, data.get("text") or code or state)
-        if kind != "step" or not any(step.commits and step.name == data["step"] for step in plan.steps):
+            self._count(run, "bad_loss" if code == "out-of-band" else "failure", record.text or code or state)
+        if isinstance(record, RunRecord) or not any(s.commits and s.name == record.step for s in plan.steps):
             return
         if state == "started":  # a quick job's next steps can be journaled before the commit is
             self._cutovers[plan.job] = run, t_unix_s
         elif state == "failed":
             self._cutovers.pop(plan.job, None)
         elif state == "done":
-            pauses_ms = [v["cut_ms"] for v in data.get("values", []) if isinstance(v, dict) and "cut_ms" in v]
-            self._count(run, "pause_s", max(pauses_ms) / 1000 if pauses_ms and not plan.standing else None)
+            self._count(run, "pause_s", None if plan.standing else record.pause_s)
 
     def _count(self, run: str, field: str, value: Any) -> None:
         if (run, field) not in self._seen:

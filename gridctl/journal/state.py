@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.journal import (
     Journal,
@@ -29,7 +30,7 @@ from gridctl.home import Home
 from gridctl.journal.attestations import AttestationRecords
 from gridctl.journal.continuity import Continuity
 from gridctl.journal.exposures import OpenExposures
-from gridctl.journal.incidents import Incidents
+from gridctl.journal.incidents import Incidents, incident_record
 from gridctl.journal.job_ends import JobEnds
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.mirrored_drains import MirroredDrains
@@ -41,6 +42,24 @@ from gridctl.journal.tenants import TenantRecords
 from gridctl.journal.waiting_drains import WaitingDrains
 from gridctl.model.display.live import Saved
 from gridctl.model.plans import Plan
+from gridctl.model.records import (
+    Audit,
+    CheckpointRecord,
+    FactsRecord,
+    FreezeAudit,
+    GateRecord,
+    IncidentRecord,
+    MirrorAudit,
+    Note,
+    NoticeRecord,
+    PlanRecord,
+    RecordData,
+    RelayAudit,
+    RunRecord,
+    StepRecord,
+    given,
+    parse,
+)
 from gridctl.model.recovery.protection import RUNBOOK_OF
 from gridctl.model.recovery.rehearsals import Rehearsal
 from gridctl.model.recovery.transfers import Outcome
@@ -79,10 +98,8 @@ class JournalState:
         self.tenants = TenantRecords(self.plans)
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
         self.notifications = NoticeHistory()  #: notifications sent, and silences
-        self.freezes: dict[str, dict[str, Any]] = {}  #: scope -> the newest freeze or thaw of it
-        self.unwritten: list[
-            dict[str, Any]
-        ] = []  #: records of freezes in force that could not be written yet
+        self.freezes: dict[str, FreezeAudit] = {}  #: scope -> the newest freeze or thaw of it
+        self.unwritten: list[FreezeAudit | RelayAudit] = []  #: in force, but could not be written yet
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that its freeze or thaw has not reached
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.job_ends = JobEnds()
@@ -98,7 +115,7 @@ class JournalState:
         self.rehearsals: dict[str, Rehearsal] = {}  #: by id, oldest first
         self.maintenance = MaintenanceRecords()
         self.operator_runs: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
-        self.facts: dict[str, dict[str, Any]] = {}  #: node -> its last journaled inventory
+        self.facts: dict[str, FactsRecord] = {}  #: node -> its last journaled inventory
         self.exposures = OpenExposures(self.facts)
         self.journaled_keys: set[tuple[Any, ...]] = set()  #: keys of journaled records, for deduplication
         self._appended = asyncio.Event()
@@ -120,12 +137,7 @@ class JournalState:
         for record in read(self._folder, damaged=bool(self.damage)):
             try:
                 self._take(record)
-            except (
-                LookupError,
-                TypeError,
-                ValueError,
-                AttributeError,
-            ):  # the record was altered
+            except (LookupError, TypeError, ValueError, AttributeError):  # the record was altered
                 if not self.damage:
                     raise
         self.runs = {
@@ -141,15 +153,24 @@ class JournalState:
         """Hash of the last record."""
         return self._journal.head
 
-    def append(self, kind: str, data: dict[str, Any]) -> Record:
+    def write(self, record: RecordData) -> Record:
         """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""
+        return self.append(record.KIND, record.stored())
+
+    def write_once(self, record: RecordData) -> None:
+        """Like `write`, unless a record with the same `key` is in the journal."""
+        if tuple(record.key or ()) not in self.journaled_keys:
+            self.write(record)
+
+    def append(self, kind: str, data: dict[str, Any]) -> Record:
+        """Like `write`, for data that is already as it will be stored."""
         self.flush_unwritten()
         return self._write(kind, self.tenants.labelled(kind, data))
 
-    def append_or_defer(self, audit: dict[str, Any]) -> None:
+    def write_or_defer(self, audit: FreezeAudit | RelayAudit) -> None:
         """Journal a freeze or its relay. If the write fails, apply it anyway and add it to `unwritten`."""
         try:
-            self.append("audit", audit)
+            self.write(audit)
         except Refused:
             if self._is_shared:  # written late, it could follow another leader's thaw
                 raise
@@ -159,7 +180,7 @@ class JournalState:
     def flush_unwritten(self) -> None:
         """Write the `unwritten` records, which must precede any other. Raises `Refused`."""
         while self.unwritten:
-            self._write("audit", self.unwritten[0])
+            self._write("audit", self.unwritten[0].stored())
             del self.unwritten[0]
 
     def _write(self, kind: str, data: dict[str, Any]) -> Record:
@@ -191,7 +212,7 @@ class JournalState:
         found = progress.view(run, self.plans[plan], state, driven=driven, advancing=self.advancing.get(run))
         found = self.attestations.with_sequel(found)
         found = self.proofs.with_conclusion(found)
-        return msgspec.structs.replace(found, gives_way=True) if self.gives_way(run) else found
+        return replace(found, gives_way=True) if self.gives_way(run) else found
 
     def plan(self, plan: str) -> Plan:
         """Raises `Refused` for an unknown id."""
@@ -247,79 +268,81 @@ class JournalState:
             await appended.wait()
 
     def _take(self, record: Record) -> None:
-        if record.kind == "gate" and record.data.keys() >= {"run", "reason", "who"}:
-            self.reasons.setdefault(record.data["run"], f"{record.data['reason']} ({record.data['who']})")
-        data = record.data
-        if record.kind == "plan":
-            plan = msgspec.convert(data["plan"], Plan)
-            self.plans[plan.id] = plan
-        elif record.kind in ("run", "step"):
-            self._take_progress(record)
-        elif record.kind == "audit":
-            self._take_audit(data)
-            self.attestations.take(data)
-            self.maintenance.take(data, record.t_unix_s)
-        elif record.kind == "facts":
-            self.facts[data["node"]] = data
-        elif record.kind == "checkpoint":
-            self._take_checkpoint(data)
-        elif record.kind == "notice" and data.get("state") == "sent":
-            self.notice_seqs[data["route"], data["thread"], data["receiver"]] = record.seq
-        elif death := data.get("death"):
-            self.deaths[data["job"]] = msgspec.convert(death, Death)
-        if key := data.get("key"):
-            self.journaled_keys.add(tuple(key))
-        self.notifications.apply(record.kind, data, record.t_unix_s)
-        self.rollout.take(record.kind, data, record.t_unix_s)
-        self.continuity.take(record.kind, data, record.t_unix_s)
-        self.waiting_drains.take(record.kind, data, record.t_unix_s)
-        self.tenants.take(record.kind, data)
-        self.exposures.take(record.kind, data)
-        self.marks.take(record.kind, data)
-        self.proofs.take_note(data)
-        self.recoveries.take(record.kind, data, record.t_unix_s)
-        self.job_ends.take(record.kind, data, record.t_unix_s)
+        data, t_unix_s = parse(record.kind, record.data), record.t_unix_s
+        self._take_by_kind(data, record)
+        if data.key:
+            self.journaled_keys.add(tuple(data.key))
+        self.notifications.apply(record.kind, record.data, t_unix_s)
+        self.rollout.take(data, t_unix_s)
+        self.continuity.take(data, t_unix_s)
+        self.waiting_drains.take(data, t_unix_s)
+        self.tenants.take(data)
+        self.exposures.take(data)
+        self.marks.take(record.kind, record.data)
+        if isinstance(data, Note):
+            self.proofs.take_note(data)
+            self.recoveries.take(data, t_unix_s)
+        self.job_ends.take(data, t_unix_s)
         self.incidents.take(record)
-        self._take_unless_rehearsed(record)
+        if data.rehearsal:
+            self.rehearsals[data.rehearsal["id"]] = msgspec.convert(data.rehearsal, Rehearsal)
+        elif not is_rehearsal(data.job):  # its records stay out of the nodes' fault history
+            self.record.take(record.kind, record.data, t_unix_s)
 
-    def _take_progress(self, record: Record) -> None:
-        run = record.data["run"]
-        plan_id, state = self.runs.get(run, (record.data.get("plan", ""), Progress()))
-        state = progress.fold(state, record.kind, record.data, record.t_unix_s)
-        self.runs[run] = (plan_id, state)
-        plan = self.plans.get(plan_id)
-        if plan and (record.data.get("step"), record.data["state"]) == (PROVE_STEP, "started"):
-            self.proofs.take_begun(run, plan.job)
-        if plan and record.kind == "run" and state.ended:
-            self.proofs.take_ended(run, plan, state, record.t_unix_s)
+    def _take_by_kind(self, data: RecordData, record: Record) -> None:
+        match data:
+            case GateRecord(run=run) if data.who is not None and data.reason is not None:
+                self.reasons.setdefault(run, f"{data.reason} ({data.who})")
+            case PlanRecord():
+                plan = msgspec.convert(data.plan, Plan)
+                self.plans[plan.id] = plan
+            case RunRecord() | StepRecord():
+                self._take_progress(data, record.t_unix_s)
+            case Audit(what=_):
+                self._take_audit(data)
+                self.attestations.take(data)
+                self.maintenance.take(data, record.t_unix_s)
+            case FactsRecord():
+                self.facts[data.node] = data
+            case CheckpointRecord():
+                self._take_checkpoint(data)
+            case NoticeRecord(state="sent"):
+                self.notice_seqs[data.route, data.thread, data.receiver] = record.seq
+            case _ if data.death:
+                self.deaths[given(data.job)] = msgspec.convert(data.death, Death)
+
+    def _take_progress(self, record: RunRecord | StepRecord, t_unix_s: float) -> None:
+        progress.fold_into(self.runs, record, t_unix_s)
+        plan_id, state = self.runs[record.run]
+        if (plan := self.plans.get(plan_id)) is None:
+            return
+        if isinstance(record, StepRecord) and (record.step, record.state) == (PROVE_STEP, "started"):
+            self.proofs.take_begun(record.run, plan.job)
+        if isinstance(record, RunRecord) and state.ended:
+            self.proofs.take_ended(record.run, plan, state, t_unix_s)
             if state.state == "done":
                 self.protection.take_done(plan, self.tenants.plans.get(plan_id, ""), state.who)
 
-    def _take_unless_rehearsed(self, record: Record) -> None:
-        """Keep a rehearsal's records out of the nodes' fault history."""
-        if rehearsal := record.data.get("rehearsal"):
-            self.rehearsals[rehearsal["id"]] = msgspec.convert(rehearsal, Rehearsal)
-        elif not is_rehearsal(record.data.get("job")):
-            self.record.take(record.kind, record.data, record.t_unix_s)
+    def _take_checkpoint(self, record: CheckpointRecord) -> None:
+        last, state = self.saved.get(given(record.job)), record.state or "told"
+        if state == "told" or (state == "written" and not (last and last.t_unix_s > given(record.t_unix_s))):
+            saved = msgspec.convert(record.stored(), Saved)
+            self.saved[saved.job] = saved
+        elif last and last.path == record.path:
+            self.saved[last.job] = replace(last, state=state)
 
-    def _take_checkpoint(self, data: dict[str, Any]) -> None:
-        last, state = self.saved.get(data["job"]), data.get("state", "told")
-        if state == "told" or (state == "written" and not (last and last.t_unix_s > data["t_unix_s"])):
-            self.saved[data["job"]] = msgspec.convert(data, Saved)
-        elif last and last.path == data["path"]:
-            self.saved[data["job"]] = msgspec.structs.replace(last, state=state)
-
-    def _take_audit(self, audit: dict[str, Any]) -> None:
-        if approval := audit.get("approval"):
-            self.approvals[approval["id"]] = approval
-        if audit.get("what") in ("freeze", "thaw"):
-            self.freezes[audit["scope"]] = audit
-        elif "drain" in audit:
-            self.drains.feed(audit)
-        elif audit.get("what") == "relayed":
-            self.missed[audit["scope"]] = set(audit["missed"])
-        elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:
-            self.operator_runs.add(audit["run"])
+    def _take_audit(self, audit: Audit) -> None:
+        if audit.approval:
+            self.approvals[audit.approval["id"]] = audit.approval
+        match audit:
+            case FreezeAudit():
+                self.freezes[audit.scope] = audit
+            case MirrorAudit():
+                self.drains.feed(audit)
+            case RelayAudit():
+                self.missed[audit.scope] = set(audit.missed)
+            case Audit(what="resume" | "rollback" | "aborted" | "rolled-back") if given(audit.who) != POLICY:
+                self.operator_runs.add(given(audit.run))
 
     def run_holding(self, job: str) -> str:
         """Return the job's unfinished run that gives way to no other, or ""."""
@@ -336,9 +359,15 @@ class JournalState:
         return (run for run, (_, state) in self.runs.items() if state.state not in ENDS)
 
 
+def open_incident(journal_state: JournalState, name: str, kind: str, node: str, job: str, title: str) -> None:
+    """Open an incident, or give an open one this kind and title. Raises like `JournalState.write`."""
+    journal_state.write(
+        IncidentRecord(incident=name, state="open", kind=kind, node=node, job=job, title=title)
+    )
+
+
 def close_incident(journal_state: JournalState, incident: str, why: str) -> None:
     """Close an incident if it is open. Raises `Refused` if the journal cannot be written."""
     found = journal_state.incidents.get(incident)
     if found and found.state == "open":
-        data = {"incident": incident, "state": "closed", "kind": found.kind, "node": found.node}
-        journal_state.append("incident", {**data, "title": why})
+        journal_state.write(replace(incident_record(found, "closed"), job=None, title=why))

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from math import inf
 
 from gridagent.journal import Record
+from gridctl.model.records import FactsRecord
 from gridctl.model.security.tenants import UNKNOWN
 
 
@@ -27,8 +28,8 @@ class RankStays:
     def take(self, record: Record) -> None:
         if record.kind != "facts":
             return
-        node, tenants = record.data["node"], record.data.get("job_tenants", {})
-        jobs = record.data.get("jobs", {})
+        facts = FactsRecord.read(record.data)
+        node, tenants, jobs = facts.node, facts.job_tenants or {}, facts.jobs or {}
         now = {(job, rank, tenants.get(job, UNKNOWN)) for job, ranks in jobs.items() for rank in ranks}
         stays = self._open.setdefault(node, {})
         for key in stays.keys() - now:

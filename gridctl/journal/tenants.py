@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from gridctl.model.plans import Move, Plan
+from gridctl.model.records import PlanRecord, RecordData, RunRecord
 
 
 class TenantRecords:
@@ -26,10 +27,10 @@ class TenantRecords:
         tenant = self.tenant_of(about.get("job", ""), about.get("node", ""))
         return {"tenant": tenant, **data} if tenant else data
 
-    def take(self, kind: str, data: dict[str, Any]) -> None:
-        if kind == "plan" and data.get("tenant"):
-            self.plans[data["plan"]["id"]] = data["tenant"]
-        elif kind == "run" and (plan := self._plans.get(data.get("plan", ""))):
+    def take(self, record: RecordData) -> None:
+        if isinstance(record, PlanRecord) and record.tenant:
+            self.plans[record.plan["id"]] = record.tenant
+        elif isinstance(record, RunRecord) and (plan := self._plans.get(record.plan or "")):
             for move in plan.moves:
                 self._take_move(plan, move)
 

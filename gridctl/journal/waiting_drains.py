@@ -1,16 +1,9 @@
-"""Fold the journal into the drains that wait for ranks to leave. Pure.
-
-audit  {"what": "drain-wait", "state": begun|expired|vacated|lifted, "node", "scheduler", "incident",
-       "reason", "text"}
-note   {"incident", "withdrawn_plan", "text"}
-"""
-
-from collections.abc import Mapping
-from typing import Any
+"""Fold the journal into the drains that wait for ranks to leave. Pure."""
 
 from msgspec.structs import replace
 
-from gridctl.model.cluster.drains import DRAIN_WAIT, Drain
+from gridctl.model.cluster.drains import Drain
+from gridctl.model.records import DrainWaitAudit, Note, RecordData, given
 
 
 class WaitingDrains:
@@ -20,19 +13,19 @@ class WaitingDrains:
         self.by_node: dict[str, Drain] = {}
         self.withdrawn: dict[str, str] = {}  #: plan -> the refusal to apply it
 
-    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
-        if kind == "note" and "withdrawn_plan" in data:
-            self.withdrawn[data["withdrawn_plan"]] = data["text"]
-        if kind != "audit" or data.get("what") != DRAIN_WAIT:
+    def take(self, record: RecordData, t_unix_s: float) -> None:
+        if isinstance(record, Note) and record.withdrawn_plan is not None:
+            self.withdrawn[record.withdrawn_plan] = given(record.text)
+        if not isinstance(record, DrainWaitAudit):
             return
-        node = data["node"]
-        if data["state"] == "begun":
+        node = record.node
+        if record.state == "begun":
             self.by_node[node] = Drain(
                 node=node,
-                scheduler=data["scheduler"],
-                incident=data["incident"],
-                title=data["reason"],
+                scheduler=record.scheduler,
+                incident=given(record.incident),
+                title=given(record.reason),
                 since_unix_s=t_unix_s,
             )
-        elif (drain := self.by_node.pop(node, None)) and data["state"] == "expired":
+        elif (drain := self.by_node.pop(node, None)) and record.state == "expired":
             self.by_node[node] = replace(drain, expired=True)

@@ -1,36 +1,4 @@
-"""Runs and incidents. Both are folds over the journal, whose records are described here.
-
-Data of the journal's records, by kind (all carry `incident` where there is one):
-
-    finding   a finding of `gridctl.detect`
-    decision  a decision of `gridctl.detect`, also a suppressed one; type choice: a `Choice` of
-              `gridctl.assess` about the node of an incident, with "p_24h" and "basis"
-    incident  {"incident", "state": open|closed, "kind", "node", "job", "title"}; an operator's also has
-              "who", "reason", and if closed "verdict" (true_fault|false_alarm|unknown) or "merged_into" (an
-              incident). A shared cause's has "member" and "member_node" if that incident joins it; one that
-              may turn out to share a cause has "like" (an incident) and "page_unix_s". A job's death has
-              "follows" if another incident's fault caused it
-    plan      {"incident", "plan": Plan}
-    gate      {"incident", "plan": ID, "run", "digest", "who", "reason", "typed", "yes"}
-    run       {"incident", "run", "plan": ID, "node", "job", "state", "code", "text", "who"}
-    step      {"incident", "run", "step", "index", "state", "attempt", "code", "text", "values": [...]}
-    lease     {"incident", "run", "fence", "holder", "granted": [node]}
-    audit     {"what": "evidence", "incident", "node", "id", "who", "state": asked|collected|failed,
-              "text", "code", "file", "bytes", "sha256", "taken_unix_s"}: a collection, before and after it
-    audit     {"what", "who", "reason", ...}: freeze, thaw, abort, rollback, resume, uncordon, trust actions,
-              join; relayed {"scope", "missed": [node], "refused": [node]}: the result of a freeze or thaw
-    audit     {"what": note|link|ack|assign, "incident", "who", "reason", "value"}: an operator's action;
-              `value` is the link's address or the assignee, and a note's text is in `reason`
-    notice    {"incident", "thread", "route", "receiver", "event", "incidents", "escalation", "state":
-              sent|failed|given-up, "text"}: a notification and its receiver (`gridctl.notify.schedule`)
-    facts     {"node", "rack", "node_class", "nvlink_domain", "cooling_zone", "driver", "gpu_model", "gpus",
-              "serial", "boot_id", "version", "spare", "jobs": {job: [rank]}, "devices": {device: {"uuid",
-              "serial", "pci", "name"}}, "quorum_jobs"}: a node's inventory, written on every change
-    note      {"incident", "run", "node", "phase", "handover", "detail"}: a phase that an agent reported
-
-States of a run: running, held (stopped, needs a person); final: done, aborted, rolled-back, failed.
-States of a step: started, done, failed; undoing, undone, undo-failed.
-"""
+"""Runs and incidents. Both are folds over the journal, whose records are in `gridctl.model.records`."""
 
 from typing import Any
 

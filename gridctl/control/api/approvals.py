@@ -167,4 +167,4 @@ def _freeze(fleet: FleetState, asked: ApprovalRequest) -> str:
     last = fleet.state.freezes.get(_FLEET)
     if last is None or (asked.action, asked.subjects) != ("thaw", [_FLEET]):
         return ""
-    return f"{last['what']} by {last['who']}: {last['reason']}"
+    return f"{last.what} by {last.who}: {last.reason}"

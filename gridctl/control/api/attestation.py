@@ -9,9 +9,9 @@ from gridctl.control.api.call import Call, Handlers
 from gridctl.control.api.selection import select_nodes
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
-from gridctl.journal.attestations import FORGOTTEN
 from gridctl.model.cluster.name_patterns import split
 from gridctl.model.plans import Gate
+from gridctl.model.records import FORGOTTEN
 from gridctl.model.security.attestation import (
     BASELINE,
     Attestation,

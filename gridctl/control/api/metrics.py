@@ -146,5 +146,5 @@ def _add_work(page: _Page, controller: Controller, nodes: list[Node]) -> None:
     page.count("incidents_open", "acknowledged", acknowledged, ("yes", "no"))
     runs = (at.state if at.state in ENDS else state.run(run).state for run, (_, at) in state.runs.items())
     page.count("runs", "state", runs, ("running", "held", "interrupted", *ENDS))
-    page.add("frozen_scopes", sum(last["what"] == "freeze" for last in state.freezes.values()))
+    page.add("frozen_scopes", sum(last.what == "freeze" for last in state.freezes.values()))
     page.add("notifications_late", len(controller.notifier.retries))

@@ -117,7 +117,7 @@ class Service:
             "fence": fleet.lease.fence,
             "since_unix_s": self._since_unix_s,
             "journal_seq": fleet.state.seq,
-            "journal_owed": sorted({audit["scope"] for audit in fleet.state.unwritten}),
+            "journal_owed": sorted({audit.scope for audit in fleet.state.unwritten}),
             "nodes_reachable": sum(node.reachable for node in fleet.nodes.values()),
             "followed": call.controller.streams.seqs,
             "runs_in_hand": sorted(fleet.state.driven),

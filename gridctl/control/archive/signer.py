@@ -6,11 +6,10 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 
-import msgspec
-
 from gridctl.ha.shared import audit_key
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
+from gridctl.model.records import Audit
 from gridctl.trust import TrustError
 from gridctl.trust.checkpoints import AuditKey, append
 
@@ -67,9 +66,7 @@ class JournalSigner:
         checkpoint = key.sign(state.seq, state.head, time.time())
         append(self._home.checkpoints, checkpoint)
         text = f"journal signed at record {checkpoint.seq} with key {key.id}"
-        record = state.append(
-            "audit", {"what": "checkpoint", "text": text, **msgspec.to_builtins(checkpoint)}
-        )
+        record = state.write(Audit.of(checkpoint, what="checkpoint", text=text))
         self._seq, self.problem = record.seq, ""
 
     def _report_problem(self, problem: str) -> None:

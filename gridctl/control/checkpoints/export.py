@@ -8,6 +8,7 @@ from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
+from gridctl.model.records import Audit
 from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, ExportGrant
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.engine import gates
@@ -27,7 +28,7 @@ async def export(fleet: FleetState, request: CheckpointRequest) -> Checkpoint | 
     fleet.check_config_and_journal()
     gates.check_confirmed(checkpoint.job, gate)
     purpose = f"(tenant {checkpoint.tenant}), for {request.other}: {gate.reason}"
-    with audited_release(fleet.state, checkpoint, gate, {"what": "checkpoint-export"}, purpose):
+    with audited_release(fleet.state, checkpoint, gate, Audit(what="checkpoint-export"), purpose):
         if fleet.policy.attestation_mode == "require":
             raise Refused(
                 "not-attested",

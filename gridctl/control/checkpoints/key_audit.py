@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+
+from msgspec.structs import replace
 
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 from gridctl.model.recovery.checkpoints import Checkpoint
 
 
@@ -14,22 +16,20 @@ def audit_key_change(
     state: JournalState, what: str, tenant: str, gate: Gate, text: str, /, **more: object
 ) -> None:
     """Journal an action on a tenant's escrow. Raises `Refused`."""
-    record = {"what": f"key-{what}", "id": tenant, "who": gate.who, "reason": gate.reason, **more}
     text = f"escrow of tenant {tenant}: {text}" + f": {gate.reason}" * bool(gate.reason)
-    state.append("audit", {**record, "text": text})
+    state.write(Audit(what=f"key-{what}", id=tenant, who=gate.who, reason=gate.reason, text=text, rest=more))
 
 
 @contextmanager
 def audited_release(
-    state: JournalState, checkpoint: Checkpoint, gate: Gate, about: dict[str, Any], purpose: str
+    state: JournalState, checkpoint: Checkpoint, gate: Gate, audit: Audit, purpose: str
 ) -> Iterator[None]:
     """Journal the outcome of a block that wraps the keys. Send them only after it. Raises `Refused`."""
-    record = {"who": gate.who, "reason": gate.reason, "id": checkpoint.id, **about}
+    record = replace(audit, who=gate.who, reason=gate.reason, id=checkpoint.id)
     try:
         yield
     except Refused as error:
-        record.pop("exposes", None)
-        state.append("audit", {**record, "state": "refused", "text": error.text})
+        state.write(replace(record, state="refused", text=error.text, exposes=None))
         raise
     text, key_ids = f"keys of {checkpoint.id} {purpose}", [shard.key_id for shard in checkpoint.shards]
-    state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
+    state.write(replace(record, state="released", text=text, rest=record.rest | {"key_ids": key_ids}))

@@ -23,6 +23,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import jobs, join_names
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit, Note
 from gridctl.model.recovery.checkpoints import (
     Catalog,
     Checkpoint,
@@ -225,7 +226,7 @@ class CheckpointManager:
         state, key = self._fleet.state, [kind, job, session]
         if tuple(key) not in state.journaled_keys:
             incident = next((i.id for i in reversed(state.incidents.open()) if i.job == job), "")
-            state.append("note", {"incident": incident, "job": job, "text": text, "key": key})
+            state.write(Note(incident=incident, job=job, text=text, key=key))
 
     async def _find(self, name: str) -> Checkpoint:
         found = named(await catalog_of(self._fleet, name), name)
@@ -255,8 +256,8 @@ class CheckpointManager:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
         gates.check_confirmed(name.partition("@")[0], gate)
-        record = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._fleet.state.append("audit", {**record, "text": f"{text}: {gate.reason}"})
+        audit = Audit(what=what, id=name, who=gate.who, reason=gate.reason, text=f"{text}: {gate.reason}")
+        self._fleet.state.write(audit)
 
     async def _pin(self, verb: str, request: CheckpointRequest) -> Checkpoint:
         self._fleet.check_may_act()

@@ -30,6 +30,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.model.policy import Policy
+from gridctl.model.records import Audit
 from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.security.attestation import REFUSAL
 from gridctl.model.security.exposure import of_key, of_restore, opening
@@ -244,9 +245,9 @@ class _Restore:
 
     def audit(self, state: str, checkpoint: str, **more: Any) -> None:
         gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
-        about = {"who": gate.who, "reason": gate.reason, "text": text, "session": self._members[0].session}
-        record = {"what": "checkpoint-restore", "state": state, "id": checkpoint, "run": self.name}
-        self._fleet.state.append("audit", {**record, **about, **more})
+        audit = Audit(what="checkpoint-restore", state=state, id=checkpoint, run=self.name, text=text)
+        details = {"session": self._members[0].session, **more}
+        self._fleet.state.write(replace(audit, who=gate.who, reason=gate.reason, rest=details))
 
     async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
         trial, vitals = await self._try(checkpoint, force=force)
@@ -373,9 +374,10 @@ def _release_keys(
     """Return the call that reads the checkpoint on a node. The key release is audited before it is sent."""
     node, tenant = fleet.nodes[terms.node], terms.tenant
     purpose = f"(tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
-    about = {"what": "key-release", **plain(terms)}
-    about |= opening([of_key(run or checkpoint.id, checkpoint.job, terms)])
-    with audited_release(fleet.state, checkpoint, gate, about, purpose):
+    audit = Audit.of(
+        terms, what="key-release", **opening([of_key(run or checkpoint.id, checkpoint.job, terms)])
+    )
+    with audited_release(fleet.state, checkpoint, gate, audit, purpose):
         wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms, known)
         release = restoring.release_of(checkpoint, terms, wrapped, fleet.nodes)
     return to_node(

@@ -17,6 +17,7 @@ from gridctl.control.runs.operations import operate
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import active_ranks
+from gridctl.model.records import Note
 from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook.engine.calls import to_node
 
@@ -54,12 +55,9 @@ class Starts:
         fleet = self._fleet
         try:
             answer = await self._decide(job)
-            key = ("start", job, answer.why, str(int(time.time() // _NOTE_EACH_S)))
-            if key not in fleet.state.journaled_keys:
-                verb = {"resume": "resumes", "fresh": "starts fresh", "wait": "cannot start yet"}[answer.how]
-                fleet.state.append(
-                    "note", {"job": job, "text": f"{job} {verb}: {answer.why}", "key": list(key)}
-                )
+            key = ["start", job, answer.why, str(int(time.time() // _NOTE_EACH_S))]
+            verb = {"resume": "resumes", "fresh": "starts fresh", "wait": "cannot start yet"}[answer.how]
+            fleet.state.write_once(Note(job=job, text=f"{job} {verb}: {answer.why}", key=key))
             await asyncio.gather(*(self._tell(name, job, some, answer) for name, some in tokens.items()))
             await fleet.poll_now(set(tokens))
             if answer.how != "wait":

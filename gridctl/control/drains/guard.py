@@ -13,6 +13,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.cluster.drains import Budget
 from gridctl.model.cluster.hostlist import compress
+from gridctl.model.records import Audit
 from gridctl.ports.kubernetes.budgets import Budgets
 from gridctl.ports.kubernetes.errors import KubeRefused
 from gridctl.runbook.drains.budgets import covers, wanted_budgets
@@ -113,6 +114,5 @@ class Guard:
         nodes = compress({pod.node for pod in pods if pod.node and covers(self._present, pod)})
         job = f"{budget.namespace}/{budget.job}"
         text = f"the pods of Job {job} on {nodes} are guarded" if nodes else f"no pod of Job {job} is guarded"
-        record = {"what": "kube-budget", "who": POLICY, "id": job, "state": "done", "text": text}
         with contextlib.suppress(Refused):
-            self._fleet.state.append("audit", record)
+            self._fleet.state.write(Audit(what="kube-budget", who=POLICY, id=job, state="done", text=text))

@@ -23,6 +23,7 @@ from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
 from gridctl.model.cluster.scheduler import NOTICE, SchedulerNode
 from gridctl.model.fleet import Job, Rank
+from gridctl.model.records import Audit, Note
 from gridctl.ports.kubernetes.cluster import end_tasks
 from gridctl.runbook import lifetimes
 from gridctl.runbook.kubernetes_nodes import NOTICE_TAINTS_S
@@ -152,7 +153,7 @@ class Notices:
     def _warn(self, job: Job, text: str) -> None:
         keys = [("grace", job.name, rank.session) for rank in job.ranks]
         if self._fleet.state.journaled_keys.isdisjoint(keys):
-            self._fleet.state.append("note", {"job": job.name, "text": text, "key": list(keys[0])})
+            self._fleet.state.write(Note(job=job.name, text=text, key=list(keys[0])))
             self._start(job, lambda: self._send(job, job.ranks[:1], Preempt("warn", text)))
 
     def _is_first(self, job: Job, action: str, why: str, effect: str) -> bool:
@@ -161,9 +162,9 @@ class Notices:
         if not state.journaled_keys.isdisjoint(keys) or not all(r.protection.stops for r in job.ranks):
             return False
         self._fleet.check_may_start(job.name)
-        about = {"what": PREEMPTION, "who": POLICY, "id": job.name, "job": job.name, "key": list(keys[0])}
+        audit = Audit(what=PREEMPTION, who=POLICY, id=job.name, job=job.name, key=list(keys[0]))
         text = f"{job.name} {effect}, after step {job.step}: {why}"
-        state.append("audit", {**about, "state": action, "reason": why, "text": text})
+        state.write(replace(audit, state=action, reason=why, text=text))
         return True
 
     async def _send(self, job: Job, ranks: list[Rank], order: Preempt) -> None:
@@ -171,7 +172,7 @@ class Notices:
         errors = await preempt(self._fleet, ranks, order)
         if errors and order.action in ("save", "stop"):
             text = f"{job.name} did not follow the order to {order.action}: {errors[0]}"
-            self._fleet.state.append("note", {"job": job.name, "text": text})
+            self._fleet.state.write(Note(job=job.name, text=text))
 
     def _start(self, job: Job, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         async def run() -> None:

@@ -2,16 +2,18 @@
 
 import time
 
-from gridctl.journal.state import POLICY, JournalState, close_incident
+from msgspec.structs import replace
+
+from gridctl.journal.state import POLICY, JournalState, close_incident, open_incident
 from gridctl.model.cluster.drains import DRAIN_WAIT, NODE_DRAINED, Drain
 from gridctl.model.plans import Plan
+from gridctl.model.records import DrainWaitAudit, Note
 
 
 def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
     """Record a new state. The audit record comes last, since it is what makes the change final."""
     if state == "begun" and drain.incident and journal.incidents.get(drain.incident) is None:
-        opening = {"state": "open", "kind": NODE_DRAINED, "node": drain.node, "title": drain.title}
-        journal.append("incident", {"incident": drain.incident, "job": "", **opening})
+        open_incident(journal, drain.incident, NODE_DRAINED, drain.node, "", drain.title)
     if state in ("lifted", "vacated") and drain.incident:
         for plan in journal.claims(time.time()).plans:
             if plan.incident == drain.incident:
@@ -19,19 +21,16 @@ def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
         close_incident(
             journal, drain.incident, f"{'the drain' if state == 'lifted' else drain.node} is {state}"
         )
-    about = {"node": drain.node, "scheduler": drain.scheduler, "incident": drain.incident}
-    record = {"what": DRAIN_WAIT, "who": POLICY, "state": state, "reason": drain.title, "text": text}
-    journal.append("audit", record | about)
+    audit = DrainWaitAudit(what=DRAIN_WAIT, node=drain.node, scheduler=drain.scheduler, state=state)
+    journal.write(replace(audit, incident=drain.incident, who=POLICY, reason=drain.title, text=text))
 
 
 def withdraw(journal: JournalState, plan: Plan, why: str) -> None:
     """Make a plan impossible to apply, which frees its spare."""
     text = f"plan {plan.id} is withdrawn: {why}"
-    journal.append("note", {"incident": plan.incident, "withdrawn_plan": plan.id, "text": text})
+    journal.write(Note(incident=plan.incident, withdrawn_plan=plan.id, text=text))
 
 
 def note_once(journal: JournalState, drain: Drain, about: str, text: str) -> None:
     """Add a line to the drain's incident, unless it has one `about` this."""
-    key = [DRAIN_WAIT, drain.incident, about]
-    if tuple(key) not in journal.journaled_keys:
-        journal.append("note", {"incident": drain.incident, "text": text, "key": key})
+    journal.write_once(Note(incident=drain.incident, text=text, key=[DRAIN_WAIT, drain.incident, about]))

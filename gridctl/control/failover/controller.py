@@ -20,6 +20,7 @@ from gridctl.home import Home
 from gridctl.journal.state import close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import jobs
+from gridctl.model.records import Note
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 
 #: How long a new leader waits for the nodes of stalled jobs: one of them is probably dead.
@@ -118,7 +119,7 @@ class FailoverController(Controller):
         fleet.refresh()
         fleet.lease.forget()
         text = f"{url} is the leader, in term {term}"
-        state.append("note", {"leader": url, "term": term, "text": text})
+        state.write(Note(text=text, rest={"leader": url, "term": term}))
         log.info("%s", text)
         self._expect_handovers()
         self.autopilot.inherit()

@@ -10,6 +10,7 @@ from gridctl.control.incidents.notifier import Claim, Receipts
 from gridctl.errors import Refused
 from gridctl.ha.database import NoDatabase, Rows
 from gridctl.journal.state import JournalState
+from gridctl.model.records import Note
 from gridctl.notify.schedule import Notice
 from gridctl.notify.send import WHOLE_S
 
@@ -42,7 +43,7 @@ class SharedReceipts(Receipts):
     def begin(self, notice: Notice) -> None:
         text = f"notifying {notice.receiver} of {notice.thread}"
         with suppress(Refused):  # `may_send` stops a deposed leader; nothing else may stop a page
-            self._state.append("note", {"sending": msgspec.to_builtins(notice), "text": text})
+            self._state.write(Note(sending=msgspec.to_builtins(notice), text=text))
 
     async def claim(self, key: str) -> Claim:
         with suppress(NoDatabase):

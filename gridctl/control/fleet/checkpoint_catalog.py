@@ -3,12 +3,15 @@
 import asyncio
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridagent.wire import Holdings
 from gridctl.assess.checkpoints import assemble
 from gridctl.assess.write_times import slowest_writers
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
+from gridctl.model.records import CheckpointRecord
 from gridctl.model.recovery.checkpoints import Catalog, Checkpoint
 from gridctl.ports.agents import AgentError, AgentRefused
 
@@ -65,11 +68,7 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
 
 def journal_checkpoint(fleet: FleetState, checkpoint: Checkpoint, state: str, **more: Any) -> None:
     """Journal a checkpoint's new state. Raises `Refused`."""
-    about = {
-        "job": checkpoint.job,
-        "step": checkpoint.step,
-        "path": checkpoint.id,
-        "sha256": checkpoint.sha256,
-        "state": state,
-    }
-    fleet.state.append("checkpoint", {**about, "bytes": sum(checkpoint.bytes.values()), **more})
+    record = CheckpointRecord(
+        job=checkpoint.job, step=checkpoint.step, path=checkpoint.id, state=state, rest=more
+    )
+    fleet.state.write(replace(record, sha256=checkpoint.sha256, bytes=sum(checkpoint.bytes.values())))

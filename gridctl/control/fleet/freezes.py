@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
 
 from gridagent.wire import FreezeRequest
 from gridctl.config.files import load_fleet
@@ -13,6 +12,7 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
+from gridctl.model.records import FreezeAudit, RelayAudit, given
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
 from gridctl.runbook.engine import gates
 from gridctl.trust import IdentityError
@@ -21,7 +21,7 @@ from gridctl.trust import IdentityError
 def frozen_scopes(state: JournalState, job: str, nodes: Iterable[Node | None]) -> set[str]:
     """Return which of "fleet" and the job are frozen, from this home or on one of these nodes."""
     frozen = {scope for node in nodes if node and node.status for scope in node.status.frozen}
-    frozen |= {scope for scope, last in state.freezes.items() if last["what"] == "freeze"}
+    frozen |= {scope for scope, last in state.freezes.items() if last.what == "freeze"}
     return frozen & {"fleet", job}
 
 
@@ -47,11 +47,11 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
 
 def relay_record(
     scope: str, answers: Sequence[Mapping[str, str]], not_retried: Iterable[str] = ()
-) -> dict[str, Any]:
+) -> RelayAudit:
     """Return the audit record of a relay. `not_retried` nodes missed it earlier and were not retried now."""
     refused = sorted(a["node"] for a in answers if "refused" in a)
     missed = {a["node"] for a in answers if a["answer"] != "ok"} - {*refused}
-    return {"what": "relayed", "scope": scope, "missed": sorted(missed | {*not_retried}), "refused": refused}
+    return RelayAudit(what="relayed", scope=scope, missed=sorted(missed | {*not_retried}), refused=refused)
 
 
 async def journal_and_relay(
@@ -59,14 +59,14 @@ async def journal_and_relay(
 ) -> list[dict[str, str]]:
     """Journal a freeze or thaw and relay it. Raises `Refused` if a thaw cannot be journaled."""
     what = "freeze" if request.frozen else "thaw"
-    record = {"what": what, "scope": request.scope, "who": request.who, "reason": request.reason}
+    record = FreezeAudit(what=what, scope=request.scope, who=request.who, reason=request.reason)
     if request.frozen:
-        state.append_or_defer(record)
+        state.write_or_defer(record)
     else:
-        state.append("audit", record)
+        state.write(record)
     answers = await relay(agents, request, urls)
     if _has_changed(state, outcome := relay_record(request.scope, answers)):
-        state.append_or_defer(outcome)
+        state.write_or_defer(outcome)
     return answers
 
 
@@ -77,16 +77,16 @@ async def relay_missed(agents: Agents, state: JournalState, nodes: Mapping[str, 
             name: node.url for name, node in nodes.items() if name in missed and node.reachable
         }
         if reachable_again and (record := state.freezes.get(scope)):
-            request = FreezeRequest(scope, record["what"] == "freeze", record["who"], record["reason"])
+            request = FreezeRequest(scope, record.what == "freeze", given(record.who), given(record.reason))
             outcome = relay_record(
                 scope, await relay(agents, request, reachable_again), missed - set(reachable_again)
             )
             if _has_changed(state, outcome):
-                state.append("audit", outcome)
+                state.write(outcome)
 
 
-def _has_changed(state: JournalState, outcome: dict[str, Any]) -> bool:
-    return bool(outcome["refused"]) or set(outcome["missed"]) != state.missed.get(outcome["scope"], set())
+def _has_changed(state: JournalState, outcome: RelayAudit) -> bool:
+    return bool(outcome.refused) or set(outcome.missed) != state.missed.get(outcome.scope, set())
 
 
 def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:

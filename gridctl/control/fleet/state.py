@@ -170,10 +170,10 @@ class FleetState:
 
     def refuse_frozen(self, job: str) -> None:
         for scope in ("fleet", job):
-            if (freeze := self.state.freezes.get(scope)) and freeze["what"] == "freeze":
+            if (freeze := self.state.freezes.get(scope)) and freeze.what == "freeze":
                 raise Refused(
                     "frozen",
-                    f"{scope} was frozen from this home by {freeze['who']} ({freeze['reason']}) and not"
+                    f"{scope} was frozen from this home by {freeze.who} ({freeze.reason}) and not"
                     " thawed from it; lift the freeze with `gridctl thaw`",
                 )
 

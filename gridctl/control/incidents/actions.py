@@ -6,18 +6,19 @@ one if all are closed.
 """
 
 from collections.abc import Callable
-from typing import Any
+
+from msgspec.structs import replace
 
 from gridctl.errors import Refused
+from gridctl.journal.incidents import incident_record
 from gridctl.journal.state import JournalState
+from gridctl.model.records import Audit, RecordData
 from gridctl.model.runs import Incident, IncidentAction
 
 #: Every reader of the journal reads whole records. Anything larger belongs in a linked file.
 REASON_BYTES_MAX = 65_536
 VALUE_CHARS_MAX = 2_000
 VERDICTS = ("true_fault", "false_alarm", "unknown")
-
-_Record = tuple[str, dict[str, Any]]
 
 
 def apply_action(state: JournalState, name: str, verb: str, action: IncidentAction) -> Incident:
@@ -28,7 +29,7 @@ def apply_action(state: JournalState, name: str, verb: str, action: IncidentActi
     if record is not None and verb in ("close", "merge"):
         _close_members(state, incident, verb, action)
     if record is not None:
-        state.append(*record)
+        state.write(record)
     return state.incident(name)
 
 
@@ -37,7 +38,7 @@ def _close_members(state: JournalState, cause: Incident, verb: str, action: Inci
     members = [member for member in map(state.incident, cause.members) if member.state == "open"]
     records = [VERBS[verb](state, member, action) for member in members if member.id != action.value]
     for record in filter(None, records):
-        state.append(*record)
+        state.write(record)
 
 
 def _check(verb: str, action: IncidentAction) -> None:
@@ -53,23 +54,20 @@ def _check(verb: str, action: IncidentAction) -> None:
         raise Refused("bad-request", f"{verb}: a name or URL may have at most {VALUE_CHARS_MAX} characters")
 
 
-def _audit(verb: str, incident: Incident, action: IncidentAction) -> _Record:
-    fields = {"who": action.who, "reason": action.reason, "value": action.value}
-    return "audit", {"what": verb, "incident": incident.id, **fields}
+def _audit(verb: str, incident: Incident, action: IncidentAction) -> RecordData:
+    return Audit(what=verb, incident=incident.id, who=action.who, reason=action.reason, value=action.value)
 
 
-def _state_change(incident: Incident, action: IncidentAction, state: str, **more: str) -> _Record:
-    about = {"incident": incident.id, "state": state, "kind": incident.kind, "node": incident.node}
-    fields = {"title": incident.title, "who": action.who, "reason": action.reason}
-    return "incident", {**about, "job": incident.job, **fields, **more}
+def _state_change(incident: Incident, action: IncidentAction, state: str, **more: str) -> RecordData:
+    return replace(incident_record(incident, state), who=action.who, reason=action.reason, **more)
 
 
-def _note(_: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _note(_: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     known = any((note["who"], note["reason"]) == (action.who, action.reason) for note in incident.notes)
     return None if known else _audit("note", incident, action)
 
 
-def _link(_: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _link(_: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     web = action.value.startswith(("https://", "http://"))
     if not web or not action.value.isprintable() or " " in action.value:
         raise Refused("bad-request", f"invalid URL {action.value[:80]!a}; expected https://...")
@@ -77,20 +75,20 @@ def _link(_: JournalState, incident: Incident, action: IncidentAction) -> _Recor
     return None if known else _audit("link", incident, action)
 
 
-def _ack(state: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _ack(state: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     # A repaired fault's alert still stands for the job that died of it.
     if incident.state != "open" and all(other.part_of != incident.id for other in state.incidents.open()):
         raise Refused("not-now", f"{incident.id} is closed: there is nothing to acknowledge")
     return None if incident.acked_by == action.who else _audit("ack", incident, action)
 
 
-def _assign(_: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _assign(_: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     if not action.value.strip():
         raise Refused("bad-request", "assign: an assignee is required")
     return None if incident.assigned_to == action.value else _audit("assign", incident, action)
 
 
-def _close(state: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _close(state: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     """Close with a verdict. Works on a closed incident too, since the verdict is often known only later."""
     if action.value not in VERDICTS:
         raise Refused(
@@ -101,11 +99,11 @@ def _close(state: JournalState, incident: Incident, action: IncidentAction) -> _
     return None if same else _state_change(incident, action, "closed", verdict=action.value)
 
 
-def _reopen(_: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _reopen(_: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     return None if incident.state == "open" else _state_change(incident, action, "open")
 
 
-def _merge(state: JournalState, incident: Incident, action: IncidentAction) -> _Record | None:
+def _merge(state: JournalState, incident: Incident, action: IncidentAction) -> RecordData | None:
     into = state.incident(action.value)
     if incident.merged_into == into.id:
         return None
@@ -129,7 +127,7 @@ def _refuse_unended(state: JournalState, incident: Incident) -> None:
         raise Refused("not-now", f"run {run} of {incident.id} has not ended: see `gridctl run show {run}`")
 
 
-VERBS: dict[str, Callable[[JournalState, Incident, IncidentAction], _Record | None]] = {
+VERBS: dict[str, Callable[[JournalState, Incident, IncidentAction], RecordData | None]] = {
     "note": _note,
     "link": _link,
     "ack": _ack,

@@ -6,11 +6,13 @@ import secrets
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import Evidence, OpRequest, OpStatus
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.health.evidence import CollectedEvidence, EvidenceRequest
+from gridctl.model.records import EvidenceAudit
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.ports.archive import ArchiveFile, ArchiveMismatch
 
@@ -45,22 +47,23 @@ async def _collect_once(
     fleet: FleetState, evidence_request: EvidenceRequest, node: str, name: str, incident: str
 ) -> CollectedEvidence:
     """Run one collection, journaling it before and after. Raises `Refused`."""
-    record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": evidence_request.who}
-    text = f"{evidence_request.who} requested evidence from {node}"
-    fleet.state.append("audit", {**record, "state": "asked", "text": text})
+    who = evidence_request.who
+    record = EvidenceAudit(what="evidence", incident=incident, node=node, id=name, who=who, state="asked")
+    text = f"{who} requested evidence from {node}"
+    fleet.state.write(replace(record, text=text))
     file = Path(evidence_request.folder) / f"{node}-{name}.tar.gz"
     try:
-        evidence = await _request_evidence(fleet, node, name, incident, evidence_request.who)
+        evidence = await _request_evidence(fleet, node, name, incident, who)
         await _fetch(fleet, node, evidence, file)
     except Refused as refused:
         text = f"no evidence from {node}: {refused.text}"
-        fleet.state.append("audit", {**record, "state": "failed", "code": refused.code, "text": text})
+        fleet.state.write(replace(record, state="failed", code=refused.code, text=text))
         raise
     collected = CollectedEvidence(
         id=name,
         node=node,
         incident=incident,
-        who=evidence_request.who,
+        who=who,
         file=str(file),
         bytes=evidence.bytes,
         sha256=evidence.sha256,
@@ -68,8 +71,8 @@ async def _collect_once(
         items=evidence.items,
     )
     facts = {name: getattr(collected, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
-    text = f"{evidence_request.who} collected evidence from {node}: {file}, SHA-256 {evidence.sha256}"
-    fleet.state.append("audit", {**record, **facts, "state": "collected", "text": text})
+    text = f"{who} collected evidence from {node}: {file}, SHA-256 {evidence.sha256}"
+    fleet.state.write(replace(record, **facts, state="collected", text=text))
     return collected
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridctl.control.fleet.checkpoint_catalog import catalog_of
 from gridctl.control.fleet.state import FleetState
@@ -18,8 +19,10 @@ from gridctl.detect.job import dead_jobs, death_report
 from gridctl.detect.job.dead_jobs import JOB_DIED, Ending
 from gridctl.detect.job.dead_ranks import KINDS, RESUMED
 from gridctl.errors import GridctlError
-from gridctl.journal.state import close_incident
+from gridctl.journal.incidents import incident_record
+from gridctl.journal.state import close_incident, open_incident
 from gridctl.model.fleet import join_names
+from gridctl.model.records import FindingRecord, IncidentRecord, Note
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.model.recovery.launches import launches
 from gridctl.model.runs import Incident
@@ -97,7 +100,7 @@ class JobDeaths:
             in_slurm = await self._slurm_state(ending)
             if why := self._why_wanted(ending, in_slurm):
                 text = f"job {ending.job} has ended and nobody is notified: {why}"
-                self._state.append("note", {"job": ending.job, "text": text, "job_end": _facts(ending)})
+                self._state.write(Note(job=ending.job, text=text, job_end=_facts(ending)))
             else:
                 catalog, _ = await asyncio.gather(self._catalog(ending.job), self._read_streams(ending))
                 resume = death_report.resume_point(ending, catalog, self._state.saved.get(ending.job))
@@ -136,9 +139,9 @@ class JobDeaths:
         others = [*earlier[1:], *(i for i in self._state.incidents.open() if i.id in causes)]
         others += self._incidents(ending.job, (SILENT_HANG,))  # left open, it would hide the next run's hang
         name = first.id if first else f"i-{secrets.token_hex(4)}"
-        about = {"kind": JOB_DIED, "node": first.node if first else "", "job": ending.job}
-        opening = {"incident": name, "state": "open", **about, "title": death_report.title(ending)}
-        self._state.append("incident", opening | ({"follows": fault.id} if fault else {}))
+        opening = IncidentRecord(incident=name, state="open", kind=JOB_DIED, title=death_report.title(ending))
+        node, follows = first.node if first else "", fault.id if fault else None
+        self._state.write(replace(opening, node=node, job=ending.job, follows=follows))
         nodes = {ended.node for ended in ending.exits} | set(ending.unseen.values())
         hints = [f"Slurm reports the job as {in_slurm}"] * (in_slurm in _SLURM_FAILURES)
         faults = [i for i in self._state.incidents.open() if i.node in nodes - {""} and i.findings]
@@ -147,16 +150,17 @@ class JobDeaths:
             faults.remove(fault)
         if related := [f"{i.id} ({i.title})" for i in faults if i.kind not in (JOB_DIED, *KINDS)]:
             hints.append(f"open incidents of its nodes: {join_names(related)}")
-        found = msgspec.to_builtins(death_report.finding(ending, resume, hints))
+        found = death_report.finding(ending, resume, hints)
         checkpoint = {"path": resume.path, "step": resume.step} if resume.path else None
         facts = {**_facts(ending), "checkpoint": checkpoint}
         if fault:
-            self._show_in(fault, ending.job, f"{'. '.join(found['why'][:3])}. See {name}")
-        self._state.append("finding", {**found, "incident": name, "job_end": facts})
+            self._show_in(fault, ending.job, f"{'. '.join(found.why[:3])}. See {name}")
+        self._state.write(FindingRecord.of(found, incident=name, job_end=facts))
         for other in others:
-            about = {"incident": other.id, "state": "closed", "kind": other.kind, "node": other.node}
             title = f"the whole job has died: see {name}"
-            self._state.append("incident", {**about, "title": title, "merged_into": name})
+            self._state.write(
+                replace(incident_record(other, "closed"), job=None, title=title, merged_into=name)
+            )
 
     def _fault(self, ending: Ending) -> Incident | None:
         """Return the incident of the fault that killed the job, unless the job's last death is still open."""
@@ -173,13 +177,12 @@ class JobDeaths:
     def _show_in(self, fault: Incident, job: str, text: str) -> None:
         """Put the death into the incidents that are listed in its place."""
         for incident in filter(None, (fault, self._state.incidents.get(fault.part_of))):
-            self._state.append("note", {"incident": incident.id, "job": job, "text": text})
+            self._state.write(Note(incident=incident.id, job=job, text=text))
         if (died := f"; job {job} died") not in fault.title:
             self._rename(fault, fault.kind, fault.title + died)
 
     def _rename(self, incident: Incident, kind: str, title: str) -> None:
-        about = {"incident": incident.id, "state": "open", "node": incident.node, "job": incident.job}
-        self._state.append("incident", {**about, "kind": kind, "title": title})
+        open_incident(self._state, incident.id, kind, incident.node, incident.job, title)
 
     def _incidents(self, job: str, kinds: tuple[str, ...]) -> list[Incident]:
         return [i for i in self._state.incidents.open() if i.job == job and i.kind in kinds]

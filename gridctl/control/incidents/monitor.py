@@ -27,6 +27,15 @@ from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Job, Node
 from gridctl.model.health.findings import Decision, Finding, Output, Verdict, WatchedNode
+from gridctl.model.records import (
+    CheckpointRecord,
+    DecisionRecord,
+    Detection,
+    FindingRecord,
+    IncidentRecord,
+    Note,
+    PhaseNote,
+)
 from gridctl.model.recovery import ladder
 from gridctl.model.runs import Incident
 from gridctl.rules.tables import DetectPolicy, builtin
@@ -296,30 +305,29 @@ class IncidentMonitor:
         plan = self._state.plans.get(self._state.runs[run][0]) if run in self._state.runs else None
         if "uid" in v and not (plan and uid_in(plan.job) == v["uid"]):
             return  # a user may add nothing to the timeline of another's job
-        about = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
-        where = {"incident": incident, "run": run, "node": record.node, "handover": handover}
-        self._state.append("note", {**where, **about, "t_unix_s": record.t_unix_s, "key": key})
+        about: dict[str, Any] = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
+        note = PhaseNote(incident=incident, run=run, node=record.node, handover=handover, key=key, **about)
+        self._state.write(replace(note, t_unix_s=record.t_unix_s))
 
     def _checkpoint(self, record: StreamRecord) -> None:
         key = ["checkpoint", record.node, record.t_unix_s]
         if tuple(key) not in self._state.journaled_keys:
             saved = msgspec.convert({**record.v, "t_unix_s": record.t_unix_s}, Saved)
-            about = {"node": record.node, "state": "told", "key": key}
-            self._state.append("checkpoint", {**msgspec.to_builtins(saved), **about})
+            self._state.write(CheckpointRecord.of(saved, node=record.node, state="told", key=key))
 
     def _path_change(self, record: StreamRecord) -> None:
         text = f"{record.node}: {record.v.get('text')}"
         key = ["path", text, record.t_unix_s]
         if tuple(key) not in self._state.journaled_keys:
-            about = {"node": record.node, "path_change": record.v["path_change"]}
-            self._state.append("note", {**about, "text": text, "key": key})
+            change = {"path_change": record.v["path_change"]}
+            self._state.write(Note(node=record.node, text=text, key=key, rest=change))
 
     def _handle_output(self, output: Output) -> None:
         output = self._conditions.correct(output)
-        data: dict[str, Any] = msgspec.to_builtins(output)
+        record = (FindingRecord if isinstance(output, Finding | Verdict) else DecisionRecord).of(output)
         # Every controller rediscovers process findings. They are duplicates only while the incident is open.
         when = output.whose or output.t_unix_s
-        key = [data["type"], output.node, output.device, output.kind, output.rule, when]
+        key = [record.type, output.node, output.device, output.kind, output.rule, when]
         # After a restart an old verdict is read again, and today's status may correct it differently.
         form = (output.kind, output.rule)
         forms = FORMS_OF_HEALTHY if form in FORMS_OF_HEALTHY else (form,)
@@ -329,7 +337,7 @@ class IncidentMonitor:
         known = self._grouper.incident_of(output)
         incident = known or self._incident(output)
         if not (journaled and known):
-            self._journal_output(output, {**data, "key": key, "incident": incident.id if incident else ""})
+            self._journal_output(output, replace(record, key=key, incident=incident.id if incident else ""))
         if isinstance(output, Finding) and incident and output.kind == RANK_DIED:
             self._exits.expect(incident.id, output)
         if isinstance(output, Decision) and incident and output.decision == "swap_now":
@@ -337,14 +345,14 @@ class IncidentMonitor:
             self._proposals.add(task)
             task.add_done_callback(self._proposals.discard)
 
-    def _journal_output(self, output: Output, data: dict[str, Any]) -> None:
+    def _journal_output(self, output: Output, record: Detection) -> None:
         died = isinstance(output, Finding) and output.kind == RANK_DIED
-        incident = self._state.incidents.get(data["incident"])
+        incident = self._state.incidents.get(record.incident or "")
         if died:
-            data["death"] = msgspec.to_builtins(self._stalls.death(output.job), order="sorted")
+            record.death = msgspec.to_builtins(self._stalls.death(output.job), order="sorted")
         if incident and isinstance(output, Finding) and output.kind in KINDS:
             self._follow_ranks(incident, output)
-        self._state.append("finding" if isinstance(output, Finding | Verdict) else "decision", data)
+        self._state.write(record)
 
     def _stall(self, job: str) -> tuple[str, str] | None:
         recovery = self._state.recoveries.open.get(job)
@@ -354,11 +362,11 @@ class IncidentMonitor:
         """Give a stall's incident the kind and node of its missing rank: plans and its end go by those."""
         record, recovery = _opening_record(incident.id, found), self._state.recoveries.open.get(found.job)
         if (incident.kind, found.kind) == (RANK_SILENT, RANK_DIED):  # it is now known to be dead
-            self._state.append("incident", record)
+            self._state.write(record)
         elif recovery and recovery.incident == incident.id and incident.kind in ladder.KINDS:
             kind = incident.kind if recovery.gave_up else found.kind  # that one must outlast the ranks
             if (kind, found.node) != (incident.kind, incident.node):
-                self._state.append("incident", record | {"kind": kind, "title": incident.title})
+                self._state.write(replace(record, kind=kind, title=incident.title))
 
     def _incident(self, output: Output) -> Incident | None:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""
@@ -366,8 +374,10 @@ class IncidentMonitor:
             return None
         new = new_incident(_new_id(), output)
         relation = self._grouper.relation_of(new)
-        waits = {"like": relation.like, "page_unix_s": time.time() + relation.wait_s} if relation.like else {}
-        self._state.append("incident", _opening_record(new.id, output) | waits)
+        record = _opening_record(new.id, output)
+        if relation.like:
+            record.like, record.page_unix_s = relation.like, time.time() + relation.wait_s
+        self._state.write(record)
         if relation.shared:
             self._share(new, relation, output)
         return self._state.incidents.get(new.id)
@@ -377,32 +387,25 @@ class IncidentMonitor:
         joining, members = self._grouper.joining(new, relation)
         name = relation.causes[0].id if relation.causes else _new_id()
         kind = (relation.causes or members)[0].kind
-        cause = {"incident": name, "state": "open", "kind": kind, "node": "", "job": ""}
-        cause["title"] = self._grouper.describe(members)
+        summary = self._grouper.describe(members)
+        cause = IncidentRecord(incident=name, state="open", kind=kind, node="", job="", title=summary)
         for member in joining:
             text = f"{member.id} is part of it: {member.title}"
-            joins = {"member": member.id, "member_node": member.node, "text": text}
-            self._state.append("incident", {**cause, **joins, "t_unix_s": member.opened_unix_s})
+            joins = replace(cause, member=member.id, member_node=member.node, text=text)
+            self._state.write(replace(joins, t_unix_s=member.opened_unix_s))
         if not relation.causes:
             found = self._grouper.finding(members, output)
-            self._state.append("finding", {**msgspec.to_builtins(found), "incident": name})
+            self._state.write(FindingRecord.of(found, incident=name))
         for other in relation.causes[1:]:
-            merged = {"incident": other.id, "state": "closed", "kind": other.kind, "merged_into": name}
-            self._state.append("incident", {**cause, **merged, "title": f"it has the same cause as {name}"})
+            merged = replace(cause, incident=other.id, state="closed", kind=other.kind, merged_into=name)
+            self._state.write(replace(merged, title=f"it has the same cause as {name}"))
 
 
 def _new_id() -> str:
     return f"i-{secrets.token_hex(4)}"
 
 
-def _opening_record(name: str, output: Output) -> dict[str, Any]:
+def _opening_record(name: str, output: Output) -> IncidentRecord:
     """Return the journal record that opens an incident for `output`."""
-    return {
-        "incident": name,
-        "state": "open",
-        "kind": output.kind,
-        "node": output.node,
-        "job": output.job,
-        "title": title(output),
-        "t_unix_s": output.t_unix_s,
-    }
+    record = IncidentRecord(incident=name, state="open", kind=output.kind, title=title(output))
+    return replace(record, node=output.node, job=output.job, t_unix_s=output.t_unix_s)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.digests import gather
@@ -30,6 +31,7 @@ from gridctl.control.incidents.pages import subjects_to_notify
 from gridctl.control.incidents.unattended import EXPECTED, Judgement, judge_now
 from gridctl.detect.job.dead_ranks import RANK_DIED
 from gridctl.errors import ConfigError, Refused
+from gridctl.journal.incidents import incident_record
 from gridctl.model.display.notices import (
     NotifyStatus,
     PendingNotice,
@@ -38,6 +40,7 @@ from gridctl.model.display.notices import (
     SilenceRequest,
     format_matchers,
 )
+from gridctl.model.records import Audit, NoticeRecord
 from gridctl.model.recovery.quorum import LEFT_OUT
 from gridctl.model.runs import Incident
 from gridctl.model.security.masking import foreign_jobs, masked
@@ -205,7 +208,7 @@ class Notifier:
             reason=request.reason,
         )
         text = f"{request.who} silenced {format_matchers(silence.match)}: {request.reason}"
-        self._fleet.state.append("audit", {"what": "silence", "text": text, **msgspec.to_builtins(silence)})
+        self._fleet.state.write(Audit.of(silence, what="silence", text=text))
         return silence
 
     def unsilence(self, name: str, who: str, reason: str) -> Silence:
@@ -216,8 +219,7 @@ class Notifier:
                 "unknown-silence", f"there is no silence {name}: `gridctl notify status` lists them"
             )
         text = f"{who} ended the silence for {format_matchers(silence.match)}: {reason}"
-        about = {"what": "unsilence", "id": name, "who": who, "reason": reason, "text": text}
-        self._fleet.state.append("audit", about)
+        self._fleet.state.write(Audit(what="unsilence", id=name, who=who, reason=reason, text=text))
         return silence
 
     def status(self) -> NotifyStatus:
@@ -299,11 +301,10 @@ class Notifier:
             self._write(notice, "failed", f"cannot notify {notice.receiver}, retrying: {error}")
 
     def _write(self, notice: Notice, state: str, text: str) -> bool:
-        record: dict[str, Any] = msgspec.to_builtins(notice)
         incident = "" if notice.event == DIGEST else notice.thread
-        about = {"incident": incident, "state": state, "text": messages.one_line(text)}
+        record = NoticeRecord.of(notice, incident=incident, state=state, text=messages.one_line(text))
         with contextlib.suppress(Refused):  # disk full: the notice is sent again, the lesser evil
-            self._fleet.state.append("notice", {**record, **about})
+            self._fleet.state.write(record)
             return True
         return False
 
@@ -387,16 +388,9 @@ class Notifier:
         cause = state.incidents.get(incident.part_of)
         for one in (incident, *([cause] if cause and cause.state == "open" and cause.members else [])):
             if one.acked_by or one.state == "closed":
-                about = {
-                    "incident": one.id,
-                    "state": "open",
-                    "kind": one.kind,
-                    "node": one.node,
-                    "job": one.job,
-                }
                 why = f"a person is needed: {found.why or 'gridctl does not handle it any more'}"
                 with contextlib.suppress(Refused):
-                    state.append("incident", {**about, "title": one.title, "unhandled": why, "key": key})
+                    state.write(replace(incident_record(one, "open"), unhandled=why, key=key))
 
     def _is_owed(self, name: str, found: Judgement, now_unix_s: float) -> bool:
         """Return whether a closed incident is still to be reported: it was handled, or left to a person."""

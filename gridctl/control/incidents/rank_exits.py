@@ -8,6 +8,7 @@ from gridctl.detect.job.death_report import describe
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.health.findings import Finding
+from gridctl.model.records import Note
 
 #: The exits of a lost node never come; the oldest are given up.
 _AWAITED_MAX = 64
@@ -32,10 +33,7 @@ class RankExits:
             if not (ended := next((e for e in exits if died.whose.startswith(f"{e.session}@")), None)):
                 continue
             key = ["exit", incident, ended.session]
-            if tuple(key) not in self._state.journaled_keys:
-                how = ": ".join(filter(None, (describe(ended), ended.detail)))
-                about = {"incident": incident, "job": died.job, "node": died.node, "key": key}
-                self._state.append(
-                    "note", {**about, "text": f"{EXIT}rank {ended.rank} on {died.node}: {how}"}
-                )
+            how = ": ".join(filter(None, (describe(ended), ended.detail)))
+            text = f"{EXIT}rank {ended.rank} on {died.node}: {how}"
+            self._state.write_once(Note(incident=incident, job=died.job, node=died.node, text=text, key=key))
             self._awaited.remove((incident, died))

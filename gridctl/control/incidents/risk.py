@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import NodeStatus
 from gridagent.wire.rehearsal import is_rehearsal
@@ -28,6 +29,7 @@ from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Finding
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
+from gridctl.model.records import DecisionRecord
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import reasons_against_auto
 from gridctl.runbook.swap import preflight
@@ -99,10 +101,10 @@ class Assessor:
         found = self._node_risk(view, incident.node, incident.job)
         choice = msgspec.to_builtins(found.choice)
         if _choice_key(choice) != _choice_key(incident.choice):
-            about = {"incident": incident.id, "node": incident.node, "kind": incident.kind, "type": "choice"}
-            forecast_fields = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
-            stalled = {"stalled": True} if incident.kind in dead_ranks.KINDS else {}
-            self._fleet.state.append("decision", {**about, **forecast_fields, **stalled, **choice})
+            forecast = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
+            record = DecisionRecord.of(found.choice, type="choice", kind=incident.kind, **forecast)
+            record.stalled = True if incident.kind in dead_ranks.KINDS else None
+            self._fleet.state.write(replace(record, incident=incident.id, node=incident.node))
         return found.choice
 
     def _node_risk(self, view: "_FleetView", name: str, job: str = "") -> NodeRisk:

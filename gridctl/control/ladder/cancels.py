@@ -5,6 +5,8 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from gridagent.wire.preemption import Preempt
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -19,6 +21,7 @@ from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.cluster.scheduler import JOB_END
 from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.plans import Call, Gate
+from gridctl.model.records import Audit
 from gridctl.model.runs import ENDS
 from gridctl.runbook import lifetimes
 from gridctl.runbook.engine.calls import to_node
@@ -77,10 +80,10 @@ class Cancel:
     def _journal(self, job: Job, end: End) -> None:
         keys = [(JOB_END, job.name, rank.session) for rank in job.ranks]
         if self._state.journaled_keys.isdisjoint(keys):
-            about = {"what": JOB_END, "who": POLICY, "id": job.name, "job": job.name, "key": list(keys[0])}
+            audit = Audit(what=JOB_END, who=POLICY, id=job.name, job=job.name, key=list(keys[0]))
             text = f"{job.name} is over at step {job.step}: {end.why}. Its ranks end wherever they run"
             state = "wanted" if end.on_purpose else "ended"
-            self._state.append("audit", {**about, "state": state, "reason": end.why, "text": text})
+            self._state.write(replace(audit, state=state, reason=end.why, text=text))
 
     async def _stop(self, job: Job, end: End) -> None:
         if new := [rank for rank in lifetimes.live(job) if rank.session not in self._ordered_s]:

@@ -26,6 +26,7 @@ from gridctl.journal.recoveries import Recovery
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.records import Note
 from gridctl.model.recovery.ladder import Trouble
 from gridctl.model.runbooks import FENCE, RESTART
 from gridctl.model.runs import ENDS
@@ -263,7 +264,7 @@ class Climb:
             return
         why = self._state.rollout.why_not_armed(self._fleet.policy, self._job, {recovery.trouble.node} - {""})
         text = f"operator needed: {why or 'a restart is not armed'}. Run `gridctl fix {self._job}`"
-        self._state.append("note", {"incident": recovery.incident, "job": self._job, "text": text})
+        self._state.write(Note(incident=recovery.incident, job=self._job, text=text))
 
     def _holds_node(self, trouble: Trouble) -> str:
         """Return why the breaker forbids giving up the trouble's node."""

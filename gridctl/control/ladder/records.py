@@ -8,9 +8,10 @@ import msgspec
 
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
-from gridctl.journal.state import JournalState
+from gridctl.journal.state import JournalState, open_incident
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision, Finding
+from gridctl.model.records import DecisionRecord, FindingRecord, Note
 from gridctl.model.recovery import ladder
 from gridctl.model.recovery.ladder import LadderEvent, Trouble
 from gridctl.model.recovery.pool import REPEATED_CRASHES
@@ -30,7 +31,7 @@ def begin(state: JournalState, job: str, trouble: Trouble) -> None:
         hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= trouble.since_unix_s)
         incident, kind = next(hangs, f"i-{secrets.token_hex(4)}"), _KINDS.get(trouble.kind, ladder.JOB_FAILED)
         node = trouble.node if trouble.kind == "lost" else ""
-        _open(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
+        open_incident(state, incident, kind, node, job, f"{job} is stalled: {trouble.text}")
         _find(state, incident, kind, node, job, [trouble.text])
     _note(state, incident, job, trouble.node, trouble.text, LadderEvent(event="trouble", trouble=trouble))
 
@@ -52,7 +53,7 @@ def give_up(state: JournalState, job: str, why: list[str], *, by_script: bool = 
     kind = ladder.SCRIPT_FAILED if by_script else _KINDS.get(recovery.trouble.kind, ladder.JOB_FAILED)
     title = f"the script of {job} fails" if by_script else f"{job} cannot be recovered"
     node = state.incident(recovery.incident).node
-    _open(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
+    open_incident(state, recovery.incident, kind, node, job, f"{title}: {why[0]}")
     _find(state, recovery.incident, kind, node, job, why)
     note(state, job, "gave-up", why[1])
 
@@ -73,13 +74,7 @@ def blame(state: JournalState, job: str, node: str, crashes: int) -> None:
             rule=_RULE,
             decision="quarantine",
         )
-        about = {"incident": state.recoveries.open[job].incident, "key": key}
-        state.append("decision", {**msgspec.to_builtins(decision), **about})
-
-
-def _open(state: JournalState, incident: str, kind: str, node: str, job: str, title: str) -> None:
-    about = {"incident": incident, "state": "open", "kind": kind, "node": node, "job": job}
-    state.append("incident", {**about, "title": title})
+        state.write(DecisionRecord.of(decision, incident=state.recoveries.open[job].incident, key=key))
 
 
 def _find(state: JournalState, incident: str, kind: str, node: str, job: str, why: list[str]) -> None:
@@ -96,9 +91,8 @@ def _find(state: JournalState, incident: str, kind: str, node: str, job: str, wh
         fault="app" if kind == ladder.SCRIPT_FAILED else "unknown",
         job=job,
     )
-    state.append("finding", {**msgspec.to_builtins(found), "incident": incident})
+    state.write(FindingRecord.of(found, incident=incident))
 
 
 def _note(state: JournalState, incident: str, job: str, node: str, text: str, event: LadderEvent) -> None:
-    about = {"incident": incident, "job": job, "node": node, "text": text}
-    state.append("note", {**about, "ladder": msgspec.to_builtins(event)})
+    state.write(Note(incident=incident, job=job, node=node, text=text, ladder=msgspec.to_builtins(event)))

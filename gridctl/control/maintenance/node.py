@@ -38,6 +38,7 @@ from gridctl.model.cluster.slurm import SlurmRequest
 from gridctl.model.fleet import active_ranks, jobs
 from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
+from gridctl.model.records import IncidentRecord, NodePhaseAudit
 from gridctl.model.runs import ENDS, IncidentAction, Run
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
@@ -151,15 +152,10 @@ class NodeMaintenance:
                 self._pause(why)
             self._quarantine.enter(self._name, why, self._gate.who)
         entry = replace(entry, phase=phase, why=why, at_unix_s=time.time(), blocked=False, entered=[])
-        about = {
-            "what": "visit",
-            "id": self._id,
-            "node": self._name,
-            "incident": entry.incident,
-            "state": phase,
-        }
-        details = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(entry)}
-        self._fleet.state.append("audit", about | details)
+        audit = NodePhaseAudit(what="visit", id=self._id, node=self._name, visit=msgspec.to_builtins(entry))
+        self._fleet.state.write(
+            replace(audit, incident=entry.incident, state=phase, who=self._gate.who, text=why)
+        )
         self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
 
     # ------------------------------------------------------------------------------------------ phases
@@ -408,16 +404,9 @@ class NodeMaintenance:
         state, why = self._fleet.state, f"run {run.id} is {run.state}: {run.text}"
         if ("alarm", run.id) not in state.journaled_keys:
             self._pause(why)
-            about = {
-                "incident": f"i-{secrets.token_hex(4)}",
-                "state": "open",
-                "kind": "maintenance",
-                "job": run.job,
-            }
-            state.append(
-                "incident",
-                {**about, "node": run.node, "title": f"{self._id}: {why}", "key": ["alarm", run.id]},
-            )
+            name, title = f"i-{secrets.token_hex(4)}", f"{self._id}: {why}"
+            record = IncidentRecord(incident=name, state="open", kind="maintenance", title=title)
+            state.write(replace(record, node=run.node, job=run.job, key=["alarm", run.id]))
 
     def _with_initial_state(self) -> MaintenanceEntry:
         node = self._fleet.nodes[self._name]

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire.exposure import Gone, PurgeReport
 from gridctl.control.fleet.state import FleetState
@@ -13,6 +14,7 @@ from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import active_ranks, join_names
 from gridctl.model.maintenance import QuarantineCase
+from gridctl.model.records import ExposureRecord
 from gridctl.model.security.exposure import STORED, Exposure, opening
 from gridctl.runbook.engine.calls import to_node
 
@@ -27,9 +29,10 @@ async def purge(fleet: FleetState, run: str, name: str, serial: str, who: str) -
     if exposures.is_purged(run, name):
         return
     if (run, name) not in exposures.departures:
-        boot = node.status.boot_id if node and node.status else fleet.state.facts.get(name, {}).get("boot_id")
-        about = {"state": "open", "run": run, "node": name, "text": f"{name} is to leave for repair ({run})"}
-        fleet.state.append("exposure", {**about, "boot_id": boot or "", **opening([departure])})
+        known = (node and node.status) or fleet.state.facts.get(name)
+        record = ExposureRecord(state="open", run=run, node=name, boot_id=(known and known.boot_id) or "")
+        text = f"{name} is to leave for repair ({run})"
+        fleet.state.write(replace(record, text=text, **opening([departure])))
     fleet.check_may_start("fleet")
     if not (node and node.reachable and node.status):
         raise Refused("node-unreachable", f"{name} does not answer")

@@ -24,6 +24,7 @@ from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
+from gridctl.model.records import PoolAudit
 from gridctl.model.recovery.ladder import NODE_LOST
 from gridctl.runbook.pool import Usage, why_not_idle
 
@@ -41,7 +42,7 @@ Action = Callable[[], Awaitable[None]]
 
 def record(state: JournalState, node: str, event: str, text: str, **more: Any) -> None:
     """Journal what the pool does. Raises `Refused`."""
-    state.append("audit", {"what": "pool", "node": node, "state": event, "who": POLICY, "text": text, **more})
+    state.write(PoolAudit(what="pool", node=node, state=event, who=POLICY, text=text, **more))
 
 
 class Returns:

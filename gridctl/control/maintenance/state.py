@@ -11,11 +11,13 @@ from gridctl.assess.handover_limits import HOUR_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.maintenance import quarantine_record
+from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.fleet import active_ranks
 from gridctl.model.maintenance import ACTIVE, Hardware, Maintenance, QuarantineCase, Terms
 from gridctl.model.plans import Gate
+from gridctl.model.records import FactsRecord, MaintenanceAudit
 from gridctl.runbook import maintenance
 from gridctl.runbook.maintenance import FleetView
 from gridctl.runbook.serials import hardware_of, not_replaced
@@ -92,10 +94,8 @@ class MaintenancePlans:
         self, current: Maintenance, state: str, why: str, who: str = POLICY, **more: Any
     ) -> None:
         """Journal a change of state."""
-        record = {"what": "maintenance", "id": current.id, "state": state, "who": who, "why": why}
-        self._fleet.state.append(
-            "audit", {**record, "text": f"{current.id}: {why}", **msgspec.to_builtins(more)}
-        )
+        audit = MaintenanceAudit(what="maintenance", id=current.id, state=state, who=who, why=why)
+        self._fleet.state.write(replace(audit, text=f"{current.id}: {why}", **msgspec.to_builtins(more)))
 
     def plan(self, terms: Terms, scene: FleetView, replaces: str = "") -> Maintenance:
         others = [m for m in self._all.values() if m.id != replaces]
@@ -110,11 +110,10 @@ class QuarantineRecords:
 
     def hardware(self, name: str) -> Hardware:
         """Return the node's hardware as last reported, possibly to an earlier controller."""
-        facts, node = self._fleet.state.facts.get(name, {}), self._fleet.nodes.get(name)
-        identities = {**facts.get("devices", {}), **self._fleet.devices.identities(name)}
-        return hardware_of(
-            node.status.serial if node and node.status else facts.get("serial", ""), identities
-        )
+        facts = self._fleet.state.facts.get(name) or FactsRecord(node=name)
+        node = self._fleet.nodes.get(name)
+        identities = (facts.devices or {}) | self._fleet.devices.identities(name)
+        return hardware_of(node.status.serial if node and node.status else facts.serial or "", identities)
 
     def check_replaced(self, name: str, before: Hardware) -> None:
         if why := not_replaced(name, before, self.hardware(name), self._state.cases.values()):
@@ -143,13 +142,8 @@ class QuarantineRecords:
     def ticket(self, kind: str, name: str, what: str) -> str:
         """Open a ticket as an incident, so that notify.toml routes and escalates it and reports its end."""
         ticket, serial = f"i-{secrets.token_hex(4)}", self.hardware(name).get("chassis", "unknown")
-        about = {"incident": ticket, "state": "open", "kind": kind, "node": name, "job": ""}
-        self._fleet.state.append("incident", {**about, "title": f"{name} (serial {serial}) {what}"})
+        open_incident(self._fleet.state, ticket, kind, name, "", f"{name} (serial {serial}) {what}")
         return ticket
 
     def record_change(self, case: QuarantineCase, state: str, why: str, who: str) -> None:
-        about = {"what": "quarantine", "node": case.node, "incident": case.incidents[0], "who": who}
-        stored = None if state == "released" else msgspec.to_builtins(case)
-        self._fleet.state.append(
-            "audit", {**about, "state": state, "text": f"{state}: {why}", "case": stored}
-        )
+        self._fleet.state.write(quarantine_record(case, state, f"{state}: {why}", who))

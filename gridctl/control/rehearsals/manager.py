@@ -23,6 +23,7 @@ from gridctl.control.scheduler.manager import Schedulers
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit, Note
 from gridctl.model.recovery.rehearsals import (
     CONFIRMATION,
     NODES_MIN,
@@ -272,21 +273,16 @@ class RehearsalManager:
 
     def _journal(self, rehearsal: Rehearsal) -> None:
         """Journal the start and the end as actions, and the progress between them as notes."""
-        before, record = self._known.get(rehearsal.id), {"rehearsal": msgspec.to_builtins(rehearsal)}
+        before, stored = self._known.get(rehearsal.id), msgspec.to_builtins(rehearsal)
         if before and before.state == rehearsal.state:
             trial = [trial for trial in rehearsal.trials if trial.state != "planned"][-1]
-            self._fleet.state.append(
-                "note", {**record, "text": f"{rehearsal.id}: {trial.name} {trial.state}"}
+            self._fleet.state.write(
+                Note(rehearsal=stored, text=f"{rehearsal.id}: {trial.name} {trial.state}")
             )
             return
-        about = {
-            "id": rehearsal.id,
-            "who": rehearsal.who,
-            "reason": rehearsal.reason,
-            "state": rehearsal.state,
-        }
+        audit = Audit(what="rehearsal", id=rehearsal.id, who=rehearsal.who, reason=rehearsal.reason)
         text = f"{rehearsal.id} on {rehearsal.place}: {rehearsal.text or rehearsal.reason}"
-        self._fleet.state.append("audit", {"what": "rehearsal", **about, "text": text, **record})
+        self._fleet.state.write(replace(audit, state=rehearsal.state, text=text, rehearsal=stored))
 
 
 def _with(rehearsal: Rehearsal, result: TrialResult) -> Rehearsal:

@@ -6,14 +6,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import Member, OpStatus
 from gridagent.wire.attestation import TransferKey
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.journal.attestations import JUDGED
-from gridctl.journal.state import JournalState
+from gridctl.journal.attestations import verdict_record
+from gridctl.journal.state import JournalState, open_incident
 from gridctl.model.plans import Call
+from gridctl.model.records import JUDGED
 from gridctl.model.security.attestation import ATTESTATION_FAILED, NOT_ATTESTED, REFUSAL, Attestation
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook.attestation import KEY_S, Order, refusal_text
@@ -107,18 +109,9 @@ def _judge(fleet: FleetState, quoted: Quoted, purpose: str, about: Mapping[str, 
     verdict, mode = quoted.verdict, fleet.policy.attestation_mode
     refused = mode == "require" and not verdict.attested
     outcome = "attested" if verdict.attested else "refused" if refused else "not attested, but allowed"
-    record = {
-        "what": JUDGED,
-        "node": verdict.node,
-        "state": verdict.state,
-        "code": verdict.cause,
-        "text": f"{verdict.node} is {outcome} for {purpose}: {verdict.text}",
-        "mode": mode,
-        "public_keys": quoted.keys,
-        "changed_pcrs": verdict.changed_pcrs,
-        "sha256": verdict.quote_sha256,
-    }
-    fleet.state.append("audit", {**about, **record})
+    text = f"{verdict.node} is {outcome} for {purpose}: {verdict.text}"
+    audit = verdict_record(JUDGED, verdict)
+    fleet.state.write(replace(audit, text=text, mode=mode, public_keys=quoted.keys, **about))
     if not verdict.attested and mode != "off":
         report(fleet.state, verdict.node, verdict.text)
     if refused:
@@ -133,5 +126,4 @@ def report(state: JournalState, node: str, problem: str) -> None:
         node, title = "", "more nodes failed attestation: `gridctl attest status` lists them"
     if node not in known or known[node].title != title:
         name = known[node].id if node in known else f"i-{secrets.token_hex(4)}"
-        about = {"incident": name, "state": "open", "kind": ATTESTATION_FAILED, "node": node, "job": ""}
-        state.append("incident", {**about, "title": title})
+        open_incident(state, name, ATTESTATION_FAILED, node, "", title)

@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from gridctl.model.fleet import JobIndex, join_names, ranks_of
 from gridctl.model.health.actions import RECOVER
 from gridctl.model.health.findings import Decision
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.records import Note, given
 from gridctl.model.recovery.launches import launches
 from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import Incident, Run
@@ -153,7 +153,7 @@ class Autopilot:
         fleet = self._fleet
         if not fleet.policy.auto:
             text = f"plan {plan.id} waits for confirmation. {_how_to_apply(plan)}"
-            self._journal_once({"incident": plan.incident, "text": text, "key": ["proposed", plan.id]})
+            self._fleet.state.write_once(Note(incident=plan.incident, text=text, key=["proposed", plan.id]))
             return False
         fleet.check_may_start(plan.job)
         journal_rollout(fleet)
@@ -207,7 +207,7 @@ class Autopilot:
             self._unplanned[incident.id] = error.code
             text = f"no plan for {decision.node}: {error.text}"
             with contextlib.suppress(Refused):
-                self._fleet.state.append("note", {"incident": incident.id, "code": error.code, "text": text})
+                self._fleet.state.write(Note(incident=incident.id, code=error.code, text=text))
 
     def _request_operator(self, plan: Plan, why: list[str], *occasion: str) -> None:
         """Journal once that an operator must apply the plan. Raises `Refused`."""
@@ -217,17 +217,13 @@ class Autopilot:
         )
         blockers = sorted(blocker.code for blocker in plan.blockers)
         key = ["person", plan.incident, plan.job, plan.node, plan.epoch_from, *blockers, *occasion]
-        self._journal_once({"incident": plan.incident, "text": text, "key": key})
+        self._fleet.state.write_once(Note(incident=plan.incident, text=text, key=key))
 
     def _leave_to_operator(self, plan: Plan, why: list[str]) -> None:
         """Journal once that the rollout holds the plan back. Raises `Refused`."""
         text = f"operator needed: plan {plan.id} waits for confirmation: {'; '.join(why)}"
-        about = {"incident": plan.incident, "unarmed_plan": plan.id, "key": ["unarmed", plan.id]}
-        self._journal_once({**about, "text": f"{text}. {_how_to_apply(plan)}"})
-
-    def _journal_once(self, note: dict[str, Any]) -> None:
-        if tuple(note["key"]) not in self._fleet.state.journaled_keys:
-            self._fleet.state.append("note", note)
+        note = Note(incident=plan.incident, unarmed_plan=plan.id, key=["unarmed", plan.id])
+        self._fleet.state.write_once(replace(note, text=f"{text}. {_how_to_apply(plan)}"))
 
     # ----------------------------------------------------------------------------------------------
     # Runs interrupted by a controller's exit
@@ -278,8 +274,8 @@ class Autopilot:
             self._runs.dry_run_control(run.id, "rollback")
         except Refused:
             return False
-        undo = self._runs.abort if request["what"] == "aborted" else self._runs.rollback
-        await undo(run.id, Gate(who=request["who"], reason=request["reason"], yes=True))
+        undo = self._runs.abort if request.what == "aborted" else self._runs.rollback
+        await undo(run.id, Gate(who=given(request.who), reason=given(request.reason), yes=True))
         return True
 
     def _is_inherited(self, run: Run) -> bool:
@@ -298,7 +294,7 @@ class Autopilot:
         key = ["interrupted", run.id, step, code]
         if self._fleet.state.continuity.goes_on(run.id):  # only a new note stops it from showing as running
             self._fleet.state.journaled_keys.discard(tuple(key))
-        self._journal_once({"incident": run.incident, "run": run.id, "text": text, "key": key})
+        self._fleet.state.write_once(Note(incident=run.incident, run=run.id, text=text, key=key))
 
     def _is_automatic(self, run: Run) -> bool:
         """Return whether the run was started by policy and no operator has intervened."""

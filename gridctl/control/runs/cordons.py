@@ -2,11 +2,14 @@
 
 import secrets
 
+from msgspec.structs import replace
+
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.engine.scope import Scope
@@ -21,7 +24,7 @@ async def cordon(fleet: FleetState, name: str, gate: Gate) -> Node:
     if node.status and node.status.cordoned:
         raise Refused("not-now", f"{name} is already cordoned: {node.status.cordon_reason}")
     gates.check_no_other_run(name, "", fleet.state.all_runs())  # its undo would lift this cordon
-    return await _change(fleet, node, gate, {"what": "cordon"}, {"reason": f"{gate.reason} ({gate.who})"})
+    return await _change(fleet, node, gate, Audit(what="cordon"), {"reason": f"{gate.reason} ({gate.who})"})
 
 
 async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) -> Node:
@@ -45,17 +48,15 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     ):  # like `check_no_other_run`, for maintenances
         raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     repaired = repaired and fleet.state.record.unrepaired(name)
-    return await _change(fleet, node, gate, {"what": "uncordon", "repaired": repaired}, {})
+    return await _change(fleet, node, gate, Audit(what="uncordon", rest={"repaired": repaired}), {})
 
 
-async def _change(
-    fleet: FleetState, node: Node, gate: Gate, audit: dict[str, object], args: dict[str, str]
-) -> Node:
+async def _change(fleet: FleetState, node: Node, gate: Gate, audit: Audit, args: dict[str, str]) -> Node:
     name, user = node.name, f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user, Scope.of_nodes([name]))
     try:
-        fleet.state.append("audit", {**audit, "node": name, "who": gate.who, "reason": gate.reason})
-        await operate(fleet, to_node(node, f"node.{audit['what']}", "", args, DEADLINE_S), gate.who, user)
+        fleet.state.write(replace(audit, node=name, who=gate.who, reason=gate.reason))
+        await operate(fleet, to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)
     finally:
         await fleet.lease.drop(user)
     return (await fleet.poll_now({name}))[name]

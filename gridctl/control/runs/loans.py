@@ -13,6 +13,7 @@ from gridctl.control.runs.operations import operate, operate_with_lease
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Node, Spare, active_ranks, spares
+from gridctl.model.records import Audit
 from gridctl.runbook.engine.calls import to_node
 
 #: The `what` of the audit records, whose states are lent and returned.
@@ -94,15 +95,9 @@ def _title(place: Spare) -> str:
 
 
 def _record(fleet: FleetState, state: str, job: str, place: Spare, text: str, **more: object) -> None:
-    about = {
-        "what": SPARE_LOAN,
-        "state": state,
-        "id": job,
-        "job": job,
-        "node": place.node,
-        "gpus": place.gpus,
-    }
-    fleet.state.append("audit", {**about, "pool_job": place.seat.allocation, "text": text, **more})
+    details = {"gpus": place.gpus, "pool_job": place.seat.allocation, **more}
+    audit = Audit(what=SPARE_LOAN, state=state, id=job, job=job, node=place.node, text=text, rest=details)
+    fleet.state.write(audit)
 
 
 def idle_loans(fleet: FleetState) -> list[Spare]:

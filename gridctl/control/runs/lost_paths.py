@@ -2,8 +2,11 @@
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
+from gridctl.model.records import Audit
 
 #: Each write blocks the event loop on the disk, and one switch can take every standby's path.
 _WRITES_PER_TICK = 16
@@ -20,5 +23,5 @@ def journal_lost_paths(state: JournalState, nodes: Iterable[Node]) -> None:
     ]
     for name, rank, path, key in losses[:_WRITES_PER_TICK]:
         text = f"rank {rank.rank} of {rank.job} lost the path {path} to its hot standby, and uses the others"
-        about = {"node": name, "job": rank.job, "path": path, "key": list(key)}
-        state.append("audit", {"what": "path-lost", "who": "gridctl", "text": text, **about})
+        audit = Audit(what="path-lost", who="gridctl", node=name, job=rank.job, text=text, key=list(key))
+        state.write(replace(audit, rest={"path": path}))

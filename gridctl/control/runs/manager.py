@@ -7,9 +7,8 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
@@ -23,6 +22,7 @@ from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
+from gridctl.model.records import Audit, GateRecord, LeaseRecord, Note
 from gridctl.model.recovery.protection import RUNBOOK_OF
 from gridctl.model.recovery.quorum import QUORUM_LOST
 from gridctl.model.runbooks import FENCE
@@ -33,6 +33,7 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.dry_run import dry_run, dry_run_remaining, leases
 from gridctl.runbook.engine.events import Event, Halted, RollbackRequested, Started
 from gridctl.runbook.engine.machine import RunState
+from gridctl.runbook.engine.progress import ended_record
 from gridctl.runbook.engine.rollback import check_can_roll_back, done
 from gridctl.runbook.engine.scope import Scope, scope_of
 from gridctl.runbook.swap import preflight
@@ -150,8 +151,7 @@ class RunManager:
             await self._fleet.take_lease(run, scope)
             try:
                 self._fleet.lease.check_granted(plan.nodes, scope.voters)
-                about = {"incident": plan.incident, "plan": plan.id, "run": run}
-                self._journal_state.append("gate", {**about, **msgspec.to_builtins(gate)})
+                self._journal_state.write(GateRecord.of(gate, incident=plan.incident, plan=plan.id, run=run))
                 self._record_lease(plan, run, scope)
             except Refused:
                 await self._fleet.lease.drop(run)
@@ -208,10 +208,7 @@ class RunManager:
                     await operate_all(self._fleet, ends, found.who, run)
         finally:
             await self._fleet.lease.drop(run)
-        about = {name: getattr(found, name) for name in ("incident", "plan", "node", "job")}
-        self._journal_state.append(
-            "run", {**about, "run": run, "state": "aborted", "code": "aborted", "text": why}
-        )
+        self._journal_state.write(ended_record(found, "aborted", "aborted", why))
 
     async def cordon(self, node: str, gate: Gate) -> Node:
         """Cordon a node. Raises `Refused`."""
@@ -234,12 +231,15 @@ class RunManager:
                 driver.post(Halted(code, text))
 
     def _record_lease(self, plan: Plan, run: str, scope: Scope) -> None:
-        lease = {
-            "fence": max(map(self._fleet.lease.fence_on, scope.nodes)),
-            "holder": self._fleet.lease.holder,
-            "granted": sorted(scope.nodes.intersection(self._fleet.lease.granted)),
-        }
-        self._journal_state.append("lease", {"incident": plan.incident, "run": run, **lease})
+        lease = self._fleet.lease
+        fence, granted = (
+            max(map(lease.fence_on, scope.nodes)),
+            sorted(scope.nodes.intersection(lease.granted)),
+        )
+        record = LeaseRecord(
+            incident=plan.incident, run=run, fence=fence, holder=lease.holder, granted=granted
+        )
+        self._journal_state.write(record)
 
     async def _drive(self, run: str, plan: Plan, event: Event, who: str) -> Run:
         driver = Driver(self._fleet, run, plan, who)
@@ -266,7 +266,7 @@ class RunManager:
             log.warning("run %s was interrupted: %s", run, problem.text)
             with contextlib.suppress(Refused):
                 text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
-                self._journal_state.append("note", {"incident": plan.incident, "run": run, "text": text})
+                self._journal_state.write(Note(incident=plan.incident, run=run, text=text))
         ended = self._journal_state.runs.get(run)
         if ended and ended[1].state in ENDS and ended[1].code == REFUSAL:
             await self._fleet.lease.drop(run)
@@ -317,7 +317,7 @@ class RunManager:
         event = RollbackRequested(gate.who, gate.reason, end)
         if driver is None:
             return await self._restart_driver(run, plan, event, gate)
-        self._journal_state.append("audit", {**self._audit(run, plan, gate), "what": end})
+        self._audit(end, run, plan, gate)
         driver.post(event)
         return self._journal_state.run(run)
 
@@ -335,17 +335,16 @@ class RunManager:
             await self._fleet.take_lease(run, scope)
             try:
                 what = "resume" if isinstance(event, Started) else "rollback"
-                self._journal_state.append("audit", {**self._audit(run, plan, gate), "what": what})
+                self._audit(what, run, plan, gate)
                 self._record_lease(plan, run, scope)
             except Refused:
                 await self._fleet.lease.drop(run)
                 raise
             return await self._drive(run, plan, event, gate.who)
 
-    def _audit(self, run: str, plan: Plan, gate: Gate) -> dict[str, Any]:
-        text = f"{gate.who}: {gate.reason}"
-        about = {"incident": plan.incident, "run": run, "who": gate.who, "reason": gate.reason}
-        return {**about, "text": text}
+    def _audit(self, what: str, run: str, plan: Plan, gate: Gate) -> None:
+        audit = Audit(what=what, incident=plan.incident, run=run, who=gate.who, reason=gate.reason)
+        self._journal_state.write(replace(audit, text=f"{gate.who}: {gate.reason}"))
 
 
 def _already_running(run: str) -> Refused:

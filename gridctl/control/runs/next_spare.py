@@ -9,11 +9,11 @@ from gridctl.control.incidents.risk import OURS
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.rollout import journal_rollout
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.attestations import NEXT_SPARE
 from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate, Plan
+from gridctl.model.records import NEXT_SPARE, Audit
 from gridctl.model.runs import Run
 from gridctl.model.security.attestation import REFUSAL
 from gridctl.runbook.attestation import why_worse
@@ -52,8 +52,9 @@ class NextSpare:
                 text = f"run {started} tries {targets} instead, under the confirmation of run {name}"
         except GridctlError as error:
             text = f"no other spare can be tried: {error}"
-        about = {"what": NEXT_SPARE, "incident": run.incident, "run": name, "who": POLICY}
-        state.append("audit", {**about, "id": started, "text": text})
+        state.write(
+            Audit(what=NEXT_SPARE, incident=run.incident, run=name, who=POLICY, id=started, text=text)
+        )
         return plan is not None
 
     def _objections(self, confirmed: Plan, plan: Plan, gate: Gate) -> list[str]:

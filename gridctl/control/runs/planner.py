@@ -13,8 +13,10 @@ from gridctl.control.runs.placement import Candidates
 from gridctl.control.runs.plan_inputs import Inputs
 from gridctl.control.runs.survey import concerned, survey_for
 from gridctl.errors import Refused
+from gridctl.journal.state import open_incident
 from gridctl.model.fleet import JobIndex, Node, join_names
 from gridctl.model.plans import Plan, Request
+from gridctl.model.records import Audit, PlanRecord
 from gridctl.model.runbooks import (
     RUNBOOKS,
     traits_of,
@@ -53,11 +55,10 @@ class Planner:
             raise Refused("not-now", f"{plan.job} is only a rehearsal; `{stop}` frees its nodes")
         state = self._fleet.state
         if state.incidents.get(plan.incident) is None:
-            about = {"kind": "manual", "node": plan.node, "job": plan.job, "title": _title(request, plan)}
-            state.append("incident", {"incident": plan.incident, "state": "open", **about})
+            open_incident(state, plan.incident, "manual", plan.node, plan.job, _title(request, plan))
         # Record the power now: samples are later thinned to hours, and a year takes seconds to read.
-        power = {"gpu_power_w": self._fleet.devices.gpu_power_w(plan.nodes)}
-        state.append("plan", {"incident": plan.incident, **power, "plan": msgspec.to_builtins(plan)})
+        power_w = self._fleet.devices.gpu_power_w(plan.nodes)
+        state.write(PlanRecord(incident=plan.incident, gpu_power_w=power_w, plan=msgspec.to_builtins(plan)))
         for node in attestation.passed_over(self._fleet.nodes, self._fleet.policy) if plan.moves else ():
             if node.attestation_problem:
                 admission.report(state, node.name, node.attestation_problem)
@@ -67,7 +68,7 @@ class Planner:
         """Like `plan`, for a rehearsal or for routine work. Nobody is notified."""
         plan = await self._build(request, None, preview=False)
         plan = gates.with_digest(msgspec.structs.replace(plan, incident=""))
-        self._fleet.state.append("plan", {"incident": "", "plan": msgspec.to_builtins(plan)})
+        self._fleet.state.write(PlanRecord(incident="", plan=msgspec.to_builtins(plan)))
         return plan
 
     async def preview(self, request: Request) -> Plan:
@@ -76,8 +77,8 @@ class Planner:
         state = self._fleet.state
         if state.incidents.get(plan.incident) is None:
             plan = msgspec.structs.replace(plan, incident="")
-        about = {"what": "dry-run", "who": request.who, "id": plan.id, "node": plan.node}
-        state.append("audit", {**about, "text": f"previewed: {plan.purpose}"})
+        text = f"previewed: {plan.purpose}"
+        state.write(Audit(what="dry-run", who=request.who, id=plan.id, node=plan.node, text=text))
         state.keep_preview(plan)
         return plan
 

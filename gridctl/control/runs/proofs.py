@@ -9,6 +9,8 @@ import time
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from gridagent.wire.proof import IDENTICAL
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.control.fleet.state import FleetState
@@ -22,6 +24,7 @@ from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Job, Rank, spares
 from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Call, Gate, Plan, Request
+from gridctl.model.records import Note
 from gridctl.model.recovery.proofs import SILENT_CORRUPTION, Proved, RankProof
 from gridctl.model.runbooks import PROVE
 from gridctl.ports.agents import AgentError
@@ -180,8 +183,8 @@ class Prover:
         else:
             found = f"on {control.node}, {control.line}" if control else "no other rank could be tested"
             text = f"no node is accused, since the cause may be state that does not move: {found}"
-        about = {"incident": self._fleet.state.run(run).incident, "run": run, "job": job, "node": proof.node}
-        self._fleet.state.append("note", {**about, "text": text, "concludes": True, "accused": accused})
+        note = Note(incident=self._fleet.state.run(run).incident, run=run, job=job, node=proof.node)
+        self._fleet.state.write(replace(note, text=text, concludes=True, accused=accused))
 
     def _finding(self, run: str, node: str, why: list[str]) -> Finding:
         move = self._plan_of(run).moves[0]

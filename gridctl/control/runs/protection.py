@@ -23,10 +23,11 @@ from gridctl.control.runs.plan_inputs import describe, new_id
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.wanted import tenant_of, wanted_for
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Gate, Request
+from gridctl.model.records import Note
 from gridctl.model.recovery.proofs import Proved
 from gridctl.model.recovery.protection import (
     ADVISED,
@@ -313,7 +314,7 @@ class Protector:
         """Journal once for each run of a job."""
         if not self._is_noted(job, about):
             key = ["protection", about, job.ranks[0].session]
-            self._fleet.state.append("note", {"job": job.name, "text": text, "key": key})
+            self._fleet.state.write(Note(job=job.name, text=text, key=key))
 
     def _is_noted(self, job: Job, about: str) -> bool:
         return any(("protection", about, r.session) in self._fleet.state.journaled_keys for r in job.ranks)
@@ -375,9 +376,8 @@ class Protector:
         if not lost or (last and is_known and (is_open or last.closed_unix_s > watch.whole_unix_s)):
             return  # also if a person has closed it during this loss
         title = head + ". ".join(f"{what.capitalize()}: {missing[what]}" for what in lost)
-        about = {"kind": PROTECTION_LOST, "node": "", "job": job.name, "title": title}
         name = last.id if last and is_open else new_id("i")
-        state.append("incident", {"incident": name, "state": "open", **about})
+        open_incident(state, name, PROTECTION_LOST, "", job.name, title)
 
     def _forget_ended(self, incidents: dict[str, Incident]) -> None:
         """Forget the jobs that have been gone for their grace time, which outlasts a restart."""

@@ -8,8 +8,6 @@ import secrets
 import time
 from collections.abc import Iterator
 
-import msgspec
-
 from gridagent.common.plural import plural
 from gridagent.wire.quorum import QUORUM_STEPS
 from gridctl.assess.handover_limits import HOUR_S
@@ -19,10 +17,11 @@ from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.planner import Planner
 from gridctl.detect.job.replicas import Absence, absences, outcome, why_not_dead
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.fleet import spares
 from gridctl.model.health.findings import Finding
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
+from gridctl.model.records import FindingRecord, Note
 from gridctl.model.recovery.quorum import LEFT_OUT, QUORUM_LOST
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import ACCEPTED
@@ -84,13 +83,12 @@ class ReplicaKeeper:
     def _open(self, absence: Absence) -> Incident:
         name, state = f"i-{secrets.token_hex(4)}", self._fleet.state
         found = absence.finding(time.time() - (time.monotonic() - self._since_s[absence.key]))
-        about = {"kind": found.kind, "node": found.node, "job": found.job, "title": absence.title}
-        state.append("incident", {"incident": name, "state": "open", **about})
+        open_incident(state, name, found.kind, found.node, found.job, absence.title)
         self._journal(name, found)
         return state.incident(name)
 
     def _journal(self, incident: str, found: Finding) -> None:
-        self._fleet.state.append("finding", {**msgspec.to_builtins(found), "incident": incident})
+        self._fleet.state.write(FindingRecord.of(found, incident=incident))
 
     def _close_resolved(self, found: dict[tuple[str, str], Absence], busy: set[str]) -> None:
         for incident in self._fleet.state.incidents.open():
@@ -124,9 +122,8 @@ class ReplicaKeeper:
             await self._runs.apply(plan.id, gate, next_spare=False)
         except Refused as error:
             self._obstacles[incident.id] = error.text
-            if (key := (LEFT_OUT, incident.id, error.code)) not in state.journaled_keys:
-                note = {"code": error.code, "text": f"not replaced yet: {error.text}", "key": list(key)}
-                state.append("note", {"incident": incident.id, **note})
+            key, text = [LEFT_OUT, incident.id, error.code], f"not replaced yet: {error.text}"
+            state.write_once(Note(incident=incident.id, code=error.code, text=text, key=key))
         finally:
             backoff_s = RETRY_S * 2 ** min(len(incident.plans) - len(incident.runs), 6)
             self._retry_s[incident.id] = time.monotonic() + max(wait_s, backoff_s)

@@ -8,9 +8,10 @@ from gridctl.assess.rollout import in_share
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.actions import REASON_BYTES_MAX
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, close_incident
+from gridctl.journal.state import POLICY, close_incident, open_incident
 from gridctl.model.cluster.hostlist import compress
 from gridctl.model.plans import PROPOSER, Gate
+from gridctl.model.records import Audit, RolloutAudit
 from gridctl.model.recovery.rollout import AUTO_DISARMED, RolloutStatus
 from gridctl.runbook.engine.gates import check_confirmed
 
@@ -46,15 +47,15 @@ def journal_rollout(fleet: FleetState) -> None:
     settings = ", ".join(f"{key} = {value!r}" for key, value in asdict(rollout).items()) if rollout else ""
     if settings != records.settings:
         text = settings or "[rollout] was removed from policy.toml"
-        state.append("audit", {"what": "rollout", "who": POLICY, "stage": status.stage, "text": text})
+        state.write(RolloutAudit(what="rollout", who=POLICY, stage=status.stage, text=text))
     if status.state != "disarmed":
         return
     if not records.incident:
         name = f"i-{secrets.token_hex(4)}"
-        state.append("audit", {"what": "disarm", "who": POLICY, "incident": name, "text": status.why})
+        state.write(Audit(what="disarm", who=POLICY, incident=name, text=status.why))
     if state.incidents.get(records.incident) is None:
-        about = {"incident": records.incident, "state": "open", "kind": AUTO_DISARMED, "node": "", "job": ""}
-        state.append("incident", {**about, "title": records.why_not_armed(fleet.policy, "", ())})
+        title = records.why_not_armed(fleet.policy, "", ())
+        open_incident(state, records.incident, AUTO_DISARMED, "", "", title)
 
 
 def rearm(fleet: FleetState, gate: Gate) -> RolloutStatus:
@@ -72,6 +73,6 @@ def rearm(fleet: FleetState, gate: Gate) -> RolloutStatus:
         raise Refused("not-now", "`auto` has not disarmed itself: see `gridctl policy status`")
     # In this order, a crash in between leaves it disarmed.
     close_incident(fleet.state, incident, f"{gate.who} re-arms `auto`")
-    about = {"what": "rearm", "incident": incident, "who": gate.who, "reason": gate.reason}
-    fleet.state.append("audit", {**about, "text": f"{gate.who} re-armed `auto`: {gate.reason}"})
+    text = f"{gate.who} re-armed `auto`: {gate.reason}"
+    fleet.state.write(Audit(what="rearm", incident=incident, who=gate.who, reason=gate.reason, text=text))
     return status_with_nodes(fleet)

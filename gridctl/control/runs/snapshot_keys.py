@@ -13,6 +13,7 @@ from gridctl.control.runs import admission
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Call, Plan
+from gridctl.model.records import Audit
 from gridctl.model.security.exposure import of_key, opening
 from gridctl.trust.escrow import Escrow
 
@@ -49,16 +50,17 @@ async def unlock(
         fleet, call.node, asked.offer, f"the key of {snapshot.name}", {"run": run, "who": who}
     )
     terms = Terms(asked.offer, call.node, tenant, snapshot.name, time.time() + _VALID_S, attestation)
-    record = {"what": "key-release", "who": who, "reason": fleet.state.reasons.get(run, ""), **plain(terms)}
-    record |= {"id": snapshot.name, "run": run, "job": call.job, "rank": snapshot.rank, "snapshot": True}
+    record = Audit.of(terms, what="key-release", rank=snapshot.rank, snapshot=True)
+    record = replace(
+        record, who=who, reason=fleet.state.reasons.get(run, ""), id=snapshot.name, run=run, job=call.job
+    )
     try:
         # By the plan's name for it, so that a node cannot have the key of any other snapshot unwrapped.
         key = replace(asked.key, checkpoint=snapshot.name, rank=snapshot.rank)
         wrapped = Escrow(fleet.home.trust, tenant).release([key], terms)
     except Refused as error:
-        fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
+        fleet.state.write(replace(record, state="refused", text=error.text))
         raise
     text = f"key of {call.job}'s {snapshot.name} (tenant {tenant}) to {call.node} ({attestation})"
-    record |= opening([of_key(run, call.job, terms)])
-    fleet.state.append("audit", {**record, "state": "released", "text": text})
+    fleet.state.write(replace(record, state="released", text=text, **opening([of_key(run, call.job, terms)])))
     await send(replace(call, args={"release": plain(Release(terms, wrapped, []))}))

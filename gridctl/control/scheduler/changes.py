@@ -3,9 +3,12 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError, NoResponse, Refused
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit
 
 #: A description of a change, and the function that makes it.
 Change = tuple[str, Callable[[], Awaitable[None]]]
@@ -17,13 +20,13 @@ async def apply(fleet: FleetState, what: str, change: Change, gate: Gate, about:
     fleet.check_may_start("fleet")
     if any(node.status and "fleet" in node.status.frozen for node in fleet.nodes.values() if node.reachable):
         raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
-    record = {"what": what, "who": gate.who, "reason": gate.reason, **about}
-    fleet.state.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
+    record = Audit(what=what, who=gate.who, reason=gate.reason, rest=about)
+    fleet.state.write(replace(record, state="begun", text=f"{text} ({gate.reason})"))
     try:
         fleet.role.check_leads()  # it may have been frozen while it waited for the journal
         await make()
     except GridctlError as error:
         state = "unknown" if isinstance(error, NoResponse) else "failed"
-        fleet.state.append("audit", {**record, "state": state, "text": str(error)})
+        fleet.state.write(replace(record, state=state, text=str(error)))
         raise
-    fleet.state.append("audit", {**record, "state": "done", "text": text})
+    fleet.state.write(replace(record, state="done", text=text))

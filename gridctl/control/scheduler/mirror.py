@@ -2,12 +2,15 @@
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.scheduler.changes import apply
 from gridctl.control.scheduler.interface import Scheduler
 from gridctl.journal.state import POLICY
 from gridctl.model.cluster.scheduler import ACTIONS, SchedulerNode
 from gridctl.model.plans import Gate
+from gridctl.model.records import Audit, MirrorAudit
 from gridctl.runbook.scheduling import reason_of
 
 
@@ -17,7 +20,7 @@ def is_due(fleet: FleetState, scheduler: str, name: str) -> bool:
     if not (node and node.reachable and node.status):
         return False
     if node.status.cordon_owner == "gridctl":
-        return drain is None or drain["state"] != "done"
+        return drain is None or drain.state != "done"
     return drain is not None
 
 
@@ -38,9 +41,9 @@ async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, w
     reason, begun = reason_of(who, gate.reason, incident), fleet.state.drains.get(scheduler.name, node.name)
     what, text = ACTIONS[scheduler.name][0], f"{node.name}: no new jobs"
     about = {"node": node.name, "incident": incident, "drain": reason}
-    if node.own_reason in (reason, begun and begun["drain"]):  # made, but not recorded as done
-        record = {"what": what, "who": who, "reason": gate.reason, "state": "done", "text": text}
-        fleet.state.append("audit", {**record, **about, "drain": node.own_reason})
+    if node.own_reason in (reason, begun and begun.drain):  # made, but not recorded as done
+        audit = MirrorAudit(what=what, node=node.name, state="done", drain=node.own_reason, incident=incident)
+        fleet.state.write(replace(audit, who=who, reason=gate.reason, text=text))
     elif not (node.why_not_drain or node.own_reason):
         await apply(fleet, what, (text, partial(scheduler.drain, node, who, reason)), gate, about)
 
@@ -48,10 +51,10 @@ async def _drain(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode, w
 async def _resume(fleet: FleetState, scheduler: Scheduler, node: SchedulerNode) -> None:
     drain, what = fleet.state.drains.get(scheduler.name, node.name), ACTIONS[scheduler.name][1]
     assert drain is not None
-    about = {"node": node.name, "incident": drain["incident"], "drain": ""}
-    other = "" if node.own_reason == drain["drain"] else f"the drain reason of {node.name} has changed"
+    about = {"node": node.name, "incident": drain.incident, "drain": ""}
+    other = "" if node.own_reason == drain.drain else f"the drain reason of {node.name} has changed"
     if why := node.why_not_resume or other:
-        fleet.state.append("audit", {"what": what, "who": POLICY, "state": "left", "text": why, **about})
+        fleet.state.write(Audit(what=what, who=POLICY, state="left", text=why, rest=about))
     else:
         change = f"{node.name}: open for new jobs", partial(scheduler.resume, node)
         await apply(fleet, what, change, Gate(who=POLICY, reason="its cordon was lifted"), about)

@@ -16,6 +16,7 @@ from gridctl.journal.incidents import Incidents
 from gridctl.model.display import units
 from gridctl.model.display.plan_text import is_compared
 from gridctl.model.plans import Plan
+from gridctl.model.records import PlanRecord, RunRecord, StepRecord, parse
 from gridctl.model.runs import Incident, Run
 from gridctl.model.security.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.runbook.engine import progress
@@ -101,13 +102,12 @@ class _IncidentState:
         ]
 
     def _apply_record(self, record: Record, runs: dict[str, tuple[str, Progress]]) -> None:
-        if record.kind == "plan":
-            plan = msgspec.convert(record.data["plan"], Plan)
-            self.plans[plan.id] = (record, plan)
-        elif record.kind in ("run", "step"):
-            name = record.data["run"]
-            plan_id, state = runs.get(name, (record.data.get("plan", ""), Progress()))
-            runs[name] = (plan_id, progress.fold(state, record.kind, record.data, record.t_unix_s))
+        match data := parse(record.kind, record.data):
+            case PlanRecord():
+                plan = msgspec.convert(data.plan, Plan)
+                self.plans[plan.id] = (record, plan)
+            case RunRecord() | StepRecord():
+                progress.fold_into(runs, data, record.t_unix_s)
 
     def convert_all(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
         """Return `make(record)` for each well-formed record of a kind."""

@@ -8,8 +8,8 @@ import msgspec
 from gridagent.journal import Record
 from gridctl.errors import Refused
 from gridctl.history import History, HistoryError
-from gridctl.history.report.shapes import is_well_formed
 from gridctl.history.storage.tables import BOUNDARY_STEPS, quoted
+from gridctl.model.records import is_well_formed
 
 #: A plot extends this far before the first log line and after the last record.
 MARGIN_S = 600.0
@@ -59,7 +59,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 def read(history: History, incident: str) -> Source:
     """Read a report's input. Raises `Refused` for an unknown incident, `HistoryError` if a query fails."""
     all_records = _incident_records(history, incident)
-    records = [record for record in all_records if is_well_formed(record)]
+    records = [record for record in all_records if is_well_formed(record.kind, record.data)]
     opened = [record for record in records if record.kind == "incident"]
     if not opened:
         raise Refused(
@@ -175,7 +175,7 @@ def _around(history: History, node: str, begin: float, end: float) -> list[Recor
         f" UNION SELECT seq FROM row_decisions WHERE {predicate}"
         f" UNION SELECT seq FROM row_audit WHERE what = 'uncordon' AND {condition}",
     )
-    return [record for record in _records_by_seq(history, found) if is_well_formed(record)]
+    return [record for record in _records_by_seq(history, found) if is_well_formed(record.kind, record.data)]
 
 
 def _earlier(history: History, node: str, incident: str, begin: float) -> list[Row]:

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.plans import NOT_TAKEN, Call, Plan, Step
+from gridctl.model.records import RecordData, RunRecord, StepRecord
 from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.calls import fan_out_s
 from gridctl.runbook.engine.checks import Context, Problem
@@ -427,20 +428,23 @@ def _undoing_ended(state: RunState) -> Advance:
 
 def _record_run(state: RunState, what: str, **more: Any) -> tuple[RunState, list[Effect]]:
     plan = state.plan
-    data = {"incident": plan.incident, "run": state.run, "plan": plan.id, "node": plan.node, "job": plan.job}
-    return _record(state, "run", {**data, "state": what, **more})
+    record = RunRecord(
+        incident=plan.incident, run=state.run, plan=plan.id, node=plan.node, job=plan.job, state=what, **more
+    )
+    return _record(state, record)
 
 
 def _record_step(state: RunState, what: str, **more: Any) -> tuple[RunState, list[Effect]]:
-    index = [step.name for step in state.plan.steps].index(state.step)
-    data = {"incident": state.plan.incident, "run": state.run, "step": state.step, "index": index}
-    return _record(state, "step", {**data, "state": what, **more})
+    incident, index = state.plan.incident, [step.name for step in state.plan.steps].index(state.step)
+    return _record(
+        state, StepRecord(incident=incident, run=state.run, step=state.step, index=index, state=what, **more)
+    )
 
 
-def _record(state: RunState, kind: str, data: dict[str, Any]) -> tuple[RunState, list[Effect]]:
+def _record(state: RunState, record: RecordData) -> tuple[RunState, list[Effect]]:
     # No clock here: a run's times are those of its journal records (`progress.view`).
-    progress = fold(state.progress, kind, data, 0.0)
-    return _replace(state, progress=progress), [Record(kind, data)]
+    progress = fold(state.progress, record, 0.0)
+    return _replace(state, progress=progress), [Record(record.KIND, record.stored())]
 
 
 def _fresh(state: RunState, step: str) -> RunState:

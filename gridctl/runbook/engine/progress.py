@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.plans import Call, Plan, Step
+from gridctl.model.records import RecordData, RunRecord, StepRecord, given
 from gridctl.model.recovery.proofs import RankProof, worst
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.runbook.engine import identity
@@ -50,31 +51,38 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.idle.get(later.name, ())) < len(later.calls)
 
 
-def fold(progress: Progress, kind: str, data: dict[str, Any], t_unix_s: float) -> Progress:
+def fold(progress: Progress, record: RecordData, t_unix_s: float) -> Progress:
     """Return the progress after one more journal record of this run."""
-    if kind == "run":
-        return _run(progress, data, t_unix_s)
-    if kind == "step":
-        return _step(progress, data, t_unix_s)
+    if isinstance(record, RunRecord):
+        return _run(progress, record, t_unix_s)
+    if isinstance(record, StepRecord):
+        return _step(progress, record, t_unix_s)
     return progress
 
 
-def _run(progress: Progress, data: dict[str, Any], t_unix_s: float) -> Progress:
-    state, code, text = data["state"], data.get("code", ""), data.get("text", "")
+def fold_into(runs: dict[str, tuple[str, Progress]], record: RunRecord | StepRecord, t_unix_s: float) -> None:
+    """Update the record's entry in `runs`, which has each run's plan and progress."""
+    first = (record.plan or "") if isinstance(record, RunRecord) else ""
+    plan, progress = runs.get(record.run, (first, Progress()))
+    runs[record.run] = plan, fold(progress, record, t_unix_s)
+
+
+def _run(progress: Progress, record: RunRecord, t_unix_s: float) -> Progress:
+    state, code, text = record.state, record.code or "", record.text or ""
     if state == "turning-back":
         return msgspec.structs.replace(
             progress,
             state="running",
             undoing=True,
-            end=data["end"],
-            attempt=data["attempt"],
+            end=given(record.end),
+            attempt=given(record.attempt),
             leftover={},
             code=code,
             text=text,
         )
     if state == "running":
         begun = progress.started_unix_s or t_unix_s
-        who = progress.who or data.get("who", "")
+        who = progress.who or record.who or ""
         return msgspec.structs.replace(progress, state="running", started_unix_s=begun, who=who)
     changes: dict[str, Any] = {"state": state, "code": code, "text": text}
     if state in ENDS:
@@ -82,16 +90,16 @@ def _run(progress: Progress, data: dict[str, Any], t_unix_s: float) -> Progress:
     return msgspec.structs.replace(progress, **changes)
 
 
-def _step(progress: Progress, data: dict[str, Any], t_unix_s: float) -> Progress:
-    name, state = data["step"], data["state"]
-    changes: dict[str, Any] = {"steps": _view(progress.steps, data, t_unix_s)}
-    if idle := data.get("idle"):
+def _step(progress: Progress, record: StepRecord, t_unix_s: float) -> Progress:
+    name, state = record.step, record.state
+    changes: dict[str, Any] = {"steps": _view(progress.steps, record, t_unix_s)}
+    if idle := record.idle:
         changes["idle"] = {**progress.idle, name: progress.idle.get(name, frozenset()).union(idle)}
     if state == "started":
         if name not in progress.started:
             changes["started"] = (*progress.started, name)
     elif state == "done":
-        changes["done"] = {**progress.done, name: data.get("values", [])}
+        changes["done"] = {**progress.done, name: record.values or []}
         changes["failed"] = ""
     elif state == "failed":
         changes["failed"] = name
@@ -99,25 +107,31 @@ def _step(progress: Progress, data: dict[str, Any], t_unix_s: float) -> Progress
     elif state == "undone":
         changes["undone"] = progress.undone | {name}
     elif state == "undo-failed":
-        changes["leftover"] = {**progress.leftover, name: data.get("text", "")}
+        changes["leftover"] = {**progress.leftover, name: record.text or ""}
     return msgspec.structs.replace(progress, **changes)
 
 
-def _view(steps: dict[str, StepRun], data: dict[str, Any], t_unix_s: float) -> dict[str, StepRun]:
-    name, state = data["step"], data["state"]
+def _view(steps: dict[str, StepRun], record: StepRecord, t_unix_s: float) -> dict[str, StepRun]:
+    name, state = record.step, record.state
     begins = state in ("started", "undoing")
     before = steps.get(name)
     view = StepRun(
         name=name,
         text="",
         state=state,
-        code=data.get("code", ""),
-        error=data.get("text", ""),
+        code=record.code or "",
+        error=record.text or "",
         started_unix_s=t_unix_s if begins or before is None else before.started_unix_s,
         ended_unix_s=0.0 if begins else t_unix_s,
-        values=data.get("values", []) or (before.values if before else []),
+        values=record.values or (before.values if before else []),
     )
     return {**steps, name: view}
+
+
+def ended_record(run: Run, state: str, code: str, text: str) -> RunRecord:
+    """Return the record that ends a run which no driver will end."""
+    record = RunRecord(run=run.id, plan=run.plan, state=state, code=code, text=text)
+    return msgspec.structs.replace(record, incident=run.incident, node=run.node, job=run.job)
 
 
 def view(

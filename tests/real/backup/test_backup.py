@@ -139,8 +139,8 @@ def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path
             assert (state.damage, state.run("r-1").code) == ("", "outcome-unknown")
             assert state.maintenance.maintenances["m-1"].state == "ended"
             assert not [*state.unfinished_runs(), *state.maintenance.cases, *state.missed["lm"]]
-            assert state.freezes["fleet"]["what"] == "freeze"
-            assert state.freezes["fleet"]["who"] == people.owner(old.trust)
+            assert state.freezes["fleet"].what == "freeze"
+            assert state.freezes["fleet"].who == people.owner(old.trust)
 
         # The restore has missed this one, and the new home's list gets a higher number.
         authority.revoke("viewer/b")

@@ -21,6 +21,7 @@ from gridagent.wire import (
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Call, Plan, Request
 from gridctl.model.policy import Policy
+from gridctl.model.records import parse
 from gridctl.runbook.all_checks import CHECKS
 from gridctl.runbook.engine.events import (
     Arm,
@@ -235,7 +236,7 @@ class FakeFleet:
         """Rebuild the progress from the journal, which is all that survives a crash."""
         progress = Progress()
         for kind, data in self.journal:
-            progress = fold(progress, kind, data, NOW)
+            progress = fold(progress, parse(kind, data), NOW)
         return progress
 
     def drive(self, first: Event, late: Event | None = None, late_at: int = 0) -> RunState | None:

@@ -17,6 +17,7 @@ from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.fleet import Sample
 from gridctl.model.health.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.policy import Policy
+from gridctl.model.records import FreezeAudit, RelayAudit
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import FakeFleet, fleet, plan_for
 
@@ -156,9 +157,9 @@ def test_a_freeze_and_the_nodes_it_missed_are_remembered(home: Home) -> None:
     ledger.append("audit", {"what": "relayed", "scope": "fleet", "missed": ["n3"]})
     ledger.close()
     again = JournalState(home, "ann-1")
-    assert (again.freezes["fleet"]["what"], again.missed) == ("freeze", {"fleet": {"n3"}})
+    assert (again.freezes["fleet"].what, again.missed) == ("freeze", {"fleet": {"n3"}})
     again.append("audit", {"what": "thaw", "scope": "fleet", "who": "ann", "reason": "r"})
-    assert again.freezes["fleet"]["what"] == "thaw"
+    assert again.freezes["fleet"].what == "thaw"
     again.close()
 
 
@@ -168,15 +169,15 @@ def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
-        ledger.append_or_defer({"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
-        ledger.append_or_defer({"what": "relayed", "scope": "fleet", "missed": ["n3"]})
+        ledger.write_or_defer(FreezeAudit(what="freeze", scope="fleet", who="ann", reason="r"))
+        ledger.write_or_defer(RelayAudit(what="relayed", scope="fleet", missed=["n3"], refused=[]))
         with pytest.raises(Refused):
             ledger.append("note", {"text": "lost"})
         with pytest.raises(Refused):
             ledger.flush_unwritten()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert (ledger.freezes["fleet"]["what"], ledger.missed) == ("freeze", {"fleet": {"n3"}})
+    assert (ledger.freezes["fleet"].what, ledger.missed) == ("freeze", {"fleet": {"n3"}})
     ledger.append("note", {"text": "after"})
     assert ledger.unwritten == []
     ledger.close()

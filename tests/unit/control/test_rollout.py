@@ -23,6 +23,7 @@ from gridctl.journal.rollout import SPIKE_WITHIN_S, RolloutRecords
 from gridctl.journal.state import POLICY, JournalState, close_incident
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.policy import Policy, Rollout
+from gridctl.model.records import parse
 from gridctl.model.recovery.checkpoints import Catalog
 from gridctl.runbook.engine.events import RollbackRequested, Started
 from support.samples.runbook_world import NOW, FakeFleet, fleet, plan_for, rank
@@ -42,8 +43,8 @@ seeded = settings(derandomize=True, deadline=None, max_examples=100)
 
 def begun(plan: Plan = PLAN, who: str = POLICY, stage: str = "all") -> RolloutRecords:
     records = RolloutRecords({"p1": plan}, POLICY)
-    records.take("audit", {"what": "rollout", "stage": stage, "text": "settings"}, NOW)
-    records.take("gate", {**GATE, "who": who}, NOW)
+    records.take(parse("audit", {"what": "rollout", "stage": stage, "text": "settings"}), NOW)
+    records.take(parse("gate", {**GATE, "who": who}), NOW)
     return records
 
 
@@ -83,12 +84,12 @@ def test_the_counts_equal_a_recount_since_the_last_rearming(
     policy, records = Policy(auto=True, rollout=Rollout(stage="all", window_swaps=window, **limits)), begun()
     for number, what in enumerate(story):
         if what == "rearm":
-            records.take("audit", {"what": what}, NOW)
+            records.take(parse("audit", {"what": what}), NOW)
         else:
-            records.take("gate", {**GATE, "run": f"r{number}"}, NOW)
+            records.take(parse("gate", {**GATE, "run": f"r{number}"}), NOW)
         for at, earlier in enumerate(story[: number + 1]):  # a resumed run may repeat its result
             if earlier != "rearm":
-                records.take("step", {"run": f"r{at}", **RESULTS[earlier]}, NOW)
+                records.take(parse("step", {"run": f"r{at}", **RESULTS[earlier]}), NOW)
         latest = " ".join(story[: number + 1]).rpartition("rearm")[2].split()[-window:]
         assert counts(records, policy) == [latest.count(name) for name in names]
         trips = any(latest.count(name) > limits[f"{name}_max"] for name in names)
@@ -111,7 +112,7 @@ def test_the_engines_records_are_counted(world: dict[str, Any], expected: list[i
     run, records = FakeFleet(PLAN, **world), begun()
     run.drive_to_end()
     for kind, data in run.journal:
-        records.take(kind, data, NOW)
+        records.take(parse(kind, data), NOW)
     assert (counts(records), len(records.status(ALL).swaps)) == (expected, 1)
 
 
@@ -120,7 +121,7 @@ def test_an_operators_abort_is_no_failure() -> None:
         run, records = FakeFleet(PLAN), begun()
         run.drive(Started(POLICY), RollbackRequested("ann", "not now", "aborted"), late_at)
         for kind, data in run.journal:
-            records.take(kind, data, NOW)
+            records.take(parse(kind, data), NOW)
         assert (run.progress().state, counts(records)) == ("aborted", [0, 0, 0])
 
 
@@ -128,7 +129,7 @@ def test_pauses_count_only_for_running_jobs_that_the_rollout_moved() -> None:
     moves = [replace(m, dead=True, source=replace(m.source, state_from="shadow")) for m in PLAN.moves]
     others = (replace(PLAN, standing=True), replace(PLAN, moves=moves))
     for records in (begun(who="ann"), begun(stage=""), *map(begun, others)):
-        records.take("step", {"run": "r1", **RESULTS["long_pauses"]}, NOW)
+        records.take(parse("step", {"run": "r1", **RESULTS["long_pauses"]}), NOW)
         assert counts(records) == [0, 0, 0]
 
 
@@ -137,10 +138,10 @@ def test_pauses_count_only_for_running_jobs_that_the_rollout_moved() -> None:
 )
 def test_a_loss_spike_counts_soon_after_its_jobs_cutover(job: str, after_s: float, count: int) -> None:
     records, spike = begun(), {"kind": "loss_spike", "job": job, "why": ["up"]}
-    records.take("finding", spike, NOW)
-    records.take("step", {"run": "r1", "step": "cut", "state": "started"}, NOW)
+    records.take(parse("finding", spike), NOW)
+    records.take(parse("step", {"run": "r1", "step": "cut", "state": "started"}), NOW)
     assert counts(records) == [0, 0, 0]
-    records.take("finding", spike, NOW + after_s)
+    records.take(parse("finding", spike), NOW + after_s)
     assert counts(records) == [0, 0, count]
 
 

@@ -22,6 +22,7 @@ from gridctl.model.cluster.slurm import SlurmJob
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
 from gridctl.model.policy import Policy
+from gridctl.model.records import parse
 from gridctl.model.security.tenants import KINDS, UNKNOWN, Tenant, TenantRequest, Tenants
 from gridctl.ports.kubernetes.shapes import pod_of
 from support.samples.runbook_world import fleet, node, plan_for, rank, spare, status
@@ -110,9 +111,9 @@ def test_a_pod_counts_only_as_kubernetes_lists_it_and_is_remembered() -> None:
 def test_a_spare_is_bound_by_who_parked_it_or_by_its_first_run() -> None:
     site = Site()
     assert (site.of_spare(BOB), site.of_spare(ROOT, seat=Seat(slot_of="lm"))) == ("zeta", "default")
-    site.records.take("plan", {"tenant": "acme", "plan": {"id": site.plan.id}})
+    site.records.take(parse("plan", {"tenant": "acme", "plan": {"id": site.plan.id}}))
     assert site.of_spare(ROOT) == ""
-    site.records.take("run", {"plan": site.plan.id})
+    site.records.take(parse("run", {"plan": site.plan.id}))
     assert (site.of_spare(ROOT), site.of_spare(ROOT, session="next")) == ("acme", "")
 
 

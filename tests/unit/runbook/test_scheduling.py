@@ -14,6 +14,7 @@ from gridctl.model.cluster.slurm import SlurmNode
 from gridctl.model.cluster.slurm_states import State
 from gridctl.model.maintenance import Terms
 from gridctl.model.policy import Policy
+from gridctl.model.records import MirrorAudit
 from gridctl.runbook.kubernetes_nodes import scheduler_node, why_pod_in_use, workload
 from gridctl.runbook.maintenance import FleetView, plan
 from gridctl.runbook.scheduling import SchedulerView, reason_of
@@ -91,6 +92,6 @@ def test_a_drain_that_may_exist_is_remembered_until_it_is_lifted(records: str, k
     drains = MirroredDrains()
     for record in records.split():
         what, reason = ("slurm-drain", OURS) if record[0] == "+" else ("slurm-resume", "")
-        drains.feed({"what": what, "node": "n1", "drain": reason, "state": record[1:]})
-    assert (drains.get(SLURM, "n1") or {}).get("state") == kept
+        drains.feed(MirrorAudit(what=what, node="n1", drain=reason, state=record[1:]))
+    assert getattr(drains.get(SLURM, "n1"), "state", None) == kept
     assert drains.get(KUBERNETES, "n1") is None

@@ -15,6 +15,7 @@ from gridctl.model.cluster.drains import DRAIN_WAIT, Drain
 from gridctl.model.cluster.kubernetes import KubePod, Owner
 from gridctl.model.cluster.scheduler import KUBERNETES, SLURM, SchedulerNode
 from gridctl.model.fleet import Node
+from gridctl.model.records import parse
 from gridctl.model.runs import Run
 from gridctl.runbook.drains.budgets import wanted_budgets
 from gridctl.runbook.drains.course import GRACE_S, Situation, draining, next_state
@@ -49,7 +50,7 @@ def test_a_drain_waits_no_longer_than_allowed_and_ends_only_on_knowledge(story: 
     for now, passed_s in story:
         now_s += passed_s
         if state := next_state(drains.by_node.get("n2"), now, now_s, DEADLINE_S):
-            drains.take("audit", {**about, "state": state}, now_s)
+            drains.take(parse("audit", {**about, "state": state}), now_s)
         since_s = now_s if state == "begun" else since_s
         drain = drains.by_node.get("n2")
         assert not next_state(drain, now, now_s, DEADLINE_S), "nothing is done twice"

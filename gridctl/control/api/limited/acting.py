@@ -16,6 +16,7 @@ from gridctl.journal.tenant_share import AFFECTED, FLEET, OWN
 from gridctl.model.display.notices import Silence, SilenceRequest
 from gridctl.model.fleet import Node, active_ranks, join_names, ranks_of
 from gridctl.model.plans import Plan, Request
+from gridctl.model.records import given
 from gridctl.model.recovery.checkpoints import CheckpointRequest
 from gridctl.model.runbooks import traits_of
 from gridctl.model.runs import Incident, IncidentAction
@@ -112,7 +113,7 @@ async def _freeze(call: TenantCall) -> list[dict[str, str]]:
         raise beyond(call, "without a job's name this concerns the whole fleet")
     call.view.check_job(scope)
     last = fleet.state.freezes.get(scope)
-    freezers = {last["who"]} if last and last["what"] == "freeze" else set()
+    freezers = {given(last.who)} if last and last.what == "freeze" else set()
     for node in fleet.nodes.values():  # it may have been frozen while no controller ran
         if node.reachable and node.status and (by := node.status.frozen_by.get(scope)):
             freezers.add(by.partition(" (")[0])

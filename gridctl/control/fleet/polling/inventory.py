@@ -1,12 +1,12 @@
 """Journal each node's inventory when it changes, so that history can query by rack, class and driver."""
 
 from collections.abc import Iterable
-from typing import Any
 
 from gridagent.wire import NodeStatus
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.health.device_cache import DeviceLog
+from gridctl.model.records import FactsRecord
 from gridctl.model.security.tenants import UNKNOWN
 
 #: States of a rank whose job runs on the node.
@@ -29,15 +29,15 @@ def journal_facts(state: JournalState, devices: DeviceLog, nodes: Iterable[Node]
     written = 0
     for node in nodes:
         if written < WRITES_PER_TICK and node.reachable and node.status and node.status.complete:
-            before = state.facts.get(node.name, {})
-            identities = {**before.get("devices", {}), **devices.identities(node.name)}
+            before = state.facts.get(node.name)
+            identities = {**((before and before.devices) or {}), **devices.identities(node.name)}
             now = _facts(node, node.status, identities)
             if now != before:
-                state.append("facts", now)
+                state.write(now)
                 written += 1
 
 
-def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -> dict[str, Any]:
+def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -> FactsRecord:
     jobs: dict[str, list[int]] = {}
     tenants: dict[str, str] = {}
     for rank in status.ranks:
@@ -47,21 +47,23 @@ def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -
             if rank.protection.tenant_by and tenants.setdefault(rank.job, tenant) != tenant:
                 tenants[rank.job] = UNKNOWN
     quorum_jobs = sorted({r.job for r in status.ranks if r.protection.quorum and r.state in _ACTIVE_STATES})
-    return {
-        "node": node.name,
-        "rack": node.rack,
-        "node_class": f"{status.gpu_model} x {status.gpus}" if status.gpu_model else "",
-        "nvlink_domain": status.nvlink_domain,
-        "cooling_zone": status.cooling_zone,
-        "driver": status.driver,
-        "gpu_model": status.gpu_model,
-        "gpus": status.gpus,
-        "serial": status.serial,
-        "boot_id": status.boot_id,
-        "version": status.version,
-        "spare": any(spare.state != "taken" for spare in status.spares),
-        "jobs": {job: sorted(jobs[job]) for job in sorted(jobs)},
-        "devices": devices,
-        **({"quorum_jobs": quorum_jobs} if quorum_jobs else {}),
-        **({"tenant": node.tenant, "job_tenants": tenants} if node.tenant or tenants else {}),
-    }
+    has_tenants = node.tenant or tenants
+    return FactsRecord(
+        node=node.name,
+        rack=node.rack,
+        node_class=f"{status.gpu_model} x {status.gpus}" if status.gpu_model else "",
+        nvlink_domain=status.nvlink_domain,
+        cooling_zone=status.cooling_zone,
+        driver=status.driver,
+        gpu_model=status.gpu_model,
+        gpus=status.gpus,
+        serial=status.serial,
+        boot_id=status.boot_id,
+        version=status.version,
+        spare=any(spare.state != "taken" for spare in status.spares),
+        jobs={job: sorted(jobs[job]) for job in sorted(jobs)},
+        devices=devices,
+        quorum_jobs=quorum_jobs or None,
+        tenant=node.tenant if has_tenants else None,
+        job_tenants=tenants if has_tenants else None,
+    )

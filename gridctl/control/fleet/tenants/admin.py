@@ -16,6 +16,7 @@ from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.model.cluster import hostlist
 from gridctl.model.fleet import ACTIVE_STATES, Job, Node, jobs, join_names, spares
+from gridctl.model.records import Audit
 from gridctl.model.security.tenants import (
     LISTS,
     UNKNOWN,
@@ -112,14 +113,14 @@ def change(fleet: FleetState, verb: str, request: TenantRequest) -> list[TenantR
     gates.check_confirmed(request.name, request.gate)
     tenant, gate = after.by_name.get(request.name), request.gate
     lists = "; ".join(_lines(tenant)[1:]) if tenant else "removed"
-    audit = {"what": f"tenant-{verb}", "id": request.name, "who": gate.who, "reason": gate.reason}
+    audit = Audit(what=f"tenant-{verb}", id=request.name, who=gate.who, reason=gate.reason)
     text = edited(fleet.home, fleet.tenancy.tenants, after)
-    fleet.state.append("audit", {**audit, "text": f"tenant {request.name} ({lists}): {gate.reason}"})
+    fleet.state.write(replace(audit, text=f"tenant {request.name} ({lists}): {gate.reason}"))
     try:
         write_file(fleet.home.tenants_file, text.encode(), 0o600)
     except OSError as error:
         problem = f"cannot write {fleet.home.tenants_file}: {error.strerror}; no tenant was changed"
-        fleet.state.append("audit", {**audit, "state": "failed", "text": problem})
+        fleet.state.write(replace(audit, state="failed", text=problem))
         raise ConfigError(problem) from None
     fleet.tenancy.define(after, fleet.policy)
     return rows(fleet)

@@ -17,10 +17,11 @@ from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.trust.tpm_binding import prove_binding
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.attestations import BOUND, CHANGED
+from gridctl.journal.attestations import verdict_record
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
+from gridctl.model.records import BOUND, CHANGED, AttestationAudit
 from gridctl.model.security.attestation import Attestation
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.trust.tpm.certificate import Certificate
@@ -198,12 +199,11 @@ class Attestor:
             return  # overtaken by a later quote
         self._kept[name] = kept
         self.show(name)
-        gist = {"code": verdict.cause, "reference": verdict.reference, "changed_pcrs": verdict.changed_pcrs}
-        if self._state.attestations.verdicts.get(name) != list(gist.values()):
-            record = {"what": CHANGED, "node": name, "state": verdict.state, "text": verdict.text}
+        gist = [verdict.cause, verdict.reference, verdict.changed_pcrs]
+        if self._state.attestations.verdicts.get(name) != gist:
             with contextlib.suppress(Refused):  # the next quote tries again
                 self._role.check_leads()
-                self._state.append("audit", {**record, **gist, "sha256": verdict.quote_sha256})
+                self._state.write(replace(verdict_record(CHANGED, verdict), reference=verdict.reference))
 
     def _check_certificate(self, name: str) -> None:
         """Check the chain for every quote, so that removing a CA takes effect."""
@@ -233,8 +233,8 @@ class Attestor:
                     return NotAttested(
                         "wrong-tpm", f"its TPM is bound to another node, {other.node}; {advice}"
                     )
-            record = {"what": BOUND, "node": node.name, "text": f"endorsement key {key}"}
-            self._state.append("audit", {**record, "binding": msgspec.to_builtins(binding)})
+            audit = AttestationAudit(what=BOUND, node=node.name, binding=msgspec.to_builtins(binding))
+            self._state.write(replace(audit, text=f"endorsement key {key}"))
         except GridctlError as error:
             return error
         return None

@@ -10,6 +10,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.errors import GridctlError
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
+from gridctl.model.records import ExposureRecord
 from gridctl.model.security.exposure import KEY, PLAINTEXT, STORED, Exposure
 from gridctl.ports.agents import AgentError
 
@@ -28,8 +29,7 @@ def close_exposures(state: JournalState, exposures: Sequence[Exposure], found: S
             by_run.setdefault((one.run, one.node, one.job), []).append(entry)
     for (run, node, job), entries in by_run.items():
         text = f"{node} confirms the end of an exposure of {run}: {entries[0]['how']}"
-        about = {"state": "closed", "run": run, "node": node, "job": job}
-        state.append("exposure", {**about, "text": text, "gone": entries})
+        state.write(ExposureRecord(state="closed", run=run, node=node, job=job, text=text, gone=entries))
 
 
 class ExposureWatch:
